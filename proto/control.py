@@ -55,6 +55,7 @@ class Hello(NamedTuple):
     unnamed: bool = False  # ``job`` is a fallback, not the user's choice
     node_rank: int = 0  # worker: its index among the workers of its launcher
     node_size: int = 0  # worker: their number, 0 if unknown
+    auto_relay: bool = False  # worker: ``local`` is "relay" only because auto has chosen that
 
 
 class Welcome(NamedTuple):
@@ -127,6 +128,16 @@ class Registered(NamedTuple):
 
     req: int
     keys: tuple[int, ...]
+
+
+class ChooseRoute(NamedTuple):
+    """Asks that the job's relays stand by if ``direct``, or else that they stay in use (L6).
+
+    The reply is Registered without keys, once the plan in force has that route or cannot get it.
+    """
+
+    req: int
+    direct: bool
 
 
 class Gather(NamedTuple):
@@ -486,5 +497,6 @@ CONTROL = _ControlCodec(
         ListTableServers,
         TableServers,
         Restarting,
+        ChooseRoute,
     )
 )

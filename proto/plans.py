@@ -66,6 +66,7 @@ class PlanMessage(NamedTuple):
     lost: tuple[tuple[int, int, int], ...] = ()  # since the fence: (index, tensors, servers then)
     joined: tuple[int, ...] = ()  # ranks admitted at the fence, which need the others' state
     machines: tuple[Machine, ...] = ()  # those with a relay; other workers push to the servers
+    direct: tuple[int, ...] = ()  # ranks whose relay stands by; ``machines`` is then empty (L6)
 
 
 class PlanAck(NamedTuple):
@@ -89,6 +90,7 @@ class Fence(NamedTuple):
     number: int
     epoch: int
     step: int
+    required: bool = False  # a rank cannot continue without this immediate fence (L6)
 
 
 class FenceAck(NamedTuple):

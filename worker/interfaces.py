@@ -60,6 +60,16 @@ class Drain(Protocol):
         """Raise SystemExit with code 0, or PeerLost if only the coordinator was preempted."""
 
 
+class Routes(Protocol):
+    """Requests for whether a job's relays stand by. A networked session has them, as ``routes``."""
+
+    def request_direct(self) -> None:
+        """Ask for a plan without relays, and wait a few seconds for it."""
+
+    def require_relays(self) -> None:
+        """Bring back relays that stand by, and keep them until the job ends."""
+
+
 class Wait(NamedTuple):
     """A blocked call: its name in errors, the ranks it depends on, and what it needs from them."""
 

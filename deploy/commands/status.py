@@ -300,7 +300,8 @@ def _staleness(member: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _relay(relay: Mapping[str, Any]) -> Row:
-    who = relay["index"], relay["host"], relay["pid"], _state(relay)
+    state = "standing by" if relay.get("stands_by") else _state(relay)
+    who = relay["index"], relay["host"], relay["pid"], state
     ranks = format_ranges(relay["ranks"]) or "-"
     return *who, ranks, relay["epoch"], f"{relay['age']:.1f}", *_link(relay)
 

@@ -121,6 +121,11 @@ class SharedMemory:
         """Drop the mappings of a peer's shared memory. Existing views stay valid."""
         self._mappings.pop(peer, None)
 
+    def release(self) -> None:
+        """Give up the memory allocated so far. Each block stays readable while it is in use."""
+        self._arena.close()
+        self._arena = Arena(machine_limits.memory().total // SHARE)
+
     def close(self) -> None:
         """Release all memory; what is in use stays readable in this process."""
         self.active = False

@@ -37,10 +37,11 @@ class Change(NamedTuple):
     pack_bytes: int | None = None
     window: int | None = None
     weights: tuple[float, ...] | None = None  # of the servers, in the order of the plan
+    route: bool = False  # relays are to stand by or return (L6)
 
     @property
     def needs_step(self) -> bool:
-        """Whether it is more than a change of slice size or shares, and so needs a fence point."""
+        """Whether it changes more than slice size, shares or route, and so needs a fence point."""
         return self == Change() or self.pack_bytes is not None or self.window is not None
 
 
@@ -137,6 +138,14 @@ class Fences:
         if change not in self._queue:
             self._queue.append(change)
 
+    def keep_requested(self, change: Change, is_wanted: bool) -> None:
+        """Queue a change unless it is under way or, if it is not wanted, stop it from starting."""
+        if is_wanted and change not in self._list_changes():
+            self._queue.append(change)
+        for waiting in () if is_wanted else (self._queue, self._deferred):
+            if change in waiting:
+                waiting.remove(change)
+
     def open(self, epoch: int) -> Fence | None:
         """Open and return a fence for the next queued change, if one can be opened."""
         if self._open or not self._queue:
@@ -145,7 +154,7 @@ class Fences:
         self._open = _OpenFence(self._next(epoch, AHEAD), self._queue.popleft())
         return self._open.fence
 
-    def open_immediate(self, epoch: int) -> Fence | None:
+    def open_immediate(self, epoch: int, required: bool = False) -> Fence | None:
         """Open and return an immediate fence for the oldest change that needs no step, if any.
 
         It replaces an open fence that not all ranks have reached, whose change is queued again.
@@ -162,7 +171,7 @@ class Fences:
         self._queue, self._deferred = deque([*overtaken, *changes[index + 1 :]]), []
         self.last += 1
         self.abandoned = None
-        self._open = _OpenFence(Fence(self.last, epoch, IMMEDIATE), change)
+        self._open = _OpenFence(Fence(self.last, epoch, IMMEDIATE, required), change)
         return self._open.fence
 
     def defer(self) -> int:

@@ -3,6 +3,7 @@
 - Servers get a plan before it is active. Until then it is in ``proposal``.
 - At a planned epoch (E1) workers and servers join and leave, and all slices may move.
 - If steps stand still, slice size and shares change at an immediate fence (E10).
+- Relays begin to stand by, or return, at either kind of fence (L6).
 - A forced epoch (E2), after the loss of a member, abandons the open fence; its Go releases the
   ranks that wait there.
 - A job that loses its last server waits for a new one until a timeout.
@@ -22,7 +23,6 @@ from gradsum.proto.plans import (
     Fence,
     FenceAck,
     Go,
-    Machine,
     PlanMessage,
     Replan,
 )
@@ -43,6 +43,7 @@ from gradsum.scheduler.changes.next_plan import (
     without_rank,
     without_servers,
 )
+from gradsum.scheduler.changes.route_choice import RouteChoice
 from gradsum.scheduler.changes.stopped_steps import StoppedSteps
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
@@ -66,6 +67,9 @@ ANSWER_TIMEOUT: Final = 2.0
 
 FIRST_RETRY: Final = 0.5
 """Seconds until an abandoned immediate fence is tried again. It doubles, up to ``fence_limit``."""
+
+ROUTE_RETRY: Final = 0.1
+"""The same while a rank waits for another route. It does not grow."""
 
 SERVER_ATTEMPTS: Final = 3
 """Fences that ranks may miss before a change of servers is given up. Each may stall the job."""
@@ -98,11 +102,13 @@ class Reconfiguration:
         self._stopped_steps = StoppedSteps()
         self._immediate_at = 0.0  # when the next immediate fence may open
         self._immediate_delay = FIRST_RETRY
+        self._route_at = 0.0  # the same, while a rank waits for another route
         self._server_outage: tuple[float, PeerLost] | None = (
             None  # since when no server is left, and why
         )
         self._machines = machines(members)[0]  # of the workers, when shares were computed
         self.lost_relays = LostRelays(config.replacement, members)
+        self.route = RouteChoice(config.replacement, members, outbox, table)
         self.shortage = Shortage(config, members, outbox)
         self._config = config
         self._members = members
@@ -115,6 +121,7 @@ class Reconfiguration:
         if fence is not None and fence.number > self.current.fence:
             self.fences.abandoned, self._abandoned = fence, fence.number
         self._needs_rebalance = self._config.elastic  # members may have been lost meanwhile
+        self.route.resume(self.current)
         if not self.current.packing:
             self.pack()
 
@@ -144,6 +151,7 @@ class Reconfiguration:
         if self.proposal or self._server_outage:
             return set()
         self.shortage.update(self.current, now)
+        self.route.answer(self.current, now)
         if self.reopening is not None:
             return self._reopen(self.reopening)
         if self._table.running and self.fences.pending:
@@ -167,32 +175,47 @@ class Reconfiguration:
             stopped = self._stopped_steps.detect(workers, self._table.nbytes, now)
             # The rounding of a float16 sum that overflows depends on its slice.
             is_allowed = now >= self._immediate_at and not self.current.deterministic
-            self.fences.stepless = stopped and is_allowed and self._keeps_ranks()
+            is_awaited = self._request_route(now) and now >= self._route_at
+            is_wanted = is_awaited or (stopped and is_allowed)
+            self.fences.stepless = is_wanted and self._keeps_ranks()
             if not stopped and all(worker.step for worker in workers):
                 self.fences.queue_deferred()
             self.auto_replan.advance(self.current, workers, now)
             if not self.fences.pending and self._is_due(workers, now):
                 self._request_rebalance()
             epoch = self.current.epoch
-            fence = self.fences.open_immediate(epoch) or self.fences.open(epoch)
+            fence = self.fences.open_immediate(epoch, self.route.is_required)
+            fence = fence or self.fences.open(epoch)
             if fence is not None:
                 self._announce(fence)
         return set()
 
+    def _request_route(self, now: float) -> bool:
+        """Queue a change of route if one is due, and return whether a rank waits for it."""
+        is_due, is_awaited = self.route.is_due(self.current), self.route.is_awaited
+        is_ending = bool(self._members.left) and not self._config.elastic
+        has_failed = now < self._retry_at or self._missed_fences >= SERVER_ATTEMPTS
+        is_wanted = is_due and (is_awaited or not (is_ending or has_failed))
+        self.fences.keep_requested(Change(route=True), is_wanted)
+        return is_due and is_awaited
+
     def _keeps_ranks(self) -> bool:
         """Return whether all ranks of the plan are training, and the next plan keeps their relays.
 
-        Training threads depend on both, and do not pause at an immediate fence.
+        Training threads depend on both, and do not pause at an immediate fence. They cannot tell
+        whether relays stand by, and a rank that needs them back cannot wait for a step (L6).
         """
+        is_due = self.route.is_due(self.current)
+        if is_due and self.route.is_required:
+            return True
         if self._members.training_ranks != {rank for rank, _ in self.current.members}:
             return False
+        if is_due:
+            return True
         before = {(m.number, rank) for m in self.current.machines for rank in m.ranks}
-        after = {(m.number, rank) for m in self._plan_machines() for rank in m.ranks}
+        planned = self.route.choose(self.current).machines
+        after = {(m.number, rank) for m in planned for rank in m.ranks}
         return after == {each for each in before if each[1] in self._members.training_ranks}
-
-    def _plan_machines(self) -> tuple[Machine, ...]:
-        """Return the machines that have a relay in the plan after a fence."""
-        return self._members.relays.machines(self._members.workers.values(), self.current.machines)
 
     def _find_immediate_failure(self, now: float) -> str:
         """Return why the open immediate fence must be abandoned, or "" if it can go on."""
@@ -210,7 +233,7 @@ class Reconfiguration:
         if number := self.fences.defer():
             self._outbox.log("debug", f"fence {number} abandoned: {cause}")
             self._outbox.workers(Go(number, self.current))
-            self._immediate_at = now + self._immediate_delay
+            self._immediate_at, self._route_at = now + self._immediate_delay, now + ROUTE_RETRY
             self._immediate_delay = min(2 * self._immediate_delay, self._config.fence_limit)
 
     def _reopen(self, start: Reopening) -> set[int]:
@@ -294,6 +317,7 @@ class Reconfiguration:
     def adopt(self, plan: PlanMessage) -> None:
         """Make an acknowledged plan the current one and tell the workers to continue with it."""
         forced, again = plan.fence == self.current.fence, plan.epoch == self.current.epoch
+        self.route.on_plan_adopted(self.current, plan)
         self.current = plan
         self.proposal = None
         if not forced:
@@ -349,7 +373,8 @@ class Reconfiguration:
         self.lost_relays.replaced(relay.rank)
         plan = self.proposal or self.current
         if all(machine.number != relay.rank for machine in plan.machines):
-            self._request_rebalance()
+            if not plan.direct or self.route.choose(plan).machines:  # else it stands by
+                self._request_rebalance()
             return
         self._begin_forced_epoch()
         self.proposal = replace_relay(plan, relay.rank, relay_info(relay), len(self._table))
@@ -446,6 +471,7 @@ class Reconfiguration:
             packing, packed = self._packing(pack_bytes), len(self._table)
         stay = [member for member in self.current.members if member[0] not in left]
         before, self._machines = self._machines, machines(self._members)[0]
+        route = self.route.choose(self.current)
         self.proposal = self.current._replace(
             members=tuple(sorted((*stay, *joined))),
             joined=(*returning, *(rank for rank, _ in joined)),
@@ -458,7 +484,8 @@ class Reconfiguration:
                 self.current, self._members, change.weights, changed=before != self._machines
             ),
             lost=(),
-            machines=self._plan_machines(),
+            machines=route.machines,
+            direct=route.direct,
             fence=fence.number,
             step=fence.step,
             versions=tuple(self.fences.target.items()),

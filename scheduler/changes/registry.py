@@ -78,11 +78,13 @@ class Registry:
         room: Callable[[], int] = lambda: 0,
         relay_room: Callable[[], int] = lambda: 0,
         plan: Callable[[], PlanMessage | None] = lambda: None,
+        bypasses_relays: Callable[[Sequence[TensorSpec]], bool] = lambda fresh: False,
     ) -> None:
         """Create an empty registry for ``size`` workers (0 for any number).
 
         If ``max_bytes`` is 0, ``room`` and ``relay_room`` give the capacity in bytes of all servers
-        and of each relay (0 for no limit). ``plan`` returns the latest plan.
+        and of each relay (0 for no limit). ``plan`` returns the latest plan. ``bypasses_relays``
+        tells whether the relays stand by once some new tensors are registered (L6).
         """
         self.table = Table()
         self.groups = NameGroups()
@@ -93,6 +95,7 @@ class Registry:
         self._room = room
         self._relay_room = relay_room
         self._plan = plan
+        self._bypasses_relays = bypasses_relays
         self._pools: dict[str, int] = {}  # reserved bytes
         self._claims: dict[str, dict[int, TensorSpec]] = {}
         self._disputed: set[str] = set()
@@ -254,7 +257,8 @@ class Registry:
                 hint="raise max_tensors on the coordinator",
             )
         total = self.nbytes + added
-        for limit, hint in limits(self._max_bytes, self._room, self._relay_room):
+        relay_room = (lambda: 0) if self._bypasses_relays(fresh) else self._relay_room
+        for limit, hint in limits(self._max_bytes, self._room, relay_room):
             if limit and total > limit:
                 raise ProtocolError(
                     f"too many bytes in this job: needs {total}, the limit is {limit}",

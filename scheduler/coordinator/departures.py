@@ -6,7 +6,7 @@
   value, which does not need all ranks.
 - A draining server is released once no plan gives it slices, which is not an eviction. If no fence
   can relieve it, it counts as lost at once, unless the service is about to assign a successor.
-- If a relay is lost, its workers wait for a replacement until a timeout (L4).
+- If a relay is lost, its workers wait for a replacement until a timeout (L4), unless it stood by.
 - The ranks of a node are lost together (E11).
 - Before the job starts, losing a member only frees its rank or index.
 """
@@ -130,7 +130,7 @@ class Departures:
         phases = self._phases
         text = f"{member.title} ended: {cause}"
         is_expected = phases.phase is JobPhase.FAILED or self._is_deserted(member)
-        is_expected |= phases.is_restarting
+        is_expected |= phases.is_restarting or (member.is_relay and self._members.relays.stand_by)
         self._outbox.log("info" if is_expected else "warning", text)
         unused = self._is_spare(member)
         drained = member.is_draining and unused

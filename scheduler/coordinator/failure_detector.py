@@ -162,6 +162,8 @@ class FailureDetector:
 
     def _warn_if_silent(self, member: Member, silent: float, lease: float) -> None:
         """Warn once about a silent member, after its liveness probe has had time to return."""
+        if member.is_relay and self._members.relays.stand_by:
+            return
         config = self._config
         found = "busy" if member.busy else "silent"
         grace = self._silence + (config.beat if member.hello.pulse else 0.0)

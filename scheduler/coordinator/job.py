@@ -12,6 +12,7 @@ from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.proto.control import (
+    ChooseRoute,
     Enter,
     Failed,
     Fingerprints,
@@ -57,6 +58,7 @@ class RunningJob:
             lambda: room(server.hello for server in members.servers.values()),
             lambda: relay_room(relay.hello for relay in members.relays.members.values()),
             lambda: self.plans.proposal or self.plans.current,
+            lambda fresh: self.plans.route.bypasses_relays(self.plans.current, fresh),
         )
         self.gathers = Gathers()
         self._stranded_saves = StrandedSaves(members, self.gathers, config.heartbeat)
@@ -80,6 +82,7 @@ class RunningJob:
             AtFence: self.plans.at_fence,
             Consumed: self.plans.consumed,
             Enter: self.plans.enter,
+            ChooseRoute: self.plans.route.request,
         }
 
     def resume(self, durable: DurableState) -> None:

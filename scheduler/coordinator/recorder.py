@@ -22,6 +22,7 @@ RECORDED_INCOMING: Final = frozenset(
         control.Hello,
         plans.PlanAck,
         control.Register,
+        control.ChooseRoute,
         control.Gather,
         control.WindowReport,
         plans.FenceAck,

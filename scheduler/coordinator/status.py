@@ -145,6 +145,7 @@ def _relay(member: Member, job: RunningJob | None, now: float) -> dict[str, Any]
         "index": member.rank,
         "address": member.hello.data,
         "ranks": ranks,
+        "stands_by": job is not None and bool(job.plans.current.direct),
         **_common(member, now),
     }
 

@@ -23,11 +23,12 @@ class Relays:
     """The coordinator's registry of relays, which sum a machine's tensors before the servers do.
 
     A relay runs as one or more processes (shards). ``members`` maps job-wide IDs to the current
-    ones.
+    ones. ``stand_by`` is set while the job's plan leaves them out (L6).
     """
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
+        self.stand_by = False
         self._numbers: dict[tuple[str, int], int] = {}  # by machine and shard
         self._vacant: dict[int, str] = {}  # machines of shards that the journal has as lost
 
@@ -57,6 +58,7 @@ class Relays:
         """Free the IDs of relay processes that are gone, in preparation for the next job."""
         self._numbers = {_shard_id(relay.hello): number for number, relay in self.members.items()}
         self._vacant.clear()
+        self.stand_by = False
 
     def describe_missing(self, workers: Iterable[Member]) -> Iterator[str]:
         """Describe each relay that workers wait for, because it or a shard of it is missing."""

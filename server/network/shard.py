@@ -9,6 +9,7 @@ servers take over (E4).
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 import os
@@ -347,6 +348,9 @@ class Shard:
             if isinstance(event, Reset):
                 self._workers.disconnect_all(now)
             self._step(event, now)
+            if isinstance(event, Reset) and protocol.stands_by:
+                self._memory.release()
+                gc.collect()  # the dropped sums are in cycles, and an idle process rarely collects
             if isinstance(event, Adopt):
                 if lack := open_files.limit_warning(len(event.plan.peers)):
                     log.warning("%s", lack)

@@ -33,6 +33,7 @@ IDLE_SHARD: Final = (
     "this relay shard is idle in job {!r}: several shards are used only while every worker of the "
     "job pushes to a relay (GRADSUM_LOCAL=relay)"
 )
+STANDS_BY: Final = "this relay stands by: the workers of job {!r} push straight to the servers"
 RELEASED: Final = "the coordinator has released this server"
 NOT_DRAINED: Final = "not drained: the job cannot move its slices; see the coordinator's log"
 WAITS: Final = "waits for a job"
@@ -67,6 +68,7 @@ class ServerProtocol(MemberProtocol):
         self.warnings: list[str] = []  # for the caller to log
         self.dump = ""  # why a flight record was requested
         self.state = ""  # reported to the agent
+        self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
         self._once = once
         self._start_timeout = start
         self._served = float("-inf")
@@ -147,7 +149,7 @@ class ServerProtocol(MemberProtocol):
     def _check_silence(self, welcome: control.Welcome, delay: float, now: float) -> None:
         if now - self.last_heard <= welcome.lease or delay >= welcome.lease / 2:
             return
-        if now - self._served <= welcome.lease:
+        if now - self._served <= welcome.lease or self.stands_by:  # its launcher stops it
             self._log_silence("the job continues without it", now)
         elif now - self.last_heard <= self.extend_timeout(welcome.lease):
             self._log_silence(f"the job waits for it, up to {self.patience:g} s", now)
@@ -173,7 +175,7 @@ class ServerProtocol(MemberProtocol):
         self.welcome, self.patience = None, 0.0
         self.hello = self.hello._replace(token=b"")
         self.last_heard = float("inf")
-        self._members = frozenset()
+        self._members, self.stands_by = frozenset(), False
         self.events.append(Reset())
 
     def receive(self, message: Any, epoch: int, table: int, now: float) -> None:
@@ -209,7 +211,7 @@ class ServerProtocol(MemberProtocol):
             case control.JobEnd():
                 self.over, self.patience = message, 0.0
                 self._reminder = Reminder()
-                self._members = frozenset()
+                self._members, self.stands_by = frozenset(), False
                 self.events.append(Reset())
                 self.notes.append(f"job {message.job!r} {'failed' if message.failed else 'ended'}")
             case control.Waiting() if message.text.startswith(UNREACHED):
@@ -239,6 +241,15 @@ class ServerProtocol(MemberProtocol):
         self._members = frozenset(message.members)
         event = place_in(message, welcome.incarnation)
         self._is_in_plan = event is not None
+        stood_by, self.stands_by = (
+            self.stands_by,
+            self.hello.role == "relay" and bool(message.direct),
+        )
+        if self.stands_by:
+            if not stood_by:  # from now on it keeps only the table
+                self.events.append(Reset())
+                self.notes.append(STANDS_BY.format(message.job))
+            return
         if event is None:
             if self.hello.role == "relay":  # until a worker of its machine joins the job
                 self.events.append(Reset())

@@ -162,9 +162,12 @@ class IOThread(threading.Thread):
 
     @property
     def relayed(self) -> bool:
-        """Whether this machine's ranks send to a relay, a local process that sums them first."""
+        """Whether this machine's ranks send to a relay, a local process that sums them first.
+
+        A relay that stands by counts too, since it returns before anything depends on it (L6).
+        """
         plan = None if self.core is None else self.core.plan
-        return plan is not None and plan.relayed
+        return plan is not None and (plan.relayed or self._job.rank in plan.message.direct)
 
     def transports(self) -> dict[int, str]:
         """Return the transport to each server: "shm" or "tcp"."""

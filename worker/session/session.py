@@ -23,9 +23,9 @@ from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER, MAX_TIMEOUT, PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
+from gradsum.scheduler.changes.relay_demand import is_lossy
 from gradsum.scheduler.members import reopening
 from gradsum.scheduler.plan import slicing
-from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
@@ -40,6 +40,7 @@ from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.drain import Drain
+from gradsum.worker.session.route_requests import RouteRequests
 from gradsum.worker.session.run_id import resolve_run_id
 from gradsum.worker.session.waits import Waits, describe_wait
 
@@ -102,6 +103,7 @@ class Session:
             unnamed=settings.unnamed,
             node_rank=settings.local_rank % settings.ranks_per_node,
             node_size=settings.ranks_per_node,
+            auto_relay=settings.has_auto_relay,
         )
         require_sendable(hello, "this worker's job name, rank or world size")
         self.protocol = WorkerProtocol(
@@ -121,6 +123,7 @@ class Session:
         )
         self.notes = self.job.notes
         self.drain = Drain(self.job, self.gather, settings)
+        self.routes = RouteRequests(settings, self.job, self.protocol, self.io_thread)
         self._lock = threading.Lock()
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
@@ -371,15 +374,17 @@ class Session:
         Raises MismatchError if ranks disagree, or NotBuilt if a policy is unsupported.
         """
         self.check()
-        core = self.io_thread.core
+        relayed = self.relayed
         for spec in specs:
-            require_valid(spec, None if core is None else core.plan)
+            require_valid(spec, relayed)
         keys: list[int] = []
         for start in range(0, max(len(specs), 1), REGISTER_BATCH):
             part = tuple(specs[start : start + REGISTER_BATCH])
             last = start + REGISTER_BATCH >= len(specs)
             message = control.Register(0, group, part, last, pool)
             keys += self._call(message, f"registering {len(part)} tensors")
+        if any(map(is_lossy, specs)) and not self.joined:
+            self.routes.require_relays()
         with self._lock:
             for key, spec in zip(keys, specs, strict=True):
                 self._specs[key] = spec, (spec.nbytes, spec.held)
@@ -673,7 +678,7 @@ def require_sendable(message: Any, what: str) -> None:
         raise UsageError(f"{what} cannot be sent: {error}", hint="pass plain numbers") from None
 
 
-def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
+def require_valid(spec: TensorSpec, relayed: bool) -> None:
     """Validate a tensor before registration.
 
     Raise NotBuilt for an unsupported policy, and UsageError for an invalid name or for compression
@@ -684,7 +689,7 @@ def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
     if wrong:
         raise UsageError(wrong, hint=NAME_HINT)
     form = form_of(spec.wire)
-    if form is None or plan is None or not plan.relayed:
+    if form is None or not relayed:
         return
     if form.feedback or form.momentum:
         raise UsageError(

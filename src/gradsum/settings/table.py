@@ -319,6 +319,12 @@ class Settings:
     )
 
     @property
+    def has_auto_relay(self) -> bool:
+        """Whether a worker has a relay only because ``local=auto`` has chosen one."""
+        is_from_launcher = self.auto_relay and self.origin("local") == "GRADSUM_LOCAL"
+        return self.local == "relay" and is_from_launcher
+
+    @property
     def ranks_per_node(self) -> int:
         """The number of workers that ``init_node_group`` puts into one process group."""
         return self.node_size or self.local_size

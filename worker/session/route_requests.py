@@ -1,0 +1,69 @@
+"""A worker's requests to push past the relays that ``local=auto`` has chosen, or to them (L6)."""
+
+from __future__ import annotations
+
+import logging
+
+from gradsum.errors import StallTimeout
+from gradsum.proto.control import ChooseRoute
+from gradsum.scheduler.changes.route_choice import DIRECT_TIMEOUT
+from gradsum.settings.table import Settings
+from gradsum.worker.network.io_thread import IOThread
+from gradsum.worker.network.job_state import JobState
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
+from gradsum.worker.protocol.core import Core
+from gradsum.worker.protocol.handle import Future
+
+log = logging.getLogger("gradsum.worker")
+
+
+class RouteRequests:
+    """Asks the coordinator for a route, and waits until this rank's plan has it."""
+
+    def __init__(
+        self, settings: Settings, job: JobState, protocol: WorkerProtocol, io_thread: IOThread
+    ) -> None:
+        self._stall_timeout = settings.stall_timeout
+        self._job = job
+        self._protocol = protocol
+        self._io_thread = io_thread
+        self._is_fixed = not settings.has_auto_relay  # this rank's route cannot change any more
+        self._has_asked = False  # for the direct route
+
+    def request_direct(self) -> None:
+        """Ask for a plan without relays, and wait a few seconds for it. Only the first call asks.
+
+        A rank that has not been admitted yet gets the route of the running job.
+        """
+        core = self._io_thread.core
+        plan = None if core is None else core.plan
+        if self._is_fixed or self._has_asked or plan is None or not plan.relayed:
+            return
+        self._has_asked = True
+        try:
+            self._job.wait(self._send(True, "leaving the relays"), DIRECT_TIMEOUT + 1.0)
+        except StallTimeout:
+            log.info("the coordinator does not answer; sums go through the relays for now")
+
+    def require_relays(self) -> None:
+        """Bring back relays that stand by, and keep them until the job ends.
+
+        Raises StallTimeout if they are not back within ``stall_timeout``.
+        """
+        if self._is_fixed or self._job.outside:
+            return
+        what = "bringing back the relays (GRADSUM_LOCAL=relay always keeps them)"
+        self._job.wait(self._send(False, what), self._stall_timeout)
+        adopted = self._job.create_future(what)  # the reply overtakes a plan that was lost
+        self._io_thread.watch(_has_relays_back, adopted)
+        self._job.wait(adopted, self._stall_timeout)
+        self._is_fixed = True
+
+    def _send(self, direct: bool, what: str) -> Future:
+        future = self._job.create_future(what)
+        self._io_thread.post(lambda now: self._protocol.ask(ChooseRoute(0, direct), future, now))
+        return future
+
+
+def _has_relays_back(core: Core) -> bool:
+    return core.plan is not None and not core.plan.message.direct
