@@ -169,6 +169,10 @@ class Session(Protocol):
     def relayed(self) -> bool:
         """Whether this machine's ranks send to a relay, a local process that sums them first."""
 
+    @property
+    def deterministic(self) -> bool:
+        """Whether the job adds in a fixed order."""
+
     def buffer(self, nbytes: int) -> memoryview:
         """Allocate memory for tensors to push, shared with servers on this host if possible."""
 

@@ -204,7 +204,7 @@ class NaiveSession:
         self.handles: list[NaiveHandle] = []
         self.steps = 0
         self.pack_bytes = cluster.settings.pack_bytes
-        self.sharing = self.relayed = False
+        self.sharing = self.relayed = self.deterministic = False
         self.notes: dict[str, Any] = {}
         self.trace: Any = None
         self.layout: Layout | None = None

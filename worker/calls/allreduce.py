@@ -31,6 +31,7 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.chunked_sums import HandleGroup, Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
@@ -80,7 +81,8 @@ class AllReduce:
         ``ranks`` lists the members in ascending order; an empty tuple means all workers.
         """
         self._client = client
-        self._group = group
+        self.name = group
+        self.ranks = ranks
         self._policy = Policy(ranks=ranks)
         self._calls: dict[tuple[torch.dtype, int], int] = {}
         self._names = 0
@@ -115,10 +117,18 @@ class AllReduce:
         return cls(client, f"{label} #{client.turn(label)}", chosen)
 
     @profiled("gradsum::push")
-    def begin(self, tensor: torch.Tensor, *, average: bool, staging: Staging | None = None) -> Sum:
+    def begin(
+        self,
+        tensor: torch.Tensor,
+        *,
+        average: bool,
+        staging: Staging | None = None,
+        series: Series | None = None,
+    ) -> Sum:
         """Start an in-place all-reduce. Do not access the tensor until its handle is done.
 
-        ``staging`` is the pool of pinned memory; it defaults to the process-wide one.
+        ``staging`` is the pool of pinned memory; it defaults to the process-wide one. A ``series``
+        runs the sum instead, and the caller must collect it.
         """
         if _thread.completing:
             raise UsageError(
@@ -135,7 +145,10 @@ class AllReduce:
         if self._ignores_compression and tensor.is_floating_point():
             self._ignores_compression = False
             warn_uncompressed(self._client)
-        return self._start(tensor, self._spec(tensor), average, staging)
+        spec = self._spec(tensor)
+        if series is not None:
+            return series.sum_in_place(tensor, spec, average=average, priority=HIGHEST_PRIORITY)
+        return self._start(tensor, spec, average, staging)
 
     def _start(
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
@@ -156,7 +169,7 @@ class AllReduce:
         kind = (tensor.dtype, tensor.numel())
         calls = self._calls[kind] = self._calls.get(kind, 0) + 1
         self._names += calls <= MAX_IN_FLIGHT
-        name = f"{self._group}/{dtype_name(tensor.dtype)}x{tensor.numel()}.{calls % MAX_IN_FLIGHT}"
+        name = f"{self.name}/{dtype_name(tensor.dtype)}x{tensor.numel()}.{calls % MAX_IN_FLIGHT}"
         spec = spec_of(name, require_dense(tensor, name), self._policy)
         return spec._replace(shape=(tensor.numel(),))
 
@@ -193,7 +206,8 @@ def future_of_all(
     accelerators: list[Any] = [device for device in dict.fromkeys(devices) if device.type != "cpu"]
     raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
     ended = itertools.count(1)
-    timer = next((h.timer for h in handles if isinstance(h, TimedHandle)), NULL_TIMER)
+    firsts = (h.handles[0] if isinstance(h, HandleGroup) else h for h in handles)
+    timer = next((h.timer for h in firsts if isinstance(h, TimedHandle)), NULL_TIMER)
     since = timer.clock()
 
     def complete() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Final
 
 from gradsum.scheduler.plan.table import TensorSpec
@@ -73,6 +74,23 @@ class MemoryReservation:
 
 class _Pools(dict[str, MemoryReservation]):
     """A job's reservations, by the name of the pool."""
+
+
+class _Registered(dict[str, Entry]):
+    """The entries that ``register_ahead`` has made, by name. They count toward no pool."""
+
+
+def register_ahead(client: Client, specs: Sequence[TensorSpec]) -> None:
+    """Register tensors in one request, so that ``enter_sum`` need not ask the coordinator."""
+    entries = client.enter(specs)
+    client.features.get(_Registered).update((entry.spec.name, entry) for entry in entries)
+
+
+def enter_sum(client: Client, spec: TensorSpec) -> Entry:
+    """Return the entry of a tensor, with server memory for its next sum."""
+    if spec.name in client.features.get(_Registered):
+        return client.enter([spec])[0]
+    return pool_of(client, spec).enter(spec)
 
 
 def pool_of(client: Client, spec: TensorSpec) -> MemoryReservation:

@@ -56,6 +56,24 @@ def is_inside_join(ddp: Any) -> bool:
     return bool(ddp._join_config.enable)
 
 
+@report_missing_names("torch")
+def read_bucket_bytes(ddp: Any) -> int:
+    """Return the bytes that the reducer itself all-reduces in a pass: 0 if it has a hook.
+
+    This takes the reducer's lock, which it holds while it starts a bucket.
+    """
+    if ddp.logger is None or getattr(ddp, "_use_python_reducer", False):
+        return 0
+    logged = ddp._get_ddp_logging_data()
+    return 0 if logged.get("comm_hook") else int(logged["total_parameter_size_bytes"])
+
+
+@report_missing_names("torch")
+def delays_buckets(ddp: Any) -> bool:
+    """Return whether the next pass is a static graph's first, whose buckets follow it."""
+    return bool(ddp.static_graph and not ddp._static_graph_delay_allreduce_enqueued)
+
+
 def divides_by_world_size(ddp: Any) -> bool:
     """Return False under ``join(divide_by_initial_world_size=False)``."""
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))

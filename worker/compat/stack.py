@@ -197,6 +197,21 @@ def find_fsdp_group() -> Any:
     return group if hasattr(group, "fsdp_params") else None
 
 
+def is_fsdp_result_read() -> bool:
+    """Return whether FSDP2 may divide the running all-reduce's result, or pass it to a hook."""
+    for frame in islice(_walk(), 2 * _DEPTH):
+        if frame.f_code.co_name == "foreach_reduce":
+            values = frame.f_locals
+            divides = values.get("postdivide_factor", 0) not in (None, 1)
+            return divides or values.get("all_reduce_hook") is not None
+    return True
+
+
+def is_called_by_autograd() -> bool:
+    """Return whether C++ code of a backward pass, such as DDP's reducer, has called the backend."""
+    return calling_module() in ("", "torch.autograd", "torch.autograd.graph")
+
+
 def is_called_by_powersgd() -> bool:
     """Return whether one of torch's PowerSGD hooks has called the running collective."""
     return POWERSGD in sys.modules and calling_module(_WRAPPERS_AND_C10D) == POWERSGD

@@ -86,7 +86,7 @@ class LocalSession:
     alone = True
     pack_bytes = 0
     layout = None
-    sharing = relayed = False
+    sharing = relayed = deterministic = False
     elastic = False
     ranks = (0,)
 

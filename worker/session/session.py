@@ -653,6 +653,11 @@ class Session:
     def relayed(self) -> bool:
         return self.io_thread.relayed
 
+    @property
+    def deterministic(self) -> bool:
+        plan = None if self.io_thread.core is None else self.io_thread.core.plan
+        return plan is not None and plan.message.deterministic
+
     def buffer(self, nbytes: int) -> memoryview:
         return self.memory.allocate(nbytes)
 

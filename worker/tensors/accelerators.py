@@ -39,6 +39,15 @@ def has_streams(device: torch.device) -> bool:
     return _has_streams(device.type)
 
 
+def is_capturing(device: torch.device) -> bool:
+    """Return whether the calling thread is capturing a graph on the device's current stream."""
+    module = get_module(device.type)
+    if not has_streams(device) or not hasattr(module, "is_current_stream_capturing"):
+        return False
+    with module.device(device):
+        return bool(module.is_current_stream_capturing())
+
+
 def find_accelerator_type() -> str | None:
     """Return the type of this machine's accelerators with streams, without creating a context."""
     for name in (get_custom_device_type(), "cuda", "xpu"):

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import torch
 
+from gradsum.errors import UsageError
 from gradsum.worker.compat.tensors import toggle_negation
 from gradsum.worker.interfaces import COMPLETION_THREAD, IO_THREAD
 from gradsum.worker.protocol.rounds import Ready
@@ -28,6 +29,8 @@ from gradsum.worker.tensors import accelerators
 
 CODING_THREAD: Final = "gradsum-coding"
 """The name of the thread that launches the kernels of codings."""
+
+_OWN_THREADS: Final = (IO_THREAD, COMPLETION_THREAD, CODING_THREAD)
 
 RELAXED: Final = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED"""
@@ -68,12 +71,30 @@ class Lanes:
         self._module = module = accelerators.get_module(device.type)
         self._out, self._in = module.Stream(device), module.Stream(device)
 
+    @property
+    def device(self) -> torch.device:
+        return self._device
+
     def allocate_pinned(self, nbytes: int) -> torch.Tensor:
         """Allocate ``nbytes`` of uninitialized pinned host memory."""
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
+    def require_no_capture(self, name: str = "") -> None:
+        """Raise UsageError if a thread of the program is capturing a graph on this device."""
+        if threading.current_thread().name in _OWN_THREADS:
+            return
+        if accelerators.is_capturing(self._device):
+            raise UsageError(
+                f"{f'tensor {name!r}' if name else 'a tensor'} cannot be sent within the capture "
+                "of a CUDA graph: a replay would not send it, and no NCCL group has all its ranks",
+                tensor=name or None,
+                hint="sum outside of the graph, as with torch.cuda.make_graphed_callables(), or "
+                "use uncompressed DistributedDataParallel with an NCCL group of all workers",
+            )
+
     def record_event(self) -> DeviceEvent:
-        """Record an event on the calling thread's current stream."""
+        """Record an event on the calling thread's current stream, which must not be capturing."""
+        self.require_no_capture()
         return DeviceEvent(self._device, self._module.current_stream(self._device).record_event())
 
     def run_outbound(
@@ -167,7 +188,7 @@ def _set_thread_device(device: torch.device) -> None:
     """Set the current device on gradsum's own threads. Do nothing on user threads."""
     if getattr(_thread, "device", None) == device:
         return
-    if threading.current_thread().name in (IO_THREAD, COMPLETION_THREAD, CODING_THREAD):
+    if threading.current_thread().name in _OWN_THREADS:
         accelerators.get_module(device.type).set_device(device)
         if device.type == "cuda":
             _allow_captures()

@@ -73,11 +73,13 @@ def stage_tensor(
         coder: The tensor's encoder, if it is compressed.
         relayed: Send float32, because a relay compresses the machine's sum.
     """
+    lanes = devices.lanes_of(tensor.device)
+    if lanes is not None:
+        lanes.require_no_capture(spec.name)
     if coder is not None:
         return attach_push(
             *_stage_coded(tensor, spec, target, average, staging, coder, version, relayed)
         )
-    lanes = devices.lanes_of(tensor.device)
     if lanes is None:
         created = target if isinstance(target, torch.Tensor) else target()  # a sum is certain
         sink = TensorSink(created, spec.wire, average)

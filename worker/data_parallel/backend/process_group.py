@@ -5,7 +5,9 @@
 - The service knows a group's ranks only if torch's world is the whole job. Otherwise it is not
   used.
 - With ``GRADSUM_LOCAL=group`` a group is summed inside each machine first, if it has equally many
-  ranks on each. On GPUs a call then blocks until the sum has arrived.
+  ranks on each. On GPUs a call then blocks until the sum has arrived, unless it is a bucket of DDP.
+- With NCCL, the calls of DDP and FSDP2 have a path of their own (model_calls.py), and NCCL runs the
+  sums within the capture of a CUDA graph.
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
 - For accelerators other than GPUs, Gloo works on host copies.
@@ -61,12 +63,20 @@ from gradsum.worker.data_parallel.backend.comparison import Comparison, Route
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
+from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import Timeouts, read_timeout
-from gradsum.worker.data_parallel.backend.work import ChainedWork, PendingSums, adapt_work
-from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
+from gradsum.worker.data_parallel.backend.work import (
+    ChainedWork,
+    HandledWork,
+    PendingSums,
+    SumWork,
+    adapt_work,
+)
+from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
+from gradsum.worker.data_parallel.graph_capture import announce_captured_sums
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.exchange.gloo import connect, connect_in_background
@@ -75,7 +85,7 @@ from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.steps.traffic import traffic
-from gradsum.worker.tensors.accelerators import find_accelerator_type
+from gradsum.worker.tensors.accelerators import find_accelerator_type, is_capturing
 from gradsum.worker.tensors.wire_bytes import borrow_memory
 
 _ROUTES: Final = {
@@ -176,6 +186,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.job_start: JobStart | None = None
         self.drift: GroupChecks | None = None
         self.route: Route | None = None
+        self._models: ModelCalls | None = None
+        self._announce_capture: Callable[[], None] = lambda: None
         self.features: Registry | None = None
         self._excluded_devices = {"meta", *excluded_devices}
         self._coalescing = False
@@ -193,6 +205,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Give futures ``limit`` seconds, and report stalled calls and unencrypted gradients."""
         session = client.session
         self._timeouts, self._limit = client.features.find(Timeouts), limit
+        if self.has_nccl and self._sums is not None and self.size() > 1:
+            self._models = ModelCalls(client, self._sums, self._store)
+            watch_forwards(self, self._models.begin_forward)
+            self._announce_capture = partial(announce_captured_sums, client, self.rank())
         if self.size() > 1:
             is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
             is_strict = session.settings.drop_in or is_debugged
@@ -247,6 +263,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             getattr(opts, "reduceOp", opts),
             getattr(opts, "timeout", given.get("timeout")),
         )
+        if self._is_captured(listed):
+            return _call(self._plain.allreduce, "allreduce", args, kwargs)
         if self.drift is not None:
             self.drift.count_all_reduce()
             if is_in_backward() and (shards := find_fsdp_group()):
@@ -254,7 +272,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._inspect_gradients(listed)
         traffic.count_all_reduce(listed)
         # Several tensors in one call are also added to each other.
-        work = self._start_sums(listed, op, timeout) if len(listed) == 1 else None
+        work = self._start_single_sum(listed[0], op, timeout) if len(listed) == 1 else None
         if work is None and any(op == each for each in _SUMS):
             self._report_plaintext("all_reduce", listed)
         work = work or _call(self._choose_group(listed, op).allreduce, "allreduce", args, kwargs)
@@ -270,12 +288,35 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
+        if self._is_captured(tensors):
+            return _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
         self._inspect_gradients(tensors)
         traffic.count_all_reduce(tensors)
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
         if work is None and any(opts.reduceOp == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
         return work or _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
+
+    def _is_captured(self, tensors: list[torch.Tensor]) -> bool:
+        """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
+        is_captured = self.has_nccl and any(t.is_cuda and is_capturing(t.device) for t in tensors)
+        if is_captured:
+            self._announce_capture()
+        return is_captured
+
+    def _start_single_sum(self, tensor: torch.Tensor, op: Any, timeout: timedelta | None) -> Any:
+        """Like ``_start_sums``, but do not hold up the backward pass of DDP or FSDP2."""
+        models = self._models
+        caller = None if models is None else models.find_caller(tensor)
+        work = self._start_sums([tensor], op, timeout, caller)
+        if models is None or caller is None:
+            return work
+        if caller.shards is None:
+            models.end_bucket(caller)
+        elif isinstance(work, SumWork):
+            models.defer_shards(caller, tensor, work.wait)
+            return HandledWork()
+        return work
 
     def _inspect_gradients(self, tensors: list[torch.Tensor]) -> None:
         """Record a sum within a backward pass, and show its inputs to ``nan_guard``."""
@@ -284,7 +325,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if guard := self.features.find(NanGuard):
                 guard.inspect_contribution(tensors)
 
-    def _start_sums(self, tensors: list[torch.Tensor], op: Any, timeout: timedelta | None) -> Any:
+    def _start_sums(
+        self,
+        tensors: list[torch.Tensor],
+        op: Any,
+        timeout: timedelta | None,
+        caller: Caller | None = None,
+    ) -> Any:
         """Start an all-reduce on the servers and return its Work, or None if it is unsupported."""
         sums, average = self._sums, op == ReduceOp.AVG
         if sums is None or self._coalescing or not tensors or not (average or op == ReduceOp.SUM):
@@ -304,7 +351,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._monitor is not None:
             self._monitor.require_agreement()
         traffic.count_served(tensors)
-        started = [sums.begin(borrow_memory(t), average=average) for t in tensors]
+        series = None
+        if caller is not None and self._models is not None:
+            series = self._models.find_series(caller, tensors[0], limit)
+        started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor
         work = self._pending.create_work(started, timeout, limit)

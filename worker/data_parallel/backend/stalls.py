@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from gradsum.errors import GradsumError, MismatchError
+from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.backend.work import PendingSums, SumWork
 from gradsum.worker.interfaces import Session
@@ -99,7 +100,7 @@ class StallMonitor:
         if self._store.check([_VERDICT]):
             self._error = MismatchError(self._store.get(_VERDICT).decode(), hint=_HINT)
             for _, each, _ in calls:
-                if isinstance(each.handle, Handle):
+                if isinstance(each.handle, Handle | HandleGroup):
                     each.handle.finish(self._error)
                 else:  # a sum within the machine cannot fail on its own
                     self._session.fail(self._error)

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from gradsum.worker.calls.allreduce import future_of_all
+from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import create_native_work
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
@@ -122,7 +123,7 @@ class PendingSums:
         ``timeout`` applies to its ``wait``, and ``limit``, in seconds, to its future.
         """
         for started in sums:
-            if isinstance(started.handle, Handle):
+            if isinstance(started.handle, Handle | HandleGroup):
                 started.handle.set_timeout(limit)
         while (oldest := self._get_oldest()) and oldest[1].is_completed():
             self._remove(oldest[0])
@@ -189,6 +190,13 @@ class _Outputs:
     def are_written(self) -> bool:
         """Return whether the device copies started by ``finish`` have completed."""
         return all(end.done() for _, end, _ in self._copies)
+
+
+class HandledWork(_PythonWork):
+    """The Work of an all-reduce for which the backend itself waits in time."""
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        return True
 
 
 class ChainedWork(_PythonWork):

@@ -7,8 +7,8 @@
 - A model whose process group is one node has the hook of node_hook.py instead.
 - DDP's other communication (buffers, unused parameters) stays on the model's process group.
 - With hierarchical reduction, ranks collect the results once the last bucket has started. On GPUs
-  the hook blocks for them, so that all ranks launch NCCL kernels in the same order, including those
-  that DDP uses next to find unused parameters.
+  that blocks, so it is left to the end of the backward pass where all ranks can do so. They then
+  launch NCCL kernels in the same order, including those that DDP uses to find unused parameters.
 
 This module does not import ``annotations``: torch compares a hook's annotations with its own types.
 """
@@ -19,15 +19,17 @@ from collections.abc import Callable
 
 import torch
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.allreduce import future_of_all
+from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.compat.autograd import call_after_backward, is_in_backward
-from gradsum.worker.compat.ddp import get_comm_hooks
+from gradsum.worker.compat.autograd import call_after_backward, get_running_node, is_in_backward
+from gradsum.worker.compat.ddp import get_comm_hooks, is_inside_join
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.modules import plain_name
 from gradsum.worker.compat.profiler import profiled
@@ -39,6 +41,14 @@ from gradsum.worker.data_parallel.ddp.node_models import describe_node
 from gradsum.worker.data_parallel.ddp.parameter_units import name_bucket
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
+from gradsum.worker.data_parallel.graph_capture import announce_captured_sums
+from gradsum.worker.data_parallel.hierarchical.choice import (
+    choose_group_series,
+    choose_series,
+    has_nccl,
+)
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
+from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum, sums_by_machine
 from gradsum.worker.features.conflicts import (
     NODES,
@@ -50,6 +60,7 @@ from gradsum.worker.features.conflicts import (
 )
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parallel_models import ParallelModels
+from gradsum.worker.tensors.accelerators import is_capturing
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
@@ -80,10 +91,19 @@ class BucketSums:
         self._model = weakref.ref(model)
         self._names = {id(p): plain_name(name) for name, p in model.module.named_parameters()}
         device = next(p.device for p in model.module.parameters() if p.requires_grad)
-        self._machine = sums_by_machine(client, device)
         self._skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
+        self._has_nccl = has_nccl(model.process_group)
+        is_plain = not compressor.coding and compressor.wire is None
+        self._can_capture = self._has_nccl and is_plain and not sparse_gradients
+        machine = None if is_plain else sums_by_machine(client, device)
+        self._machine: Series | None = machine
+        if is_plain and (ranks := group_by_machine(client, device)) is not None:
+            self._machine = choose_group_series(client, ranks, device)
+        elif is_plain and self._has_nccl and client.session.size > 1:
+            may_reduce = not sparse_gradients
+            self._machine = choose_series(client, self._group, (), device, may_reduce=may_reduce)
         self._coded = (
-            CodedBuckets(client, model, compressor, self._machine, self._group, self._names)
+            CodedBuckets(client, model, compressor, machine, self._group, self._names)
             if compressor.coding
             else None
         )
@@ -93,7 +113,11 @@ class BucketSums:
         """Start averaging a gradient bucket in place, and return a future of the result."""
         session = self._client.session
         session.check()
-        require_static_divisor(self._model())
+        model = self._model()
+        require_static_divisor(model)
+        if self._can_capture and model is not None and is_capturing(bucket.buffer().device):
+            announce_captured_sums(self._client, session.rank)
+            return allreduce_hook(model.process_group, bucket)
         self._drift.count_all_reduce()
         if self._last_index is None or bucket.index() <= self._last_index:
             self._collect()  # leftovers of a backward pass that failed on all ranks
@@ -110,16 +134,22 @@ class BucketSums:
                 return self._sparse.average(f"{self._group}/{table}", given, -bucket.index())
             sparse.hint_dense_conversion(self._client, table, given)
         sums, finish = self._begin_sums(bucket, given.to_dense())
-        if bucket.is_last():
+        if bucket.is_last() and not self._can_defer(model):
             self._collect()
-        elif self._skips_buckets and is_in_backward():
-            # The last bucket may never come. DDP waits in a callback that it queues later.
+        elif bucket.is_last() or (self._skips_buckets and is_in_backward()):
+            # DDP waits in a callback that it queues later. If it skips buckets, none may be last.
             call_after_backward(self._collect)
 
         def result() -> torch.Tensor:  # torch expects the layout that it passed in
             return finish().to_sparse(given.sparse_dim()) if given.is_sparse else finish()
 
         return future_of_all([started.handle for started in sums], result, [given.device])
+
+    def _can_defer(self, model: DistributedDataParallel | None) -> bool:
+        """Return whether all ranks are in a backward pass, and DDP waits only at its end."""
+        if not isinstance(self._machine, GpuSums) or model is None or is_inside_join(model):
+            return False
+        return is_in_backward() and get_running_node() is not None
 
     @untraced
     def _collect(self) -> None:

@@ -13,9 +13,8 @@ the ranks that have it.
 
 from __future__ import annotations
 
-import weakref
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
@@ -23,27 +22,26 @@ from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.agreement import require_equal
 from gradsum.worker.calls.allreduce import AllReduce, warn_uncompressed
+from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.compat.autograd import (
-    call_after_backward,
-    get_backward_id,
-    has_accumulation_hooks,
-)
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard, is_fsdp_module, list_shards
 from gradsum.worker.compat.modules import plain_name
-from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.ddp import node_models
 from gradsum.worker.data_parallel.ddp.accumulated_shards import AccumulatedShards
+from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
+from gradsum.worker.data_parallel.hierarchical.choice import choose_node_series, choose_series
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
 from gradsum.worker.features.conflicts import FSDP, require_compatible
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.events import observe_scalers
 from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.steps.outcomes import OutcomeCheck
+from gradsum.worker.tensors.accelerators import get_module
 from gradsum.worker.tensors.host_buffers import Staging
+from gradsum.worker.tensors.lanes import lanes_of
 from gradsum.worker.tensors.wire_bytes import spec_of
 
 if TYPE_CHECKING:
@@ -67,9 +65,8 @@ def attach(client: Client, model: torch.nn.Module) -> None:
     hooks, groups = ShardSums(client), _groups(client, model)
     module: Any
     for module in filter(is_fsdp_module, model.modules()):
-        sums = groups.get(_mesh(module))
-        if sums is not None:
-            hooks.attach(module, sums)
+        if (found := groups.get(_mesh(module))) is not None:
+            hooks.attach(module, *found)
 
 
 def _mesh(module: Any) -> Any:
@@ -80,14 +77,16 @@ def _mesh(module: Any) -> Any:
     return next(meshes, None)
 
 
-def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | None]:
+def _groups(
+    client: Client, model: torch.nn.Module
+) -> dict[Any, tuple[AllReduce, Series | None] | None]:
     """Return, for each device mesh, an all-reduce among the ranks that hold this rank's shard.
 
-    The value is None if no other rank holds it.
+    It comes with its series, on devices. The value is None if no other rank holds the shard.
     """
     session = client.session
     meshes = list(dict.fromkeys(map(_mesh, filter(is_fsdp_module, model.modules()))))
-    groups: dict[Any, AllReduce | None] = {}
+    groups: dict[Any, tuple[AllReduce, Series | None] | None] = {}
     for mesh in filter(None, meshes):
         require_equal(
             session,
@@ -95,12 +94,27 @@ def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | Non
             {"a node shards the model over a mesh of another shape": str(list(mesh.shape))},
             hint="sums between nodes need the same number of ranks in each node",
         )
-        seen = session.gather("fsdp coordinates", list(mesh.get_coordinate() or []))
-        ranks = [rank for rank in sorted(seen) if seen[rank] == seen[session.rank]]
-        groups[mesh] = AllReduce.among(client, ranks, "fsdp") if len(ranks) > 1 else None
+        own = list(mesh.get_coordinate() or []), mesh.device_type
+        seen = session.gather("fsdp coordinates", own)
+        ranks = [rank for rank in sorted(seen) if seen[rank][0] == seen[session.rank][0]]
+        groups[mesh] = None
+        if len(ranks) > 1:
+            sums, series = AllReduce.among(client, ranks, "fsdp"), None
+            if all(seen[rank][1] != "cpu" for rank in ranks):
+                series = choose_series(
+                    client, sums.name, sums.ranks, _find_device(mesh), may_reduce=False
+                )
+            groups[mesh] = sums, series
     if not groups:
         _refuse_unsharded()
     return groups
+
+
+def _find_device(mesh: Any) -> torch.device:
+    """Return the device on which FSDP reduces gradients, also if it offloads the parameters."""
+    if mesh.device_type == "cpu":
+        return torch.device("cpu")
+    return torch.device(mesh.device_type, get_module(mesh.device_type).current_device())
 
 
 def _refuse_unsharded() -> NoReturn:
@@ -147,8 +161,10 @@ def _attach_on_node(client: Client, node: Node, model: torch.nn.Module) -> None:
         client, group, model, lambda: [pair for m in modules.values() for pair in list_shards(m)]
     )
     hooks = ShardSums(client, AccumulatedShards(client, node, group, shards), outcomes)
+    device = _find_device(mesh)
+    series = choose_node_series(client, node, group, device, is_sharded=True, is_dense=True)
     for name, module in modules.items():
-        hooks.attach(module, _ModuleSums(client, node, f"{group}/{name or 'root'}"), name)
+        hooks.attach(module, _ModuleSums(client, node, f"{group}/{name or 'root'}"), series, name)
 
 
 class _ModuleSums:
@@ -159,45 +175,16 @@ class _ModuleSums:
         self._name = f"{name}/{node.local_rank}"
         self._policy = Policy(ranks=node.column)
 
-    def begin(self, tensor: torch.Tensor, *, average: bool, staging: Staging) -> Sum:
+    def begin(
+        self, tensor: torch.Tensor, *, average: bool, staging: Staging, series: Series | None
+    ) -> Sum:
         """Start an in-place sum. Its length depends on which parameters have gradients."""
         spec = spec_of(f"{self._name} x{tensor.numel()}", tensor, self._policy)
-        return begin_sum(None, self._client, tensor, spec, staging=staging, average=average)
-
-
-class _HookCall(NamedTuple):
-    """One all-reduce hook call. ``version`` is the buffer's version counter when it returned."""
-
-    module: Any
-    sum: Sum
-    version: int
-    waits: bool
-
-
-class _BackwardPass:
-    """The hook calls of one backward pass, which activation checkpointing may nest in another.
-
-    Only autograd references it, so it is freed if the pass fails.
-    """
-
-    def __init__(self) -> None:
-        self.calls: list[_HookCall] = []
+        return begin_sum(series, self._client, tensor, spec, staging=staging, average=average)
 
 
 class ShardSums:
-    """Starts one all-reduce per FSDP module, and waits for them at the end of the backward pass.
-
-    FSDP calls the hook on the thread that launches the backward pass, so blocking there would
-    prevent communication from overlapping with computation.
-
-    - If FSDP's gradients are views of the hook's buffer, the average can be written later. The
-      first backward pass blocks in every hook and detects where this is true. It is not with CPU
-      offloading, or if FSDP casts or divides after the hook.
-    - The hook also blocks if FSDP reads the result immediately, to accumulate it or to call a user
-      hook.
-    - The final wait follows FSDP's own end-of-backward work: autograd runs callbacks in
-      registration order, and FSDP registers first.
-    """
+    """Starts one all-reduce per FSDP module, and waits for them as late as it can."""
 
     def __init__(
         self,
@@ -210,12 +197,16 @@ class ShardSums:
         self._outcomes = outcomes
         self._drift = GroupChecks(client, f"fsdp{client.turn('fsdp drift')}")
         self._first: Any = None
-        self._passes: weakref.WeakValueDictionary[int, _BackwardPass] = (
-            weakref.WeakValueDictionary()
-        )
-        self._direct: set[Any] = set()  # modules whose gradients are views of the summed memory
+        remedy = "call gradsum.torch.attach(model) again after you change FSDP's settings"
+        self._deferred = DeferredShards(remedy, outcomes.end_pass if outcomes else lambda: None)
 
-    def attach(self, module: FSDPModule, sums: AllReduce | _ModuleSums, name: str = "") -> None:
+    def attach(
+        self,
+        module: FSDPModule,
+        sums: AllReduce | _ModuleSums,
+        series: Series | None,
+        name: str = "",
+    ) -> None:
         """Register a hook that averages the gradients that ``module`` manages directly."""
 
         staging = Staging()
@@ -224,6 +215,8 @@ class ShardSums:
         def hook(gradient: torch.Tensor) -> None:
             session = self._client.session
             session.check()
+            if (lanes := lanes_of(gradient.device)) is not None:
+                lanes.require_no_capture(name or type(module).__name__)
             self._first = self._first or module
             if module is self._first:
                 session.mark_step()
@@ -237,56 +230,11 @@ class ShardSums:
             if self._outcomes is not None:
                 self._outcomes.add_gradient(gradient)
             if gradient.numel():
-                self._sum(module, sums.begin(gradient, average=True, staging=staging))
+                started = sums.begin(gradient, average=True, staging=staging, series=series)
+                self._deferred.add_sum(module, gradient, partial(self._finish, started))
 
         module.set_all_reduce_hook(hook)
 
-    def _sum(self, module: FSDPModule, started: Sum) -> None:
-        task = get_backward_id()
-        running = self._passes.get(task)
-        if running is None and task != -1:
-            running = self._passes[task] = _BackwardPass()
-            finish = partial(self._finish, running)
-            call_after_backward(finish)
-        waits = running is None or module not in self._direct or not _only_stores_gradients(module)
-        if waits:
-            self._await(started)
-            started.finish()
-        if running is not None:
-            running.calls.append(_HookCall(module, started, get_version(started.tensor), waits))
-
-    def _await(self, started: Sum) -> None:
+    def _finish(self, started: Sum) -> None:
         started.handle.wait(self._client.session.settings.stall_timeout)
-
-    @untraced
-    def _finish(self, ended: _BackwardPass) -> None:
-        """Wait for the outstanding all-reduces of a backward pass, and write their results."""
-        if self._outcomes is not None:
-            self._outcomes.end_pass()
-        late = [call for call in ended.calls if not call.waits]
-        for call in late:
-            self._await(call.sum)
-        for call in late:
-            call.sum.finish()
-        for module, started, version, waits in ended.calls:
-            if get_version(started.tensor) == version and _are_views_of(module, started.tensor):
-                self._direct.add(module)
-            elif not waits:
-                raise UsageError(
-                    "FSDP has changed how it computes gradients since the last backward pass",
-                    hint="call gradsum.torch.attach(model) again after you change FSDP's settings",
-                )
-
-
-def _only_stores_gradients(module: Any) -> bool:
-    """Return whether FSDP will store the next gradients without accumulating or running hooks."""
-    return all(p.grad is None and not has_accumulation_hooks(p) for _, p in list_shards(module))
-
-
-def _are_views_of(module: Any, memory: torch.Tensor) -> bool:
-    """Return whether all gradients of a module are views of ``memory``."""
-    gradients = [p.grad for _, p in list_shards(module) if p.grad is not None]
-    address = memory.untyped_storage().data_ptr()
-    return bool(gradients) and all(
-        get_local_shard(grad).untyped_storage().data_ptr() == address for grad in gradients
-    )
+        started.finish()

@@ -18,6 +18,7 @@ import torch
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
+from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.autograd import call_after_backward, is_in_backward
@@ -34,6 +35,9 @@ from gradsum.worker.data_parallel.ddp.parameter_units import Unit, Units
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.ddp.unused_gradients import UnusedGradients
+from gradsum.worker.data_parallel.hierarchical.choice import choose_group_series, choose_node_series
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
+from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     Prepare,
     begin_sum,
@@ -43,6 +47,7 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.outcomes import OutcomeCheck
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.lanes import lanes_of
 
 
 @dataclass
@@ -77,7 +82,12 @@ class NodeSums:
         parameters, buffers = list_replicated(model)
         trained = [p for _, p in parameters if p.requires_grad]
         node_models.require_node_group(node, model.process_group, trained[0].device)
-        self._machine = sums_by_machine(client, trained[0].device)
+        device = trained[0].device
+        is_plain = not compressor.coding and compressor.wire is None
+        machine = None if is_plain else sums_by_machine(client, device)
+        self._machine: Series | None = machine
+        if is_plain and (ranks := group_by_machine(client, device)) is not None:
+            self._machine = choose_group_series(client, ranks, device)
         options = model.find_unused_parameters, self._is_static, sparse_gradients
         node_models.require_same_model(
             client,
@@ -90,6 +100,10 @@ class NodeSums:
                 *((n, p.dtype, p.shape, p.stride(), p.requires_grad) for n, p in parameters),
             ],
         )
+        if is_plain and self._machine is None:
+            self._machine = choose_node_series(
+                client, node, group, device, is_sharded=False, is_dense=not sparse_gradients
+            )
         kinds = [
             [(n, p.detach()) for n, p in parameters if p.requires_grad == t] for t in (True, False)
         ]
@@ -99,7 +113,7 @@ class NodeSums:
         named = [(plain_name(name), p) for name, p in model.module.named_parameters()]
         self._outcomes = OutcomeCheck(client, group, model, named.copy)
         self._coded = (
-            CodedBuckets(client, model, compressor, self._machine, group, self._names)
+            CodedBuckets(client, model, compressor, machine, group, self._names)
             if compressor.coding
             else None
         )
@@ -123,6 +137,8 @@ class NodeSums:
         """Start averaging a gradient bucket in place, and return a future of the result."""
         session = self._client.session
         session.check()
+        if (lanes := lanes_of(bucket.buffer().device)) is not None:
+            lanes.require_no_capture(self._names[id(bucket.parameters()[0])])
         if bucket.index() == 0:
             self._begin_pass()
         if session.settings.nan_guard:
@@ -211,7 +227,7 @@ class NodeSums:
             self._begin(unit, unit.tensor)
         if self._unused is not None:
             self._pass.sums.append(self._unused.begin_sum())
-        if self._machine is not None:
+        if self._machine is not None and not isinstance(self._machine, GpuSums):
             self._machine.collect()
         # DDP queues its callback after this one, but a static graph's first pass waits at once.
         if is_in_backward() and not self._is_static:
@@ -222,6 +238,8 @@ class NodeSums:
     @untraced
     def _finish(self) -> None:
         ended, self._pass = self._pass, _Pass()
+        if isinstance(self._machine, GpuSums):  # this blocks
+            self._machine.collect()
         for started in ended.sums:
             started.handle.wait()
         for started in ended.sums:

@@ -22,6 +22,7 @@ from gradsum.worker.compat.ddp import get_comm_hooks
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import list_shards
 from gradsum.worker.steps.drift import DriftCheck, is_enabled
+from gradsum.worker.tensors.accelerators import is_capturing
 
 _AVERAGING_HOOKS: Final = tuple(
     f"torch.distributed.algorithms.ddp_comm_hooks.{name}"
@@ -109,13 +110,26 @@ class GroupChecks:
 
 
 _followed: Final[weakref.WeakKeyDictionary[Any, GroupChecks]] = weakref.WeakKeyDictionary()
+_listeners: weakref.WeakKeyDictionary[Any, Callable[[Any], None]] = weakref.WeakKeyDictionary()
+
+
+def watch_forwards(group: Any, listener: Callable[[Any], None]) -> None:
+    """Call ``listener`` with each DDP model of a group that starts a pass with gradients."""
+    _listeners[group] = listener
+    patches.DDP_BEGIN_STEP.install(_before_forward)
+
+
+def _is_capturing(ddp: Any) -> bool:
+    return ddp.device_type != "cpu" and is_capturing(ddp.device)
 
 
 @untraced
 def _before_forward(original: Callable[..., Any], ddp: Any) -> Any:
     if torch.is_grad_enabled():
+        if (listener := _listeners.get(ddp.process_group)) is not None:
+            listener(ddp)
         checks = _followed.get(ddp) or _followed.get(ddp.process_group)
-        if checks is not None:
+        if checks is not None and not _is_capturing(ddp):
             checks.begin_forward(ddp)
     return original(ddp)
 

@@ -10,6 +10,8 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import Store
+from gradsum.worker.data_parallel.hierarchical.choice import choose_group_series
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import (
     MachineRanks,
     can_sum_on,
@@ -19,7 +21,6 @@ from gradsum.worker.data_parallel.hierarchical.ranks import (
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     TwoLevelSums,
     begin_sum,
-    sums_of,
 )
 from gradsum.worker.tensors.accelerators import identify_gpu
 from gradsum.worker.tensors.host_buffers import Staging
@@ -32,9 +33,15 @@ class MachineAllReduce(AllReduce):
         """Set the group's ranks by machine, and a rendezvous store that is private to the group."""
         self._ranks = ranks
         self._store = store
-        self._machine: dict[torch.device, TwoLevelSums | None] = {}
+        self._machine: dict[torch.device, GpuSums | TwoLevelSums | None] = {}
 
-    def _open(self, device: torch.device) -> TwoLevelSums | None:
+    def open_device(self, device: torch.device) -> GpuSums | TwoLevelSums | None:
+        """Return the series of a device, or None. Collective at first: all make the same calls."""
+        if device not in self._machine:
+            self._machine[device] = self._open(device)
+        return self._machine[device]
+
+    def _open(self, device: torch.device) -> GpuSums | TwoLevelSums | None:
         """Set up the sums of a device, or return None if they go directly to the servers."""
         if not can_sum_on(device):
             warn_direct_sums(self._ranks.rank, device.type)
@@ -43,14 +50,12 @@ class MachineAllReduce(AllReduce):
             self._store.set(f"gpu of {self._ranks.rank}", gpu)
             gpus = {rank: self._store.get(f"gpu of {rank}").decode() for rank in self._ranks.here}
             require_own_gpus(gpus, socket.gethostname())
-        return sums_of(self._client, self._ranks, device, self._store)
+        return choose_group_series(self._client, self._ranks, device, self._store)
 
     def _start(
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
     ) -> Sum:
-        if tensor.device not in self._machine:  # collective: all ranks make the same calls
-            self._machine[tensor.device] = self._open(tensor.device)
-        sums = self._machine[tensor.device]
+        sums = self.open_device(tensor.device)
         if sums is None:
             return super()._start(tensor, spec, average, staging)
         started = begin_sum(sums, self._client, tensor, spec, staging=staging, average=average)

@@ -44,7 +44,7 @@ class Collectives(Resource):
     """Reduce-scatter and all-gather among the ranks of this machine.
 
     All of them create it together and make the same calls in the same order. Tensors are flat, and
-    their length is a multiple of ``size``.
+    unless a method says otherwise, their length is a multiple of ``size``.
     """
 
     _aborting: threading.Thread | None = None
@@ -123,6 +123,34 @@ class Collectives(Resource):
         else:  # Gloo's reduce-scatter is only an all-reduce plus copies
             work = self._sums.allreduce([flat])
         return work  # type: ignore[no-any-return]
+
+    def reduce_in_place(self, flat: torch.Tensor) -> dist.Work:
+        """Reduce-scatter a GPU tensor of any length, and make the current stream wait for that.
+
+        The elements behind the equal shards are summed on all ranks.
+        """
+        even = flat.numel() // self.size * self.size
+        works = [self.reduce(flat[:even])] if even else []
+        if even < flat.numel():
+            works.append(self._sums.allreduce([flat[even:]]))
+        for work in works:
+            work.wait()
+        return works[-1]
+
+    def gather_in_place(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
+        """Start an all-gather on GPUs, of shards of which the last may be longer."""
+        even = flat.numel() // self.size * self.size
+        if even == flat.numel():
+            return self.gather(flat)
+        options = dist.BroadcastOptions()
+        options.rootRank = self.size - 1
+        rest: torch.futures.Future[Any] = self._results.broadcast(
+            [flat[even:]], options
+        ).get_future()
+        if not even:
+            return rest
+        rest.wait()  # for the stream, so that the next future covers both
+        return self.gather(flat[:even])
 
     def gather(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
         """Start an in-place all-gather of the local ranks' shards."""

@@ -146,6 +146,11 @@ def _group_by_node(client: Client, node: Node, device: torch.device) -> MachineR
         store.set(f"gradsum {token} gpu of {node.rank}", gpu)
         gpus = {rank: store.get(f"gradsum {token} gpu of {rank}").decode() for rank in node.ranks}
         require_own_gpus(gpus, socket.gethostname())
+    return list_nodes(node, token)
+
+
+def list_nodes(node: Node, token: str) -> MachineRanks:
+    """Return all nodes that the job can have as machines."""
     starts = range(0, node.places - node.size + 1, node.size)
     rows = tuple(tuple(range(start, start + node.size)) for start in starts)
     return MachineRanks(rows, node.rank, token)

@@ -31,10 +31,11 @@ from gradsum.proto.dtypes import HALVES
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
-from gradsum.worker.calls.reservations import pool_of
+from gradsum.worker.calls.reservations import enter_sum, pool_of, register_ahead
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.features.components import Component
 from gradsum.worker.interfaces import Handle, Session
@@ -64,10 +65,10 @@ def sums_by_machine(client: Client, device: torch.device) -> TwoLevelSums | None
     return sums_of(client, ranks, device)
 
 
-def sums_of(
+def connect_machine(
     client: Client, ranks: MachineRanks, device: torch.device, store: Store | None = None
-) -> TwoLevelSums:
-    """Set up hierarchical reduction among ``ranks``, all of which must call this.
+) -> Collectives:
+    """Connect the ranks of this machine, all of which must call this.
 
     ``store`` is used for the rendezvous; it defaults to torch's default store.
     """
@@ -77,37 +78,31 @@ def sums_of(
     session = client.session
     machine = Collectives(ranks, device, session.settings.stall_timeout, store, session.check)
     client.features.add(machine)
-    sums = TwoLevelSums(client, machine)
-    if session.elastic:
+    return machine
+
+
+def sums_of(
+    client: Client, ranks: MachineRanks, device: torch.device, store: Store | None = None
+) -> TwoLevelSums:
+    """Set up hierarchical reduction among ``ranks``; see ``connect_machine``."""
+    sums = TwoLevelSums(client, connect_machine(client, ranks, device, store))
+    if client.session.elastic:
         client.features.add(sums)
     return sums
 
 
-class _Registered(dict[str, Entry]):
-    """The entries that ``register_sums`` has made, by name. They count toward no pool."""
-
-
 def register_sums(
-    sums: TwoLevelSums | None, client: Client, tensors: Iterable[tuple[torch.Tensor, TensorSpec]]
+    sums: Series | None, client: Client, tensors: Iterable[tuple[torch.Tensor, TensorSpec]]
 ) -> None:
     """Register tensors in one request, so that ``begin_sum`` need not ask the coordinator."""
-    specs = [
-        sums.describe_shard(spec) if sums is not None and sums.supports(tensor) else spec
-        for tensor, spec in tensors
-    ]
-    entries = client.enter([spec for spec in specs if spec is not None])
-    client.features.get(_Registered).update((entry.spec.name, entry) for entry in entries)
-
-
-def _enter(client: Client, spec: TensorSpec) -> Entry:
-    """Return the entry of a tensor, with server memory for its next sum."""
-    if spec.name in client.features.get(_Registered):
-        return client.enter([spec])[0]
-    return pool_of(client, spec).enter(spec)
+    specs: list[TensorSpec] = []
+    for tensor, spec in tensors:
+        specs += sums.list_specs(spec) if sums is not None and sums.supports(tensor) else [spec]
+    register_ahead(client, specs)
 
 
 def begin_sum(
-    sums: TwoLevelSums | None,
+    sums: Series | None,
     client: Client,
     tensor: torch.Tensor,
     spec: TensorSpec,
@@ -117,13 +112,15 @@ def begin_sum(
     average: bool = True,
     prepare: Prepare | None = None,
 ) -> Sum:
-    """Start an in-place mean or sum of a dense tensor, hierarchically if ``sums`` supports it.
+    """Start an in-place mean or sum of a dense tensor, in the series ``sums`` if that supports it.
 
     In that case the caller must call ``sums.collect``. Do not access the tensor before ``finish``.
     """
-    if sums is not None and sums.supports(tensor):
+    if isinstance(sums, TwoLevelSums) and sums.supports(tensor):
         return sums.sum_in_place(tensor, spec, average=average, priority=priority, prepare=prepare)
-    entry = _enter(client, spec)
+    if sums is not None and sums.supports(tensor):
+        return sums.sum_in_place(tensor, spec, average=average, priority=priority)
+    entry = enter_sum(client, spec)
     if prepare is not None and entry.coder is not None:
         prepare(entry.coder, 0)
     started = entry.sum(
@@ -267,6 +264,10 @@ class TwoLevelSums(Component):
         for pending in self._open.difference(self._begun):
             pending.wait()
 
+    def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
+        """Return the spec of this rank's shard, if it is sent."""
+        return list(filter(None, [self.describe_shard(spec)]))
+
     def describe_shard(self, spec: TensorSpec) -> TensorSpec | None:
         """Return the spec of this rank's shard without padding, or None if it is not sent."""
         length = -(-spec.elements // self._machine.size)
@@ -279,7 +280,7 @@ class TwoLevelSums(Component):
     def _entry(self, flat: torch.Tensor, length: int, name: str, wire: str) -> Entry | None:
         """Return the entry of this rank's shard of a buffer, or None if it is not sent."""
         spec = self.describe_shard(spec_of(name, flat[:length], Policy(), 1, wire))
-        return None if spec is None else _enter(self._client, spec)
+        return None if spec is None else enter_sum(self._client, spec)
 
     # -- steps, on any thread ------------------------------------------------------------------
 
@@ -380,19 +381,25 @@ class TwoLevelSums(Component):
         return error
 
     def _convert_error(self, pending: SumInFlight, error: Exception) -> GradsumError:
-        """Convert a torch.distributed error to a GradsumError, preferring the job's own failure."""
-        try:
-            self._client.session.check()
-        except GradsumError as known:
-            return known
-        kind = StallTimeout if "imed out" in str(error) else PeerLost
-        ranks = f"rank {format_ranges(self._machine.ranks.here)}"
-        return kind(
-            f"tensor {pending.name!r} was not summed inside the machine of {ranks}: {error}",
-            peer=ranks,
-            tensor=pending.name,
-            hint="one of these workers has failed, or does not make the same calls: see its output",
-        )
+        return convert_error(self._client.session, self._machine.ranks, pending.name, error)
+
+
+def convert_error(
+    session: Session, machines: MachineRanks, name: str, error: Exception
+) -> GradsumError:
+    """Convert a torch.distributed error to a GradsumError, preferring the job's own failure."""
+    try:
+        session.check()
+    except GradsumError as known:
+        return known
+    kind = StallTimeout if "imed out" in str(error) else PeerLost
+    ranks = f"rank {format_ranges(machines.here)}"
+    return kind(
+        f"tensor {name!r} was not summed inside the machine of {ranks}: {error}",
+        peer=ranks,
+        tensor=name,
+        hint="one of these workers has failed, or does not make the same calls: see its output",
+    )
 
 
 _POLL_INTERVAL: Final = 0.5
@@ -471,9 +478,14 @@ class SumInFlight:
         """
         self._wait_for(self._shard_summed.wait, None)
         if self.entry is None:
-            # No server's answer proves that the local ranks took part. Without this wait, a missing
-            # one would block the device until NCCL's watchdog terminates the process.
-            self._wait_for(self._poll_reduction, None)
+            self.wait_for_reduction()
+
+    def wait_for_reduction(self) -> None:
+        """Block until the machine's ranks have summed, where no server's answer proves that.
+
+        Otherwise a missing one would block the device until NCCL's watchdog terminates the process.
+        """
+        self._wait_for(self._poll_reduction, None)
 
     def _poll_reduction(self, seconds: float) -> bool:
         deadline = time.monotonic() + seconds

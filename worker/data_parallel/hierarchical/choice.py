@@ -1,0 +1,219 @@
+"""Chooses the series in which DDP or FSDP2 sums gradients on devices. All ranks choose alike.
+
+With ``local=auto``, NCCL and equally many GPUs on each machine, the GPUs sum first. A series that
+has one rank on each machine goes past the relays as well. Any other keeps the path of its job.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from gradsum.errors import MismatchError
+from gradsum.proto.shm.segment import machine
+from gradsum.scheduler.plan.policy import Policy, make_shard_route
+from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.chunked_sums import ChunkedSums
+from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.direct_route import is_auto, request_direct_route
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
+from gradsum.worker.data_parallel.hierarchical.attendance import Attendance
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
+from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, list_nodes
+from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
+    TwoLevelSums,
+    connect_machine,
+    sums_of,
+)
+from gradsum.worker.features.nodes import Node
+from gradsum.worker.tensors.accelerators import has_streams, identify_gpu
+from gradsum.worker.tensors.wire_bytes import spec_of
+
+if TYPE_CHECKING:
+    from gradsum.worker.compat.c10d import Store
+
+
+class Seat(NamedTuple):
+    """What a rank tells the others. All fields are 0 for a rank that has called ``join()``.
+
+    Attributes:
+        machine: A digest of its machine.
+        gpu: A digest of its GPU, or 0 if it must keep the path of its job.
+        token: A random number.
+    """
+
+    machine: int
+    gpu: int
+    local_rank: int
+    local_size: int
+    token: int
+
+
+def has_nccl(group: dist.ProcessGroup | None) -> bool:
+    """Return whether a process group, by default the world, runs CUDA tensors on NCCL."""
+    group = group or dist.group.WORLD
+    return bool(getattr(group, "has_nccl", False)) or "nccl" in str(dist.get_backend_config(group))
+
+
+def choose_group_series(
+    client: Client, ranks: MachineRanks, device: torch.device, store: Store | None = None
+) -> GpuSums | TwoLevelSums:
+    """Return the series of uncompressed sums with ``local=group``. Collective among ``ranks``."""
+    if device.type != "cuda":
+        return sums_of(client, ranks, device, store)
+    connected = connect_machine(client, ranks, device, store)
+    route = make_shard_route(connected.local_rank, connected.size)
+    return GpuSums(client, ranks, device, lambda: connected, route, None)
+
+
+def choose_series(
+    client: Client,
+    name: str,
+    ranks: tuple[int, ...],
+    device: torch.device,
+    timeout: float | None = None,
+    store: Store | None = None,
+    *,
+    may_reduce: bool = True,
+) -> GpuSums | ChunkedSums:
+    """Return the series of ``ranks``, or with () of the whole job. Collective among them.
+
+    ``store`` is used for NCCL's rendezvous; it defaults to torch's default store. Without
+    ``may_reduce``, tensors are always sent whole.
+    """
+    session = client.session
+    members = ranks or tuple(range(session.size))
+    seats = _exchange_seats(client, name, ranks, members, _find_gpu(client, device), timeout)
+    machines = arrange_seats(seats, session.rank)
+    if machines is None:
+        return ChunkedSums(client)
+    first, size = seats[machines.column[0]], len(machines.here)
+    index, count = machines.here.index(session.rank), size
+    if size < first.local_size and first.local_rank < first.local_size:  # other groups beside it
+        index, count = first.local_rank, first.local_size
+    if count == 1 or (size > 1 and not may_reduce):
+        return ChunkedSums(client)
+    route = make_shard_route(index, count)
+    if size == 1:
+        request_direct_route(client)
+        return ChunkedSums(client, route)
+    return _sum_on_gpus(client, name, machines, Policy(ranks=ranks), device, route, store)
+
+
+def arrange_seats(seats: dict[int, Seat], rank: int) -> MachineRanks | None:
+    """Group ranks by machine, or return None unless all machines have equally many own GPUs."""
+    rows: dict[int, list[int]] = {}
+    for member, seat in seats.items():
+        rows.setdefault(seat.machine, []).append(member)
+    gpus = {(seat.machine, seat.gpu) for seat in seats.values() if seat.gpu}
+    if len(gpus) < len(seats) or len({len(row) for row in rows.values()}) > 1:
+        return None
+    return MachineRanks(tuple(map(tuple, rows.values())), rank, f"{seats[min(seats)].token:x}")
+
+
+def _exchange_seats(
+    client: Client,
+    name: str,
+    ranks: tuple[int, ...],
+    members: Sequence[int],
+    gpu: str,
+    timeout: float | None,
+) -> dict[int, Seat]:
+    """Exchange the seats in a sum, which unlike a gather may have a part of the job's ranks."""
+    session = client.session
+    place = _digest(machine() or f"unknown {session.rank}")
+    own = Seat(place, _digest(gpu), session.local_rank, session.local_size, secrets.randbits(56))
+    table = torch.zeros(len(members), len(own), dtype=torch.int64, device="cpu")
+    table[members.index(session.rank)] = torch.tensor(own, device="cpu")
+    (entry,) = client.enter([spec_of(f"{name}/places of the ranks", table, Policy(ranks=ranks))])
+    started = entry.sum(session, table, table, average=False, priority=HIGHEST_PRIORITY)
+    started.handle.wait(timeout)
+    return {rank: Seat(*row) for rank, row in zip(members, started.finish().tolist(), strict=True)}
+
+
+def _digest(text: str) -> int:
+    return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=7).digest()) if text else 0
+
+
+def _find_gpu(client: Client, device: torch.device) -> str:
+    """Return the ID of this rank's GPU, or "" if the rank must keep the path of its job."""
+    session = client.session
+    is_free = is_auto(session.settings) and device.type == "cuda" and not session.deterministic
+    return identify_gpu(device) if is_free else ""
+
+
+def _sum_on_gpus(
+    client: Client,
+    name: str,
+    machines: MachineRanks,
+    policy: Policy,
+    device: torch.device,
+    route: str,
+    store: Store | None = None,
+) -> GpuSums:
+    if len(machines.rows) > 1:
+        request_direct_route(client)
+    connect = partial(connect_machine, client, machines, device, store)
+    attendance = Attendance(client, name, machines, policy)
+    return GpuSums(client, machines, device, connect, route, attendance)
+
+
+def choose_node_series(
+    client: Client, node: Node, name: str, device: torch.device, *, is_sharded: bool, is_dense: bool
+) -> GpuSums | ChunkedSums | None:
+    """Return the series of a model on nodes, or None if the job began on CPUs. Collective.
+
+    The ranks of a node that ``is_sharded`` send different tensors. Unless the gradients are all
+    dense, they are sent whole.
+    """
+    if not _agree(client, f"{name} is on devices", has_streams(device)):
+        return None
+    if node.size == 1 or not is_dense:
+        return ChunkedSums(client)
+    gpu = _find_gpu(client, device) if has_nccl(None) else ""
+    store = _open_node_store(name)
+    store.set(str(node.local_rank), gpu)
+    gpus = [store.get(str(rank)).decode() for rank in range(node.size)]
+    is_able = all(gpus) and len(set(gpus)) == node.size
+    if not _agree(client, f"{name} goes past the relays", is_able):
+        return ChunkedSums(client)
+    route = make_shard_route(node.local_rank, node.size)
+    if is_sharded:
+        request_direct_route(client)
+        return ChunkedSums(client, route)
+    if not is_able:
+        raise MismatchError(
+            f"node {node.number} cannot join: the job's nodes sum on their GPUs first, which needs "
+            "NCCL, a GPU for each worker, and GRADSUM_LOCAL=auto",
+            peer=f"node {node.number}",
+            hint="start this node like the others, or the job with GRADSUM_LOCAL=relay",
+        )
+    return _sum_on_gpus(client, name, list_nodes(node, name), Policy(), device, route)
+
+
+def _open_node_store(name: str) -> Store:
+    # imported when it is used: torch can be built without torch.distributed
+    from gradsum.worker.compat.c10d import PrefixStore, get_default_store
+
+    return PrefixStore(f"gradsum {name} gpus", get_default_store())
+
+
+def _agree(client: Client, statement: str, is_true: bool) -> bool:
+    """Return whether a statement holds for all nodes that started the job.
+
+    The answer is kept as the shape of an empty tensor, so a node that joins needs no gather (I1).
+    """
+    session = client.session
+    if not session.outside:
+        is_true = all(session.gather(statement, is_true).values())
+    try:
+        client.enter([TensorSpec(statement, "uint8", "uint8", (0, int(is_true)), Policy())])
+    except MismatchError:
+        return not is_true
+    return is_true

@@ -1,0 +1,282 @@
+"""Sums in two levels on GPUs, in place: NCCL within each machine, the service between machines.
+
+Each rank sends its shard of the machine's sum, so one copy of a tensor crosses the bus each way.
+
+- Only the program's threads launch NCCL calls, and their order follows from that of its own calls:
+  ``sum_in_place`` launches a reduce-scatter and returns, and ``collect`` launches the all-gathers.
+- The stream that computes gradients waits for neither.
+- The last rank's shard includes the elements that do not divide by the number of ranks.
+- A 16-bit mean is divided by a power of two first, so that it cannot overflow.
+- With ``local=group``, 16-bit values are added in float32, a piece at a time, and rounded like
+  those of two_level_sums.py.
+- If a machine lacks ranks (attendance.py), its others skip both levels. They add their tensors to
+  the result of the remaining machines in a second sum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+
+from gradsum.errors import GradsumError, StallTimeout
+from gradsum.proto.dtypes import HALVES
+from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.chunked_sums import ChunkedSums, flatten
+from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.entry import Sum
+from gradsum.worker.data_parallel.hierarchical.attendance import Attendance, Gaps
+from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
+from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
+    ShardSink,
+    SumInFlight,
+    convert_error,
+)
+from gradsum.worker.interfaces import Handle, Session
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors import accelerators
+from gradsum.worker.tensors.lanes import Lanes, lanes_of
+from gradsum.worker.tensors.wire_bytes import SUMMABLE
+
+if TYPE_CHECKING:
+    from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
+
+
+class _GpuSum(SumInFlight):
+    """A pending sum of ``GpuSums``."""
+
+    def __init__(
+        self, session: Session, spec: TensorSpec, flat: torch.Tensor, average: bool, priority: int
+    ) -> None:
+        super().__init__(session, spec.name, flat, flat.numel(), None, average, priority, 0)
+        self.spec = spec
+        self.start: Ready | None = None  # the last event before the shard is read
+        self.sent: Handle | None = None
+        self.divisor = 1.0  # of the shard, once it has arrived
+
+
+class GpuSums:
+    """A series of sums that the GPUs of each machine add first.
+
+    Args:
+        connect: Connects this machine's ranks. It is called once they are known to be present.
+        route: The route of this rank's shards.
+        attendance: Counts the ranks of each pass, under ``local=auto``. None for ``local=group``.
+
+    Attributes:
+        timeout: Replaces ``stall_timeout``.
+        whole: The series for tensors that skip the level of the machine.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        ranks: MachineRanks,
+        device: torch.device,
+        connect: Callable[[], Collectives],
+        route: str,
+        attendance: Attendance | None,
+    ) -> None:
+        self.timeout: float | None = None
+        self.whole = ChunkedSums(client)
+        self._client = client
+        self._ranks = ranks
+        self._device = device
+        self._lanes = cast(Lanes, lanes_of(device))
+        self._connect = connect
+        self._machine: Collectives | None = None
+        self._shards = ChunkedSums(client, route)
+        self._attendance = attendance
+        self._is_whole = True  # whether all ranks of this machine take part in this pass
+        self._begun: list[_GpuSum] = []
+        self._failure: GradsumError | None = None
+
+    @cached_property
+    def _stream(self) -> Any:
+        """The stream that waits for reduce-scatters. On a lane they would delay older copies."""
+        return torch.cuda.Stream(self._device)
+
+    @property
+    def _limit(self) -> float:
+        return self.timeout or self._client.session.settings.stall_timeout
+
+    def supports(self, tensor: torch.Tensor) -> bool:
+        here = tensor.device == self._device and tensor.numel() > 0
+        return here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
+
+    def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
+        shard = self._describe_shard(spec)
+        return [] if shard is None else self._shards.list_specs(shard)
+
+    def _find_shard(self, length: int) -> slice:
+        here = self._ranks.here
+        index, step = here.index(self._ranks.rank), length // len(here)
+        return slice(index * step, length if index == len(here) - 1 else (index + 1) * step)
+
+    def _describe_shard(self, spec: TensorSpec) -> TensorSpec | None:
+        """Return the spec of this rank's shard, or None if it is not sent."""
+        ranks, shard = self._ranks, self._find_shard(spec.elements)
+        if shard.start == shard.stop or len(ranks.rows) == 1:
+            return None
+        name = f"{spec.name}/{ranks.here.index(ranks.rank)}"
+        shape = (shard.stop - shard.start,)
+        return spec._replace(name=name, shape=shape, policy=Policy(ranks=ranks.column))
+
+    # -- the first half: reduce-scatter and push -----------------------------------------------
+
+    def sum_in_place(
+        self, tensor: torch.Tensor, spec: TensorSpec, *, average: bool, priority: int
+    ) -> Sum:
+        session = self._client.session
+        session.check()
+        if self._failure is not None:
+            raise self._failure.renew()
+        self._lanes.require_no_capture(spec.name)
+        pending = _GpuSum(session, spec, flatten(tensor), average, priority)
+        if pending.flat.data_ptr() != tensor.data_ptr():
+            pending.target = tensor
+        try:
+            if self._attendance is not None and not self._begun:
+                self._is_whole = self._attendance.begin_pass(self._limit)
+            self._begun.append(pending)
+            pending.start = self._lanes.record_event()
+            if self._is_whole:
+                self._reduce_and_push(pending, pending.start)
+            elif shard := self._describe_shard(spec):
+                pending.sent = self._shards.skip_sum(shard, priority)
+        except Exception as error:
+            failure = self._fail(pending, error, self._begun)
+            if failure is error:
+                raise
+            raise failure from error
+        return Sum(tensor, pending, pending)
+
+    def _reduce_and_push(self, pending: _GpuSum, start: Ready) -> None:
+        self._machine = machine = self._machine or self._connect()
+        flat, size, shard = pending.flat, machine.size, self._describe_shard(pending.spec)
+        is_group, is_half = self._attendance is None, pending.spec.wire in HALVES
+        exponent = (size - 1).bit_length() if is_half and (is_group or pending.average) else 0
+        pending.divisor = (size if pending.average else 1) / 2.0**exponent
+        with accelerators.use_stream(self._stream):
+            self._lanes.wait_event(start, flat)
+            with torch.inference_mode():
+                if is_group and is_half:
+                    self._reduce_widened(machine, pending, exponent)
+                else:
+                    pending.reduction = machine.reduce_in_place(
+                        flat.mul_(2.0**-exponent) if exponent else flat
+                    )
+            pending.start = self._lanes.record_event()
+            if shard is None:
+                return
+            through = None
+            if is_group and pending.average:
+                through = partial(ShardSink, ranks=size, exponent=exponent)
+                pending.divisor = 1.0
+            pending.shard = self._shards.sum_in_place(
+                flat[self._find_shard(flat.numel())],
+                shard,
+                average=pending.average,
+                priority=pending.priority,
+                through=through,
+            )
+        pending.sent = pending.shard.handle
+
+    def _reduce_widened(self, machine: Collectives, pending: _GpuSum, exponent: int) -> None:
+        """Reduce-scatter 16-bit values in float32, without a copy of the whole tensor."""
+        flat, size, own = pending.flat, machine.size, machine.local_rank
+        even = flat.numel() // size * size
+        columns = max(self._shards.chunk_bytes // (4 * size), 1)
+        pieces = [*flat[:even].view(size, -1).split(columns, dim=1)] if even else []
+        if even < flat.numel():
+            pieces.append(flat[even:].view(1, -1))  # the last rank's
+        is_alone = len(self._ranks.rows) == 1
+        for piece in pieces:
+            wide = piece.to(torch.float32, memory_format=torch.contiguous_format)
+            pending.reduction = machine.reduce_in_place(wide.mul_(2.0**-exponent).view(-1))
+            row = min(own, len(piece) - 1)
+            piece[row].copy_(_divide(wide[row], pending.divisor if is_alone else 1.0))
+            del wide
+        if is_alone:
+            pending.divisor = 1.0
+
+    # -- the second half: wait and all-gather --------------------------------------------------
+
+    def collect(self) -> None:
+        """Wait for the shards of all started sums, and launch their all-gathers in order."""
+        begun, self._begun = self._begun, []
+        if not begun:
+            return
+        pending = begun[0]
+        try:
+            gaps = None if self._attendance is None else self._attendance.end_pass(self._limit)
+            for pending in begun:
+                self._wait_for_shard(pending)
+                with self._lanes.inbound_stream():
+                    self._finish_shard(pending)
+                    if gaps is None and self._machine is not None:
+                        result = self._machine.gather_in_place(pending.flat)
+                    else:
+                        result = self._fill_gaps(pending, cast(Gaps, gaps))
+                pending.end(result)
+        except Exception as error:
+            self._fail(pending, error, begun)
+
+    def _wait_for_shard(self, pending: _GpuSum) -> None:
+        if pending.sent is None:
+            if self._attendance is None:
+                pending.wait_for_reduction()
+            return
+        try:
+            pending.sent.wait(self._limit)
+        except StallTimeout:
+            if self._is_whole and not pending.is_reduced():
+                raise pending.timeout_error(self._limit) from None
+            raise
+
+    def _finish_shard(self, pending: _GpuSum) -> None:
+        self._lanes.wait_event(cast(Ready, pending.start), pending.flat)
+        if pending.shard is not None:
+            pending.shard.finish()
+        with torch.inference_mode():
+            _divide(pending.flat[self._find_shard(pending.flat.numel())], pending.divisor)
+
+    def _fill_gaps(self, pending: _GpuSum, gaps: Gaps) -> torch.futures.Future[Any]:
+        """Add the tensors of the machines that lack ranks to the sum of the others."""
+        flat, shard = pending.flat, self._find_shard(pending.flat.numel())
+        with torch.inference_mode():
+            if not self._is_whole:
+                _divide(flat, gaps.members if pending.average else 1.0)
+            elif gaps.is_first:
+                flat[: shard.start].zero_()
+                flat[shard.stop :].zero_()
+            else:
+                flat.zero_()
+        total = self.whole.sum_in_place(
+            flat, pending.spec, average=False, priority=pending.priority
+        )
+        total.handle.wait(self._limit)
+        devices: list[Any] = [self._device]
+        result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+        result.set_result(total.finish())
+        return result
+
+    def _fail(self, failed: _GpuSum, error: Exception, begun: list[_GpuSum]) -> GradsumError:
+        """Fail the pending sums, and abort NCCL, whose calls no longer match those of the peers."""
+        if not isinstance(error, GradsumError):
+            error = convert_error(self._client.session, self._ranks, failed.name, error)
+        self._failure = self._failure or error
+        if self._machine is not None:
+            self._machine.start_abort()
+        for pending in begun:
+            pending.end(error)
+        return error
+
+
+def _divide(values: torch.Tensor, divisor: float) -> torch.Tensor:
+    if divisor == 1 or not values.numel():
+        return values
+    return values.div_(torch.full_like(values[:1], divisor))  # by a number, a device rounds twice
