@@ -186,6 +186,15 @@ def warn_uncompressed(client: Client) -> None:
         )
 
 
+def announce_captured_sums(client: Client, rank: int) -> None:
+    """Warn once, on rank 0 of a process group, that NCCL runs the sums of its CUDA graphs."""
+    if rank == 0:
+        client.warn_once(
+            "sums within the capture of a CUDA graph run on NCCL, so they are not encrypted and do "
+            "not use the servers; keep the backward pass out of the graph to use the service"
+        )
+
+
 def _label_ranks(ranks: tuple[int, ...]) -> str:
     """Return a name of limited length for a set of ranks."""
     text = format_ranges(ranks)

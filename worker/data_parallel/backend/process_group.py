@@ -35,7 +35,7 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
-from gradsum.worker.calls.allreduce import AllReduce
+from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.c10d import (
@@ -76,7 +76,6 @@ from gradsum.worker.data_parallel.backend.work import (
     adapt_work,
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
-from gradsum.worker.data_parallel.graph_capture import announce_captured_sums
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.exchange.gloo import connect, connect_in_background

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.worker.calls.allreduce import future_of_all
+from gradsum.worker.calls.allreduce import announce_captured_sums, future_of_all
 from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
@@ -41,7 +41,6 @@ from gradsum.worker.data_parallel.ddp.node_models import describe_node
 from gradsum.worker.data_parallel.ddp.parameter_units import name_bucket
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
-from gradsum.worker.data_parallel.graph_capture import announce_captured_sums
 from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_group_series,
     choose_series,
