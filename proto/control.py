@@ -230,7 +230,7 @@ class LongestWait(NamedTuple):
 class MemberReport(NamedTuple):
     """The fields of a heartbeat that decide membership. None is for "does not apply".
 
-    Relays fill only ``silent`` and ``unreached``, and servers only ``drains``.
+    Relays fill only ``silent``, ``unreached`` and ``servers``, and servers only ``drains``.
     """
 
     loops: bool | None = None  # its training loop can hand over its state
@@ -246,6 +246,7 @@ class MemberReport(NamedTuple):
     drains: bool = False  # it asks to hand over its slices and leave (E1)
     extends_lease: bool = False  # it asks the job to wait for silent members that it needs (E9c)
     unreached: tuple[int, ...] = ()  # the silent servers to which it has never been connected
+    servers: tuple[int, ...] | None = None  # those to which it connects, unless it is all (C6)
 
     def validate(self) -> None:
         """Raise ProtocolError if a field is out of range. The codec has checked the types."""

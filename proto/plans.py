@@ -23,6 +23,7 @@ class ServerInfo(NamedTuple):
     data: str
     control: str
     weight: float
+    machine: str = ""  # the ID of its machine, if known (E8a)
 
 
 class Machine(NamedTuple):

@@ -33,7 +33,9 @@ MAX_WAITING: Final = 8  # queued changes, each of which gets a fence of its own
 def server_info(server: Member, weight: float = 0.0) -> ServerInfo:
     """Return the plan entry that describes a server."""
     hello = server.hello
-    return ServerInfo(server.rank, server.incarnation, hello.data, hello.control, weight)
+    return ServerInfo(
+        server.rank, server.incarnation, hello.data, hello.control, weight, server.machine
+    )
 
 
 def without_rank(plan: PlanMessage, rank: int) -> PlanMessage:

@@ -1,7 +1,7 @@
 """Decides whom to evict when workers report that they cannot reach a server (E9).
 
-A server that more than half of the workers cannot reach is dropped, unless it is the last one.
-Otherwise the workers that cannot reach it are.
+A server that more than half of the workers that use it cannot reach is dropped, unless it is the
+last one. Otherwise the workers that cannot reach it are.
 """
 
 from __future__ import annotations
@@ -44,8 +44,19 @@ def find_partitions(
         silent = [min(_silence(member, number), most) for member in members]
         off = tuple(m for m, seconds in zip(members, silent, strict=True) if seconds >= limit / 2)
         if any(seconds >= limit for seconds in silent):
-            found.append(Partition(number, off, 2 * len(off) > len(members) and len(servers) > 1))
+            users = sum(_uses(member, number) for member in members)
+            found.append(Partition(number, off, 2 * len(off) > users and len(servers) > 1))
     return found
+
+
+def is_isolated(member: Member) -> bool:
+    """Return whether a member uses only some servers, but several, and hears none of them (C6)."""
+    used = member.report.servers or ()
+    return len(used) > 1 and all(_silence(member, server) for server in used)
+
+
+def _uses(member: Member, server: int) -> bool:
+    return member.report.servers is None or server in member.report.servers
 
 
 def _silence(member: Member, server: int) -> float:

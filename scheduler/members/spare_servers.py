@@ -12,7 +12,12 @@ from gradsum.proto.address import is_loopback, parse_address
 from gradsum.proto.control import Hello
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.reachability import UNREACHED, Partition, find_partitions
+from gradsum.scheduler.members.reachability import (
+    UNREACHED,
+    Partition,
+    find_partitions,
+    is_isolated,
+)
 
 FIRST_DELAY: Final = 60.0  # seconds until an unreachable server is tried again; it quadruples
 _REMEMBERED: Final = 4096
@@ -41,6 +46,7 @@ class SpareServers:
         order = sorted(servers, key=lambda index: (index in unbound, index not in beside, index))
         spares = (set(order[self._members.server_count :]) - beside) | unbound
         cut_off = {m.incarnation for p in early if p.server not in spares for m in p.members}
+        cut_off |= {sender.incarnation for sender in senders if is_isolated(sender)}
         due = unbound | {p.server for p in find_partitions(senders, servers, limit, now)}
         return [
             partition._replace(evict_server=True)

@@ -170,7 +170,11 @@ class ServersIO:
         """Return the report of the next heartbeat, which names the servers that are silent."""
         if (servers := self._servers) is None:
             return MemberReport()
-        return MemberReport(silent=servers.find_silent(now), unreached=servers.find_unreached(now))
+        return MemberReport(
+            silent=servers.find_silent(now),
+            unreached=servers.find_unreached(now),
+            servers=servers.list_used(),
+        )
 
     def close(self) -> None:
         """Close all sockets."""

@@ -118,6 +118,7 @@ class CoordinatorHandler:
             silent=None if servers is None else servers.find_silent(now),
             extends_lease=job.extends_lease,
             unreached=() if servers is None else servers.find_unreached(now),
+            servers=None if servers is None else servers.list_used(),
         )
         if core is None or (wait := core.operations.longest_wait(now)) is None:
             return report
