@@ -88,7 +88,8 @@ class AutoReplan:
             return
         slices, known = self._slices, self._members.servers
         servers = [known[it.number] for it in plan.servers if it.weight and it.number in known]
-        size = slices.propose_size(senders, servers, plan.slice_bytes, self._table.nbytes, now)
+        nbytes, machines = self._table.nbytes, [sender.machine for sender in senders]
+        size = slices.propose_size(senders, servers, plan.slice_bytes, nbytes, now, machines)
         if size is not None:
             self._outbox.log(
                 "info",

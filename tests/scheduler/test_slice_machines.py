@@ -1,0 +1,22 @@
+"""The coordinator sizes slices for the link that a machine's workers share."""
+
+import pytest
+
+from gradsum.proto.control import Heartbeat
+
+from .driver import CoreDriver, hello, spec
+
+
+@pytest.mark.parametrize(("per_machine", "kib"), [(1, 512), (8, 2048)])
+def test_the_rates_of_a_machines_workers_add_up(per_machine, kib):
+    driver = CoreDriver(workers=32, servers=1, auto_slices=True)
+    driver.send(driver.server_peers[0], hello("server", 0, host="x"))
+    for rank, peer in enumerate(driver.worker_peers):
+        driver.send(peer, hello("worker", rank, host=f"m{rank // per_machine}"))
+    driver.acknowledge()
+    for peer in driver.worker_peers:
+        driver.register(peer, 1, spec("a", 250_000_000))
+    driver.clear()
+    for peer in driver.worker_peers:
+        driver.send(peer, Heartbeat(driver.tokens[peer], 1, 1, 0, b"", 0.0, {"uplink": 1.5e9}))
+    assert driver.pass_fence(1).slice_bytes == kib << 10
