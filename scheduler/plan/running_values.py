@@ -36,7 +36,7 @@ def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int
         hint = f"ranks go from 0 to {size - 1}"
     elif plan is None:
         return
-    elif plan.machines:
+    elif plan.machines or plan.direct:
         why = "is not supported with relays, which sum each machine's pushes first"
         hint = "set GRADSUM_LOCAL=off for all workers"
     elif plan.deterministic:

@@ -31,11 +31,14 @@ def can_pause(fence: Fence, core: Core) -> bool:
 
     They cannot while it is the root of a broadcast in progress. Some readers may have the value
     already, so it cannot be sent again, and the others may not ask for it before the fence ends.
-    The broadcasts of a lost root may be in that state, too.
+    The broadcasts of a lost root may be in that state, too, which does not stop a ``required``
+    fence.
     """
     plan = core.plan
     if plan is None or plan.epoch != fence.epoch or core.operations.is_broadcasting():
         return False
+    if fence.required:
+        return True
     policies = (spec.policy for spec in core.table.since(0))
     return all(policy.kind == SUM or policy.root in plan.members for policy in policies)
 
