@@ -28,6 +28,7 @@ import torch
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.row_sums import header_spec
 from gradsum.worker.compat.autograd import will_accumulate
 from gradsum.worker.compat.dynamo import untraced
@@ -223,6 +224,9 @@ class Gradients(Component):
                 for tracked in common
             ]
             keys += self._session.register(specs, f"{self.group}+{count}" if count else self.group)
+            trained = [s for s, t in zip(specs, common, strict=True) if t.parameter.requires_grad]
+            if trained:
+                check_host_memory(self._client, trained, common[0].parameter.device)
         if shared:
             keys += self._session.register([tracked.spec for tracked in shared])
         for tracked, key in zip(common + shared, keys, strict=True):
