@@ -6,6 +6,7 @@ and is copied to the device as soon as it is complete.
 - Pinned buffers are reused, since an allocation takes milliseconds. Each gradient or bucket has a
   ``Staging`` pool, which is freed with the optimizer. All other tensors use ``shared_staging()``,
   so memory grows with the bytes in flight, not with names or sizes.
+- Buffers that are no longer used return to the system; see ``release_unused``.
 - Acquiring a buffer never blocks. Ranks may start sums in different orders, so waiting for another
   sum's buffer could deadlock.
 - The sum overwrites the pushed bytes, unless elements are cast for the network.
@@ -25,11 +26,17 @@ import torch
 
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.host_cache import HostCache
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.wire_bytes import is_zero_copy
 
 ALIGNMENT: Final = 16
 """Alignment of tensors in a buffer, in bytes: the size of the largest element type."""
+
+MOST_OVERSIZED: Final = 16
+"""Sums in a row after which a gradient's or bucket's buffers shrink to their size."""
+
+_cache = HostCache()
 
 
 class Destination(Protocol):
@@ -100,6 +107,7 @@ class Pinned:
         self.lanes = lanes
         self.host = lanes.allocate_pinned(block_size(nbytes))
         self.last_read: Ready | None = None
+        _cache.track(self.host)
 
     def is_idle(self) -> bool:
         """Return whether the device has finished reading the buffer."""
@@ -111,13 +119,18 @@ class Staging:
 
     def __init__(self) -> None:
         self._free: list[Pinned] = []
+        self._oversized = 0  # sums in a row for which a smaller buffer would have done
 
     def acquire(self, lanes: Lanes, nbytes: int) -> Pinned:
         """Return a buffer of at least ``nbytes``. A copy into it must wait for ``last_read``."""
+        release_unused(lanes)
         while self._free:
             found = self._free.pop()
-            if found.host.numel() >= nbytes:
+            size = found.host.numel()
+            self._oversized = self._oversized + 1 if size > block_size(nbytes) else 0
+            if size >= nbytes and self._oversized <= MOST_OVERSIZED:
                 return found
+        self._oversized = 0
         return Pinned(lanes, nbytes)
 
     def acquire_zeroed(self, lanes: Lanes, nbytes: int) -> Pinned:
@@ -137,25 +150,45 @@ class Staging:
 class SharedStaging(Staging):
     """A thread-safe pool of pinned buffers for tensors of any name and size.
 
-    For each device and power of two, it holds as many buffers as were ever in use at once. It does
-    not evict any: torch would keep them pinned in its cache.
+    For each device and power of two, it holds as many buffers as were recently in use at once.
     """
 
     def __init__(self) -> None:
         self._queues: defaultdict[tuple[Lanes, int], deque[Pinned]] = defaultdict(deque)
+        self._unused: dict[tuple[Lanes, int], int] = {}  # each queue's least length in this period
         self._lock = threading.Lock()
 
     def acquire(self, lanes: Lanes, nbytes: int) -> Pinned:
         """Return an idle buffer, so that a push never waits for the copy of an unrelated sum."""
+        release_unused(lanes)
+        key = lanes, block_size(nbytes)
         with self._lock:
-            queue = self._queues[lanes, block_size(nbytes)]
-            if queue and queue[0].is_idle():  # copies complete in order
-                return queue.popleft()
-        return Pinned(lanes, nbytes)
+            queue = self._queues[key]
+            found = queue.popleft() if queue and queue[0].is_idle() else None  # copies end in order
+            self._unused[key] = min(self._unused.get(key, 0), len(queue))
+        return found or Pinned(lanes, nbytes)
 
     def release(self, pinned: Pinned) -> None:
         with self._lock:
             self._queues[pinned.lanes, pinned.host.numel()].append(pinned)
+
+    def count_unused(self) -> int:
+        """Return the bytes that the current period has not needed."""
+        with self._lock:
+            return sum(size * count for (_, size), count in self._unused.items())
+
+    def drop_unused(self) -> None:
+        """Drop the buffers that the current period has not needed."""
+        with self._lock:
+            for key, count in self._unused.items():
+                for _ in range(count):
+                    self._queues[key].popleft()
+            self._unused = {}
+
+    def begin_period(self) -> None:
+        """Count all free buffers as unused until they are needed."""
+        with self._lock:
+            self._unused = {key: len(queue) for key, queue in self._queues.items()}
 
 
 _shared: weakref.ref[SharedStaging] | None = None
@@ -171,6 +204,20 @@ def shared_staging() -> SharedStaging:
             pool = SharedStaging()
             _shared = weakref.ref(pool)
         return pool
+
+
+def release_unused(lanes: Lanes) -> None:
+    """Count a sum, and now and then return pinned memory that is no longer used to the system.
+
+    A pool's ``acquire`` calls this. The rare call that releases memory waits for the device.
+    """
+    if not _cache.count_sum():
+        return
+    pool = shared_staging()
+    if _cache.is_worth_emptying(pool.count_unused()) and _cache.prepare(lanes.device):
+        pool.drop_unused()
+        _cache.empty(lanes.device)
+    pool.begin_period()
 
 
 def view_like(
