@@ -34,6 +34,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.chunked_sums import HandleGroup, Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import pool_of
 from gradsum.worker.compat.profiler import profiled
@@ -153,6 +154,7 @@ class AllReduce:
     def _start(
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
     ) -> Sum:
+        check_host_memory(self._client, [spec], tensor.device)
         pool = pool_of(self._client, spec)
         started = pool.enter(spec).sum(
             self._client.session,

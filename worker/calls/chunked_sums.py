@@ -17,10 +17,12 @@ from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum, Through
+from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.reservations import enter_sum, pool_of
 from gradsum.worker.interfaces import Result
 from gradsum.worker.protocol.rounds import Outcome
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.host_buffers import release_unused
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.staging_ring import SegmentPool, StagingRing
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
@@ -147,8 +149,10 @@ class ChunkedSums:
         lanes = devices.lanes_of(tensor.device)
         if lanes is not None:
             lanes.require_no_capture(spec.name)
+            release_unused(lanes)
         flat = flatten(tensor)
         specs = self.list_specs(spec)
+        check_host_memory(client, specs, tensor.device, self._pool.pinned_bytes if lanes else None)
         chunks = flat.split([each.shape[0] for each in specs])
         start = None if lanes is None else lanes.record_event()
         parts: list[Result] = []

@@ -42,7 +42,7 @@ class SegmentPool:
     """The segments of one worker, within ``limit`` bytes of pinned and shared memory."""
 
     def __init__(self, limit: int) -> None:
-        pinned = int(limit * PINNED_SHARE)
+        self.pinned_bytes = pinned = int(limit * PINNED_SHARE)
         self.segment_bytes = min(1 << (pinned // MIN_SEGMENTS).bit_length() - 1, MAX_SEGMENT)
         self.lock = threading.Lock()
         """Guards this pool and its rings."""

@@ -61,6 +61,7 @@ from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Comparison, Route
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
+from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
 from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls
@@ -78,7 +79,6 @@ from gradsum.worker.data_parallel.backend.work import (
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
-from gradsum.worker.exchange.gloo import connect, connect_in_background
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
@@ -193,7 +193,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._batch_remaining = 0
         self._plain: Any = ProcessGroup(*list_group_arguments(store, rank, size))
         self._gloo: Any = ProcessGroup(*list_group_arguments(store, rank, size))
-        gloo = connect_in_background(lambda: connect(store, rank, size, timeout), check_job)
+        self._links = GlooLinks(store, rank, size, timeout, check_job, has_nccl=self.has_nccl)
+        gloo = self._links.backend
         self._gloo_options = gloo.options
         for backend in (gloo,) if nccl is None else (gloo, nccl):
             start_sequence_numbers(backend)
@@ -421,6 +422,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 hint="start one worker for each GPU, with a build of torch that has NCCL, or move "
                 "the tensors to the CPU",
             )
+        if self._uses_gloo([*args, *kwargs.values()]):
+            return self._links.start(name, partial(self._forward, name), *args, **kwargs)
         return self._forward(name, *args, **kwargs)
 
     def _forward_p2p(self, name: str, *args: Any, **kwargs: Any) -> Any:

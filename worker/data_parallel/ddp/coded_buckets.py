@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.reservations import pool_of
 from gradsum.worker.compat.autograd import is_in_backward, will_accumulate
 from gradsum.worker.compat.dynamo import untraced
@@ -60,6 +61,9 @@ class CodedBuckets:
                 name = f"{group}/{names[id(parameter)]}"
                 spec = spec_of(name, parameter, Policy(), 1, self._wires[id(parameter)])
                 pool_of(client, spec).enter(spec)
+        if machine is None and self._trained:
+            specs = [spec_of(group, p, Policy(), 1, wires[id(p)]) for p in self._trained]
+            check_host_memory(client, specs, self._trained[0].device)
         self._state = CompressionState.for_module(client, model.module, compressor)
         may_be_unused = model.find_unused_parameters or model.static_graph
         self.counts_uses = self._state.stateful and may_be_unused

@@ -34,6 +34,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
+from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import enter_sum, pool_of, register_ahead
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
@@ -120,6 +121,7 @@ def begin_sum(
         return sums.sum_in_place(tensor, spec, average=average, priority=priority, prepare=prepare)
     if sums is not None and sums.supports(tensor):
         return sums.sum_in_place(tensor, spec, average=average, priority=priority)
+    check_host_memory(client, [spec], tensor.device)
     entry = enter_sum(client, spec)
     if prepare is not None and entry.coder is not None:
         prepare(entry.coder, 0)
