@@ -69,7 +69,12 @@ def count_processes(workers: int) -> int:
 
     Each needs two cores, and together they take at most half of those that the workers leave.
     """
-    return max(1, min(int(machine_limits.cores() - workers) // 8, 8))
+    return count_servers(machine_limits.cores() - workers)
+
+
+def count_servers(cores: float) -> int:
+    """Return the same for a machine whose workers leave this many cores."""
+    return max(1, int(min(cores / 8, 8)))
 
 
 def fetch_status(settings: Settings, address: str) -> dict[str, Any] | None:

@@ -9,9 +9,11 @@ from typing import Final
 
 from gradsum.deploy.commands.status import columns
 from gradsum.deploy.plan.costs import CoreRequirement, describe_needs
+from gradsum.deploy.plan.machine import describe_machine
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.estimator.link_bytes import PLAIN, PRECISIONS, Encoding
+from gradsum.scheduler.estimator.machine import Sustained
 from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.estimator.run import simulate
 
@@ -104,6 +106,7 @@ class PlanReport:
         needs: the cores needed to saturate a link with slices of ``slice_bytes``.
         push_bytes: what one worker's or relay's push of all gradients would occupy on a link.
         sum_bytes: the same for their sum.
+        machine: what one machine of several GPUs sustains, for each way to sum within it.
     """
 
     model: str
@@ -128,6 +131,7 @@ class PlanReport:
     encoding: Encoding
     push_bytes: float
     sum_bytes: float
+    machine: tuple[Sustained, ...] = ()
 
 
 def describe(found: PlanReport) -> Iterator[str]:
@@ -160,6 +164,9 @@ def describe(found: PlanReport) -> Iterator[str]:
     yield ""
     yield from _describe_processors(found)
     yield from _assumptions(found, several)
+    if found.machine:
+        yield ""
+        yield from describe_machine(found.machine)
 
 
 def _describe_encoding(found: PlanReport) -> Iterator[str]:

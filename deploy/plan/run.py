@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.deploy.plan.costs import MEASURED, count_cores, read_costs
+from gradsum.deploy.plan.machine import estimate_machine
 from gradsum.deploy.plan.report import PlanReport, StepEstimate, ahead, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
@@ -268,6 +269,7 @@ def answer(
     knee = min(row.servers for row in rows if row.seconds <= KNEE_TOLERANCE * best)
     cluster = inputs.cluster(knee)
     size, ratios = cluster.slice_bytes(payloads.nbytes), cluster.ratios
+    machine = estimate_machine(cluster, payloads.nbytes, processors, costs.get(False, processors))
     costs = {key: each.include_condensing(ratios, cluster.senders) for key, each in costs.items()}
     return PlanReport(
         shape.name,
@@ -292,6 +294,7 @@ def answer(
         encoding,
         payloads.nbytes * ratios.push,
         payloads.nbytes * ratios.sum,
+        machine,
     )
 
 

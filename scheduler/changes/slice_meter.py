@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.monitoring.tcp_ceilings import read_amount
+from gradsum.scheduler.transfer.slice_size import SATURATED
 
 PERIOD: Final = 4.0  # seconds of pushing that one measurement covers
-SATURATED: Final = 0.85  # fraction of that time from which a thread is busy
 MIN_PUSHING: Final = 0.05  # of all time; below it, a thread's idle work could pass for transfers
 IDLE_CORES: Final = 0.8  # load up to which a busy thread runs, and does not just wait for a core
 

@@ -15,6 +15,7 @@ SLICE_SECONDS: Final = 0.0002  # of CPU time for a slice; it should take no less
 THREAD_SECONDS: Final = 0.005  # that a busy thread spends on a slice, so that mostly bytes cost it
 
 BUSY: Final = 0.95  # load from which processors, and not links, limit a machine
+SATURATED: Final = 0.85  # fraction of the transfers' time from which a thread is busy
 BUSY_FACTOR: Final = 4  # by which a slice may then take longer
 BURST_FACTOR: Final = 2  # the same if the rate is that of short bursts, which understates a link
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
