@@ -10,7 +10,9 @@ import pytest
 
 from gradsum.cli.entry_point import main
 from gradsum.deploy.files.run import FOLDERS
+from gradsum.deploy.launch.service import count_servers
 from gradsum.scheduler.plan.placement import compare_with_ring
+from gradsum.settings.table import Settings
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -48,3 +50,14 @@ def test_four_worker_pods_are_not_slower_than_a_ring(name: str) -> None:
     text = (ROOT / f"deploy/files/kubernetes/{name}.yaml").read_text()
     (count,) = re.findall(r"--servers=(\d+)", text)
     assert compare_with_ring("abcd", [f"cpu{i}" for i in range(int(count))]) >= 1
+
+
+def test_a_pod_of_eight_gpus_has_room_for_eight_servers_and_8b_parameters() -> None:
+    text = (ROOT / "deploy/files/kubernetes/eight-gpus.yaml").read_text()
+    ((cores, gibibytes),) = re.findall(r'requests: \{cpu: "(\d+)", memory: (\d+)Gi\}', text)
+    assert 'nvidia.com/gpu: "8"' in text and "- --nproc-per-node=8" in text
+    assert count_servers(int(cores) - 8) == count_servers(1000) == 8
+    parameters, pods = 8e9, 4
+    needed = 8 * Settings().staging_bytes + 8 * parameters / pods
+    loaded = 8 * 2 * parameters  # each rank's script may load the model on the host
+    assert int(gibibytes) << 30 >= needed + loaded

@@ -178,7 +178,7 @@ class Pods:
         self.machines = Machines(folder, "eth0")
         self._folder = folder
         self._network = network
-        self._hosts = dict(zip(HOSTS[file], (f"{network}1", f"{network}4"), strict=True))
+        self.hosts = dict(zip(HOSTS[file], (f"{network}1", f"{network}4"), strict=True))
         self._places: list[Path] = []
         generate(self.keys)
 
@@ -189,7 +189,7 @@ class Pods:
         (place / "state").mkdir(parents=True)
         self._places.append(place)
         address = f"{self._network}{len(self._places)}"
-        self.machines.add(name, {"eth0": address}, self._hosts | {name: address})
+        self.machines.add(name, {"eth0": address}, self.hosts | {name: address})
         items = mounted(container, "/keys")["secret"]["items"]
         project({i["path"]: (self.keys / i["key"]).read_text() for i in items}, place / "keys")
         self.update_allowed()
@@ -272,6 +272,24 @@ def test_a_running_pod_sees_added_and_revoked_keys(tmp_path: Path) -> None:
         pods.update_allowed()
         assert not accepted()
         assert "with unknown key" in coordinator.err
+
+
+def test_the_job_for_eight_gpus_is_valid() -> None:
+    text = said(BIN / "kubernetes-validate", "--strict", FILES / "eight-gpus.yaml")
+    assert text.count(" passed for resource ") == 2
+
+
+def test_the_job_for_eight_gpus_trains_without_a_service(tmp_path: Path) -> None:
+    (worker,) = containers("eight-gpus.yaml")
+    worker["command"][worker["command"].index("--nproc-per-node=8")] = "--nproc-per-node=2"
+    with closing(Pods(tmp_path, "service.yaml", "10.77.0.")) as pods:
+        pods.hosts = {"train-0.train": "10.77.0.1"}
+        launchers = [pods.start(worker, index) for index in range(2)]
+        for launcher in launchers:
+            assert launcher.wait(200.0) == 0, launcher.err
+    for report in reports("".join(launcher.out for launcher in launchers), 4):
+        assert report["MASTER_ADDR"] == "train-0.train"
+        assert report["GRADSUM_COORDINATOR"] == "10.77.0.1:7700"
 
 
 def test_the_elastic_job_is_valid() -> None:

@@ -111,6 +111,26 @@ def test_stock_ddp_beside_its_servers(cluster: SlurmCluster, path: str) -> None:
         assert (report["CUDA_VISIBLE_DEVICES"], report["cpus"]) == ("0", "8")
 
 
+def test_nodes_with_more_cores_get_more_servers(cluster: SlurmCluster, path: str) -> None:
+    """The nodes have 16 cores, so the script is told of more."""
+    told = SCRIPT.read_text().replace(
+        "worker_cores=${SLURM_CPUS_PER_TASK_HET_GROUP_1:-1}", "worker_cores=72"
+    )
+    large = cluster.folder / "large.sbatch"
+    large.write_text(told)
+    state, said = cluster.job(str(large), *DIGITS, PATH=path, WORKERS_PER_NODE="1")
+    assert state == "COMPLETED", said
+    assert trained(said), said
+    assert "(2 workers, 4 servers expected)" in said, "a CPU node has the cores for two"
+    assert "Killed" not in said, "the daemons end by themselves"
+
+
+def test_a_number_of_servers_that_is_none(cluster: SlurmCluster, path: str) -> None:
+    state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path, SERVERS_PER_NODE="all")
+    assert state == "FAILED"
+    assert "SERVERS_PER_NODE is all; use a number from 1" in said
+
+
 def test_a_missing_coordinator(cluster: SlurmCluster, path: str) -> None:
     state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path, BROKEN="coordinator cpu0")
     assert state == "FAILED"

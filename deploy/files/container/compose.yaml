@@ -1,6 +1,9 @@
 # Trains the digits example with two servers, each process in a container of its own:
 #   docker compose -f deploy/files/container/compose.yaml up --build --abort-on-container-exit
 # Only containers of this file reach its network, so there are no keys.
+# The containers have no limits. For eight GPUs, leave the worker 32 cores, and 1 GiB of staging for
+# each GPU beside the script's memory. Give each server --shards 8 (8 for --servers) with 16 cores,
+# and 8 bytes for each parameter, divided by the servers' containers.
 name: gradsum
 
 x-server: &server

@@ -44,6 +44,8 @@ spec:
         - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator:7700"}
         - {name: GRADSUM_KEYS, value: /keys}
         resources:
+          # For each GPU: 4 cores, and 1 GiB of staging beside the script's memory.
+          # Eight GPUs: 32 cores and 128Gi, with eight shards on each server.
           requests: {cpu: "8", memory: 32Gi}
           limits: {nvidia.com/gpu: "2"}
         volumeMounts:

@@ -113,6 +113,8 @@ spec:
           exec: {command: [test, -s, /tmp/address]}
           periodSeconds: 2
         resources:
+          # 2 cores for each shard, and 8 bytes for each parameter, divided by the pods.
+          # Eight GPUs, 8B parameters: --shards=8 (8 for --servers), 16 cores and 32Gi.
           requests: {cpu: "2", memory: 8Gi}
         volumeMounts:
         - {name: keys, mountPath: /keys, readOnly: true}

@@ -82,6 +82,8 @@ spec:
                     exec: {command: [test, -s, /tmp/address]}
                     periodSeconds: 2
                   resources:
+                    # 2 cores for each shard, and 8 bytes for each parameter, divided by the pods.
+                    # Eight GPUs, 8B parameters: --shards=8 (8 for --servers), 16 cores and 32Gi.
                     requests: {cpu: "2", memory: 8Gi}
                   volumeMounts:
                   - {name: keys, mountPath: /keys, readOnly: true}
@@ -114,6 +116,8 @@ spec:
                   - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
                   - {name: GRADSUM_KEYS, value: /keys}
                   resources:
+                    # For each GPU: 4 cores, and 1 GiB of staging beside the script's memory.
+                    # Eight GPUs: 32 cores and 128Gi, with eight shards on each server.
                     requests: {cpu: "8", memory: 32Gi}
                     limits: {nvidia.com/gpu: "2"}
                   volumeMounts:

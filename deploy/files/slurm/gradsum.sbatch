@@ -1,11 +1,18 @@
 #!/bin/bash
 # Trains with gradsum:   sbatch gradsum.sbatch python train.py --epochs 10
 #
-# The first group of nodes runs the coordinator and one server each, the second one a worker for
+# The first group of nodes runs the coordinator and the servers, the second one a worker for
 # each GPU. Edit the partitions and the resources. Without free CPU nodes, remove the lines of the
 # first group and "hetjob": each node then runs both. Activate the environment in which gradsum is
 # installed before sbatch. This directory must be shared by the nodes. If the second group is the
-# larger one, its nodes run a server too, so that the job is never slower than a ring all-reduce.
+# larger one, its nodes run servers too, so that the job is never slower than a ring all-reduce.
+#
+# A node of GPUs gets one server for every eight cores beyond one for each worker, from 1 to 8, and a
+# CPU node as many, with two cores each. Beside the script's memory, allow 1 GiB of staging for each
+# GPU, and for the servers 8 bytes for each parameter, divided by their nodes. The relays stand by.
+# For eight GPUs and 8B parameters, end the two lines of resources with:
+#   --cpus-per-task=16 --mem=48G
+#   --cpus-per-task=72 --mem=256G --gpus-per-node=8
 #
 # An elastic job outlives the loss of any node but the first one, which has the coordinator:
 #   MIN_NODES=1 sbatch --no-kill gradsum.sbatch python -m gradsum.examples.elastic_finetune --autosave
@@ -15,6 +22,7 @@
 #   MAX_RESTARTS        how often each node of an elastic job restarts its workers; default: 10
 #   GRACE               seconds that workers have after SIGTERM; default: 25, within Slurm's KillWait
 #   WORKERS_PER_NODE    default: the GPUs of a node, or 1 without GPUs
+#   SERVERS_PER_NODE    default: by the rule above, as far as the CPU nodes have the cores
 #   NETWORK_INTERFACE   such as ib0; default: the network by which Slurm reaches the nodes
 #   MASTER_PORT         for torch.distributed; default: derived from the job ID
 
@@ -33,11 +41,13 @@ if [ "${SLURM_HET_SIZE:-1}" = 1 ]; then
     servers=(--overlap --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}") workers=("${servers[@]}")
     cpu_nodes=$SLURM_JOB_NODELIST server_count=$SLURM_JOB_NUM_NODES
     gpu_nodes=$SLURM_JOB_NODELIST worker_nodes=$SLURM_JOB_NUM_NODES
+    server_cores=${SLURM_CPUS_PER_TASK:-1} worker_cores=${SLURM_CPUS_PER_TASK:-1}
 else
     servers=(--overlap --het-group=0 --cpus-per-task="${SLURM_CPUS_PER_TASK_HET_GROUP_0:-1}")
     workers=(--het-group=1 --cpus-per-task="${SLURM_CPUS_PER_TASK_HET_GROUP_1:-1}")
     cpu_nodes=$SLURM_JOB_NODELIST_HET_GROUP_0 server_count=$SLURM_JOB_NUM_NODES_HET_GROUP_0
     gpu_nodes=$SLURM_JOB_NODELIST_HET_GROUP_1 worker_nodes=$SLURM_JOB_NUM_NODES_HET_GROUP_1
+    server_cores=${SLURM_CPUS_PER_TASK_HET_GROUP_0:-1} worker_cores=${SLURM_CPUS_PER_TASK_HET_GROUP_1:-1}
 fi
 
 # Runs on a node. Sets `address` to an address of it that the other nodes can reach, and tells Gloo
@@ -84,6 +94,10 @@ found=$(srun "${workers[@]}" --nodes=1 --ntasks=1 --nodelist="$(first_of "$gpu_n
 read -r master_addr gpus <<<"$found"
 master_port=${MASTER_PORT:-$((10000 + SLURM_JOB_ID % 20000))}   # jobs may share that node
 workers_per_node=${WORKERS_PER_NODE:-$((gpus > 0 ? gpus : 1))}
+shards=$(((worker_cores - workers_per_node) / 8))
+((shards <= server_cores / 2)) || shards=$((server_cores / 2))
+shards=${SERVERS_PER_NODE:-$((shards < 1 ? 1 : shards > 8 ? 8 : shards))}
+[[ $shards =~ ^[1-9][0-9]*$ ]] || fail "SERVERS_PER_NODE is $shards; use a number from 1, such as 8"
 
 elastic=()
 if [ -n "${MIN_NODES:-}" ]; then
@@ -99,7 +113,7 @@ first=$(first_of "$cpu_nodes")
 srun "${servers[@]}" --nodes=1 --ntasks=1 --nodelist="$first" \
     bash -c 'find_address; exec gradsum coordinator --bind "[$address]:0" "$@"' - \
     --port-file "$folder/address" --outlive-job \
-    --workers $((worker_nodes * workers_per_node)) --servers $((server_count + colocated)) \
+    --workers $((worker_nodes * workers_per_node)) --servers $(((server_count + colocated) * shards)) \
     ${elastic[@]+"${elastic[@]}"} &
 for ((tenths = 0; tenths < 600; tenths++)); do
     [ -s "$folder/address" ] && break
@@ -111,11 +125,11 @@ GRADSUM_COORDINATOR=$(cat "$folder/address")
 export GRADSUM_COORDINATOR
 
 srun "${servers[@]}" --nodes="$server_count" --ntasks-per-node=1 \
-    bash -c 'find_address; exec gradsum server --bind "$address" --outlive-job' &
+    bash -c 'find_address; exec gradsum server --bind "$address" --outlive-job "$@"' - --shards "$shards" &
 if ((colocated)); then
     workers+=(--overlap)
     srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
-        bash -c 'find_address; exec gradsum server --bind "$address" --outlive-job' &
+        bash -c 'find_address; exec gradsum server --bind "$address" --outlive-job "$@"' - --shards "$shards" &
 fi
 if [ -n "${MIN_NODES:-}" ]; then   # srun reports its worst task, but one that finishes is enough
     srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
