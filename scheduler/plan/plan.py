@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.scheduler.plan.levels import Peer, local_plan, server_peers, shards_of, workers
+from gradsum.scheduler.plan.pools import order_servers, weigh_part
 from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.stripes import InnerLayout, OuterLayout, StripePolicy, count_stripes
 from gradsum.scheduler.plan.table import Table
@@ -140,6 +141,27 @@ class Plan:
         dead = self.dead
         return [index for index in range(len(self.servers)) if index not in dead]
 
+    @property
+    def is_wide(self) -> bool:
+        """Whether there are so many servers that each shard of a machine uses only some (E8a)."""
+        return bool(order_servers(self.servers))
+
+    def list_initial_servers(self, peer: int) -> list[int]:
+        """Return the servers to which a worker or relay connects before it uses them (C6).
+
+        A relay needs those of its stripes, since it receives broadcasts without asking for them.
+        """
+        order, relay = order_servers(self.servers), self.relays.get(peer)
+        if not order:
+            return self.alive
+        if relay is None:
+            return []
+        weights = [server.weight for server in self.servers]
+        stripes = count_stripes(self.message.machines)
+        own = range(relay.shard, stripes, relay.shards)
+        parts = [weigh_part(weights, order, stripe, stripes) for stripe in own]
+        return [server for server in self.alive if any(part[server] for part in parts)]
+
     def base(self, key: int, table: Table) -> int:
         """Return the version (round number) at which a tensor stood at the last planned
         reconfiguration.
@@ -163,6 +185,7 @@ class Plan:
             "packed": message.packed,
             "clocks": self.versions,
             "lost": (*empty, *message.lost),  # earlier losses first: they take over no slices
+            "order": order_servers(self.servers),
         }
         stripes = count_stripes(message.machines)
         if stripes == 1:

@@ -23,8 +23,8 @@ from typing import Final, NamedTuple, overload
 from gradsum.errors import ConfigError
 from gradsum.proto.dtypes import numbers_of, size_of
 from gradsum.proto.limits import MAX_PACKED, MAX_SLICE
-from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.pools import Losses, Pool
+from gradsum.scheduler.plan.policy import Policy, parse_shard_route
+from gradsum.scheduler.plan.pools import SMALL_UNITS, Losses, Pool, SmallUnitPool, weigh_part
 from gradsum.scheduler.plan.shares import Shares
 from gradsum.scheduler.plan.table import Table, TensorSpec
 
@@ -185,6 +185,7 @@ class Layout:
         clocks: Mapping[int, int] | None = None,
         lost: Losses = (),
         stripes: int = 1,
+        order: tuple[int, ...] = (),
     ) -> None:
         """Lay out the tensors that are in ``table``.
 
@@ -199,6 +200,7 @@ class Layout:
             lost: Index, table length and server count for each server failure, in order. A server
                 added later inherits none of the slices reassigned before.
             stripes: Number of equal parts into which relays divide the slices (L5).
+            order: In a wide plan, the result of ``order_servers``.
         """
         if slice_bytes < 1 or not weights or min(weights) < 0 or sum(weights) <= 0:
             raise ConfigError(
@@ -207,7 +209,12 @@ class Layout:
             )
         self._table = table
         self._slice_bytes = min(slice_bytes, MAX_SLICE)
+        self._weights = weights
+        self._lost = lost
+        self._order = order
         self._all_servers = (Pool(weights, lost),)
+        self._small_units = (SmallUnitPool(weights, lost),)
+        self._parts: dict[tuple[int, int], Pool] = {}
         self._stripe_count = stripes
         self._stripes = Shares((1.0,) * stripes)
         self._listed = 0  # slices that count toward MAX_LISTED
@@ -273,7 +280,7 @@ class Layout:
             members.append(UnitMember(key, offset, self._table[key].nbytes))
             offset += members[-1].length
         first = self._table[keys[0]]
-        pools, step = self._choose_pools(), self._choose_step(first.wire)
+        pools, step = self._choose_pools(first, offset), self._choose_step(first.wire)
         run = self._start_run(keys[0], offset, step, pools)
         listed = self._list_slices(run, offset, first.wire, pools)
         slices: Sequence[Slice] = tuple(slice_ for slice_, _ in listed)
@@ -288,9 +295,28 @@ class Layout:
         for member in unit.members:
             self.unit_of[member.key] = unit
 
-    def _choose_pools(self) -> tuple[Pool, ...]:
-        """Return the servers of a unit: one pool, or one for each stripe."""
+    def _choose_pools(self, spec: TensorSpec, nbytes: int) -> tuple[Pool, ...]:
+        """Return the servers of a unit that begins with ``spec``: one pool, or one per stripe."""
+        if not self._order:
+            return self._all_servers
+        if self._stripe_count > 1:
+            return self._stripe_pools
+        if shard := parse_shard_route(spec.policy.route):
+            return (self._find_part(*shard),)
+        if nbytes <= self._slice_bytes // SMALL_UNITS and numbers_of(spec.wire) == 1:
+            return self._small_units
         return self._all_servers
+
+    @cached_property
+    def _stripe_pools(self) -> tuple[Pool, ...]:
+        stripes = self._stripe_count
+        return tuple(self._find_part(stripe, stripes) for stripe in range(stripes))
+
+    def _find_part(self, index: int, count: int) -> Pool:
+        if (index, count) not in self._parts:
+            weights = weigh_part(self._weights, self._order, index, count)
+            self._parts[index, count] = Pool(weights, self._lost, self._weights)
+        return self._parts[index, count]
 
     def _choose_step(self, wire: str) -> int:
         """Return the bytes of a whole slice, which holds whole elements."""

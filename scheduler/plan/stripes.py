@@ -23,7 +23,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.pools import Pool
 from gradsum.scheduler.plan.shares import Shares
 from gradsum.scheduler.plan.slicing import Layout, Run, Slice, Slices, Unit
-from gradsum.scheduler.plan.table import KEY_STRIDE, Table
+from gradsum.scheduler.plan.table import KEY_STRIDE, Table, TensorSpec
 
 MAX_STRIPES: Final = 64
 
@@ -92,7 +92,7 @@ class InnerLayout(Layout):
         self._shards = tuple(_ShardPool(shards[stripe % len(shards)]) for stripe in range(stripes))
         super().__init__(table, stripes=stripes, **options | {"weights": (1.0,), "lost": ()})
 
-    def _choose_pools(self) -> tuple[Pool, ...]:
+    def _choose_pools(self, spec: TensorSpec, nbytes: int) -> tuple[Pool, ...]:
         return self._shards
 
 

@@ -8,7 +8,7 @@ that no frame has carried in time.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, TypeVar
 
 from gradsum.errors import ProtocolError
@@ -182,6 +182,20 @@ class Links(Generic[T]):
 
         While the peer is not connected, data can be queued for it, but control records are dropped.
         """
+        self._open(number, connected=connected, local=local, condensing=condensing)
+        self._fit_windows()
+
+    def set_shares(self, shares: Mapping[int, float]) -> None:
+        """Set peers' relative shares of the window. Unknown ones are added, not yet connected."""
+        for number, share in shares.items():
+            if number not in self.by_peer:
+                self._open(number, connected=False, local=False, condensing=NOTHING)
+            self.by_peer[number].lane.share = share
+        if shares:
+            self._fit_windows()
+            self._pending |= self.by_peer
+
+    def _open(self, number: int, *, connected: bool, local: bool, condensing: int) -> None:
         self._forget_estimates(number)
         link = Link(
             self.queue.open(number), connected=connected, local=local, condensing=condensing
@@ -191,7 +205,6 @@ class Links(Generic[T]):
         self._inflows[number] = link.inflow
         self._probes.pop(number, None)
         self.uplink.interrupt()
-        self._fit_windows()
 
     def remove(self, number: int) -> None:
         """Forget a peer and the items queued for it."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.transfer.links import Links
-from gradsum.worker.protocol.core import Core
+from gradsum.worker.protocol.used_servers import UsedServers
 from tests.sim.mutants import Mutant, Patch, skip
 
 
@@ -14,7 +14,7 @@ def e1_a_draining_server_keeps_its_slices(patch: Patch) -> None:
 
 
 def e1_a_worker_keeps_its_link_to_a_drained_server(patch: Patch) -> None:
-    skip(patch, Links, "remove", inside=(Core, "_update_links"))
+    skip(patch, Links, "remove", inside=(UsedServers, "follow"))
 
 
 DRAIN: dict[str, Mutant] = {

@@ -1,4 +1,4 @@
-"""ServerConnections: the connections between a protocol core and all servers of its plan.
+"""ServerConnections: the connections between a protocol core and the servers that it uses.
 
 Workers and relays use it, each from one thread.
 """
@@ -30,7 +30,7 @@ FLOWS: Final = 4  # data connections to all servers together: clouds limit each 
 
 
 class ServerConnections:
-    """Maintains one Connection per server of the plan.
+    """Maintains one Connection for each server to which the core has a link (C6).
 
     ``feed`` passes an event to the core and executes its actions. ``record`` is called with the
     frames that are sent.
@@ -73,6 +73,8 @@ class ServerConnections:
         core = self._core
         if self._epoch != core.operations.epoch:
             self._follow_plan(now)
+        if len(self.by_server) < len(core.links.by_peer):
+            self._add_connections(now)
         frames = core.transmit(now)
         for frame in frames:
             if self._timeline is not None:
@@ -116,23 +118,23 @@ class ServerConnections:
         alive, links = {p: plan.servers[p] for p in plan.alive}, self._core.links.by_peer
         for place, connection in list(self.by_server.items()):
             same = place in alive and alive[place].incarnation == connection.info.incarnation
-            if not same or connection.open != links[place].connected:
+            if not same or place not in links or connection.open != links[place].connected:
                 self.by_server.pop(place).close()
-        role = RELAY if plan.relayed else "server"
-        for place, info in alive.items():
-            if place not in self.by_server:
-                attach = self._make_attach(plan, info.incarnation, len(alive))
-                open_files.reserve(len(alive) * (1 + attach.connections))
-                self.by_server[place] = Connection(
-                    info,
-                    role,
-                    attach,
-                    self._settings,
-                    self._dialer,
-                    self._memory,
-                    self._feed,
-                    now,
-                )
+        self._add_connections(now)
+
+    def _add_connections(self, now: float) -> None:
+        """Prepare a connection for each of the core's links that has none."""
+        plan = self._core.plan
+        if plan is None:
+            return
+        role, servers = RELAY if plan.relayed else "server", len(plan.alive)
+        for place in sorted(self._core.links.by_peer.keys() - self.by_server.keys()):
+            info = plan.servers[place]
+            attach = self._make_attach(plan, info.incarnation, servers)
+            open_files.reserve(servers * (1 + attach.connections))
+            self.by_server[place] = Connection(
+                info, role, attach, self._settings, self._dialer, self._memory, self._feed, now
+            )
 
     def _make_attach(self, plan: Plan, server_incarnation: int, servers: int) -> peer.Attach:
         settings, (home, probe) = self._settings, self._memory.offer()
@@ -162,7 +164,7 @@ class ServerConnections:
             connection.due += seconds if connection.open else 0.0
 
     def transports(self) -> dict[int, str]:
-        """Return the transport to each server: "shm" or "tcp". Any thread may call it."""
+        """Return the transport to each server in use: "shm" or "tcp". Any thread may call it."""
         found = ((place, self.by_server.get(place)) for place in list(self.by_server))
         return {place: "shm" if c.local else "tcp" for place, c in found if c is not None}
 

@@ -5,6 +5,7 @@ of events, ``transmit`` returns the pushes to send and ``drain`` the control rec
 handles plans, connections and the epoch of records. Its parts:
 
 - Operations: pending operations
+- UsedServers: the servers that need a connection
 - Sender: open rounds and their pushes
 - Receiver: sums, and the servers' control records
 - Failover and Spares: recovery after the loss of a member
@@ -49,6 +50,7 @@ from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import Allocate, Op, private
 from gradsum.worker.protocol.sender import PULL_FIRST, Sender
 from gradsum.worker.protocol.spares import Spares
+from gradsum.worker.protocol.used_servers import UsedServers
 
 
 class Core:
@@ -77,7 +79,9 @@ class Core:
         self._sender = Sender(self.operations, self.counters, allocate, bounds, schedule)
         self.links = self._sender.links
         self.uplink = self.links.uplink
-        self._failover = Failover(self.operations, self._sender)
+        self._servers = UsedServers(rank, self.links)
+        self.operations.on_first_use = self._servers.add_unit
+        self._failover = Failover(self.operations, self._sender, self._servers)
         self._spares = Spares(self.operations, self.links)
         self._receiver = Receiver(
             self.operations,
@@ -228,11 +232,12 @@ class Core:
             self._actions.append(FetchPlan(len(operations.table)))
             return
         operations.plan, operations.epoch = plan, plan.epoch
-        self._update_links(plan, before)
+        self._servers.follow(plan, before)
         if before is not None and plan.follows(before):
             if before.message.lost != plan.message.lost:
                 operations.layout = plan.layout(operations.table)
                 self._failover.redirect()
+                self._servers.add_heirs(stream.unit for stream in operations.streams.values())
             self._recover(set(plan.alive))
             self._failover.report_all()
             self._spares.guard(before.members.keys() - plan.members.keys(), frozenset())
@@ -251,20 +256,6 @@ class Core:
         early, self._early = self._early, []
         for records in early:
             self._receive_records(records, now)
-
-    def _update_links(self, plan: Plan, before: Plan | None) -> None:
-        """Add and remove server connections to match the servers in the current plan."""
-        links, alive = self.links, {place: plan.servers[place] for place in plan.alive}
-        for place, info in enumerate(() if before is None else before.servers):
-            if place not in alive or alive[place].incarnation != info.incarnation:
-                links.remove(place)
-        links.clear()
-        equal = not any(info.weight for info in alive.values())
-        for place, info in alive.items():
-            if place not in links.by_peer:
-                links.restart(place, connected=False)
-            links.by_peer[place].lane.share = 1.0 if equal else info.weight
-        links.resize(plan.message.slice_bytes, plan.message.window)
 
     def _extend(self, event: Extend, now: float) -> None:
         operations = self.operations
@@ -314,7 +305,10 @@ class Core:
         self._send_standing(set(self.links.by_peer))
 
     def _send_standing(self, servers: set[int]) -> None:
-        for server in servers if self._standing is not None else ():
+        if self._standing is None:
+            return
+        self._servers.add_all()  # any of them may wait for these ranks
+        for server in servers:
             self.links.tell(server, self._standing)
 
     # -- messages -----------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase
 from gradsum.worker.protocol.sender import Sender
 from gradsum.worker.protocol.spares import newest
+from gradsum.worker.protocol.used_servers import UsedServers
 
 
 class Failover:
@@ -24,10 +25,11 @@ class Failover:
     ``unanswered`` holds the unconfirmed reports, by slice.
     """
 
-    def __init__(self, operations: Operations, sender: Sender) -> None:
+    def __init__(self, operations: Operations, sender: Sender, servers: UsedServers) -> None:
         self.unanswered: dict[tuple[int, int], peer.Report] = {}
         self._operations = operations
         self._sender = sender
+        self._servers = servers
         self._owners: dict[tuple[int, int], int] = {}  # by slice: the new owner that was told
 
     def clear(self) -> None:
@@ -82,6 +84,7 @@ class Failover:
             version = used = newest(stream, index)[1]
         self._owners[place] = slice_.server
         self.unanswered[place] = peer.Report(*place, version, used)
+        self._servers.add((slice_.server,))
         self._sender.links.tell(slice_.server, self.unanswered[place])
 
     def recover(self, servers: Container[int]) -> None:

@@ -16,7 +16,7 @@ from gradsum.proto.control import LongestWait
 from gradsum.proto.limits import MAX_WAIT_NAME, MAX_WAIT_RANKS
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, Policy
-from gradsum.scheduler.plan.slicing import Layout
+from gradsum.scheduler.plan.slicing import Layout, Unit
 from gradsum.scheduler.plan.table import Table
 from gradsum.worker.protocol.events import Action, Complete, Fail
 from gradsum.worker.protocol.packed_op import PackedOp, PartOp
@@ -40,6 +40,8 @@ class Operations:
         self.lost: tuple[int, ...] = ()  # those of ``ranks`` that were lost
         self.unsure: Container[tuple[int, int]] = ()
         """Slices for which a relay does not know its ranks' current version yet."""
+        self.on_first_use: Callable[[Unit], None] = lambda unit: None
+        """Called with each unit that gets a stream."""
         self.table = Table()
         self.plan: Plan | None = None
         self.epoch = 0  # of the plan
@@ -292,6 +294,7 @@ class Operations:
                 reads=self.reads(unit.policy),
             )
             self.streams[unit.key] = stream
+            self.on_first_use(unit)
         return stream
 
     def gathered(self, stream: Stream, version: int) -> tuple[Op, ...]:
