@@ -302,8 +302,7 @@ class Coordinator:
             versions=tuple(sorted(versions.items())),
         )
         if self.machines is not None:
-            here = {rank for rank, _ in members}
-            self.plan = self.plan._replace(machines=self.machines.described(here))
+            self.plan = self.machines.choose_route(self.plan)
         self._forget()
         for port in self.ports:
             self._send(port, len(port.table), rng.random() * 0.3)

@@ -135,15 +135,18 @@ class SteplessCluster(Cluster):
         coordinator, fences, fence = self.coordinator, self.fences, self.fences.current
         plan = coordinator.plan
         active = {rank for rank, _ in plan.members}
+        is_required = bool(plan.direct)  # relays return whoever has joined or was lost (L6c)
+        is_blocked = bool(coordinator.joined) and not is_required
+        active -= set(coordinator.joined)
         if fence is None:
-            if self.clock.now >= self._next_fence and not coordinator.joined and active:
+            if self.clock.now >= self._next_fence and not is_blocked and active:
                 if not fences.busy:
                     fences.request(Change(self._random.choice((8, 16, 24, 40, 64))))
-                fence = fences.open_immediate(plan.epoch)
+                fence = fences.open_immediate(plan.epoch, is_required)
                 for rank in active:
                     self._send(rank, partial(self._announce, self.handlers[rank], fence))
             return
-        if fences.refused or coordinator.joined or plan.epoch != fence.epoch:
+        if fences.refused or is_blocked or not active or plan.epoch != fence.epoch:
             self.counts["refused" if fences.refused else "abandoned"] += 1
             fences.defer()
             for rank in active:
@@ -161,6 +164,7 @@ class SteplessCluster(Cluster):
             submitted = self.workers[rank].core.operations.submitted()
             self.counts["repeated"] += any(v > target.get(key, v) for key, v in submitted.items())
         self.counts["completed"] += 1
+        self.counts["with exhausted ranks"] += bool(coordinator.joined)
         coordinator.plan = plan._replace(
             epoch=plan.epoch + 1,
             fence=fence.number,
@@ -174,8 +178,9 @@ class SteplessCluster(Cluster):
             lost=(),
             slice_bytes=self.fences.change.slice_bytes,
             versions=tuple(sorted(target.items())),
-            machines=() if self.machines is None else self.machines.described(active),
         )
+        if self.machines is not None:
+            coordinator.plan = self.machines.choose_route(coordinator.plan)
         self.fences.close()
         for port in coordinator.ports:
             coordinator._send(port, len(port.table), self._random.random() * 0.3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import Any
 
 from gradsum.proto.data import Frame
@@ -42,15 +43,26 @@ class RelayProcess:
             adder=Adder(pool.take) if job.placed else Adder(),
             level=RelayLevel,
         )
-        core = RelayCore(
-            machine.peer,
-            bounds=Bounds(job.window),
-            heartbeat=HEARTBEAT,
-        )
-        self.relay = Relay(engine, core)
+        self._job, self._peer, self._common = job, machine.peer, common
+        self._stands_by = False
         self.allocate = pool.take if job.placed else no_shared_memory
         self.inside = InsidePort(self, engine, self.incarnation, pool, job.placed, **common)
+        self._begin_job()
+
+    def _begin_job(self) -> None:
+        job, common = self._job, self._common
+        core = RelayCore(self._peer, bounds=Bounds(job.window), heartbeat=HEARTBEAT)
+        self.relay = Relay(self.inside.engine, core)
         self.above = AbovePort(self, core, self.incarnation, self.token, job.placed, **common)
+
+    def _stand_by(self) -> None:
+        """Drop all state (mirrors Reset in server/network/shard.py), and fetch the table again."""
+        self.inside.workers.disconnect_all(self.inside.clock.now)
+        self.above.servers.close()
+        self.above.kill()
+        self.inside.engine.step(serving.Reset(), self.inside.clock.now)
+        self._begin_job()
+        self.inside.fetch(self.inside, 0)
 
     def carry_out(self, actions: list[Any]) -> None:
         """Actions of both halves."""
@@ -65,9 +77,13 @@ class RelayProcess:
     def adopt(self, message: PlanMessage) -> None:
         """The coordinator has sent a plan."""
         event = place_in(message, self.incarnation)
-        if self.inside.killed or event is None:
+        if self.inside.killed:
             return
-        self.inside.step(event)
+        stood_by, self._stands_by = self._stands_by, bool(message.direct)
+        if self._stands_by and not stood_by:
+            self._stand_by()
+        elif event is not None:
+            self.inside.step(event)
 
     def extend(self, start: int, specs: tuple[TensorSpec, ...]) -> None:
         """The coordinator has sent a part of the table."""
@@ -122,6 +138,8 @@ class Machines:
         self._common = common
         self.processes = [[self._start(number, 0)] for number in range(len(job.machines))]
         self._known: dict[int, Machine] = {}  # of the last plan
+        self._random = random.Random(job.seed ^ 0xD12EC7)
+        self.changes: Counter[str] = Counter()  # of the route
 
     def _start(self, number: int, life: int) -> RelayProcess:
         return RelayProcess(self.job, number, life, **self._common)
@@ -152,6 +170,17 @@ class Machines:
                 found.append(entry._replace(shard=all_[:number].count(own), shards=all_.count(own)))
         self._remember(found)
         return tuple(found)
+
+    def choose_route(self, plan: PlanMessage) -> PlanMessage:
+        """Return the plan of a fence with its relays, which may begin or cease to stand by."""
+        ranks, is_direct = {rank for rank, _ in plan.members}, bool(plan.direct)
+        if self.job.stands_by and self._random.random() < 0.8:
+            is_direct = not is_direct
+            self.changes["left" if is_direct else "returned"] += 1
+        if not is_direct:
+            return plan._replace(machines=self.described(ranks), direct=())
+        self._remember(())
+        return plan._replace(machines=(), direct=tuple(sorted(ranks)))
 
     def replace(self, plan: PlanMessage, number: int, tensors: int) -> PlanMessage:
         """A relay was lost; the launcher has started another one in its place."""
