@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
-from gradsum.proto.plans import IMMEDIATE, PlanMessage
+from gradsum.proto.plans import IMMEDIATE, PlanMessage, ServerInfo
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
@@ -42,6 +42,7 @@ class JobState:
         self.size = 0  # number of workers; this rank counts also while it waits for admission
         self.roster = JobRanks(0, (), ())
         self.pack_bytes = 0
+        self.servers: tuple[ServerInfo, ...] = ()  # of the job, also behind a relay
         self.clocks: dict[int, int] = {}  # tensor versions when this rank joined a running job
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
         self.failure: GradsumError | None = None
@@ -90,6 +91,7 @@ class JobState:
         if self._coordinator_protocol.welcome is not None:
             self.rank = self._coordinator_protocol.welcome.rank
         self.ranks = tuple(rank for rank, _ in plan.members)
+        self.servers = plan.servers
         self.size = len(self.ranks)
         # Ranks pass an immediate fence at different points of the program, so it must not show.
         if (plan.fence != self.roster.fence and plan.step != IMMEDIATE) or not self.roster.ranks:
