@@ -235,7 +235,7 @@ class JobTracker:
             index=entry["index"],
             host=entry["host"],
             pid=entry["pid"],
-            state=_state(entry),
+            state="standing by" if entry.get("stands_by") else _state(entry),
             received_per_second=rates.per_second("bytes_in"),
             sent_per_second=rates.per_second("bytes_out"),
             load=load if isinstance(load, float) else None,

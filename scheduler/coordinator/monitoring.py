@@ -113,7 +113,7 @@ class CoordinatorMonitoring:
             ]
             record.steps.add_sample(paces, time.time())
             if core.phase is JobPhase.RUNNING:
-                record.finder.add_sample(core.members.everyone(), time.monotonic())
+                record.finder.add_sample(core.members.list_working(), time.monotonic())
 
     def _with_bottleneck(self, status: Mapping[str, Any]) -> dict[str, Any]:
         """Add what limits the job to its status or summary."""

@@ -39,7 +39,7 @@ class Leases:
             members.patience = config.lease if config.lease > self._usual else 0.0
         if not members.patience:
             return
-        relays = () if members.relays.stand_by else members.relays.members.values()
+        relays = [member for member in members.list_working() if member.is_relay]
         is_sender_silent = any(self._is_silent(sender, now) for sender in (*workers, *relays))
         has_server = not all(self._is_silent(each, now) for each in members.servers.values())
         if is_sender_silent or not has_server:

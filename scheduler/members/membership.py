@@ -78,6 +78,10 @@ class Membership:
         for group in (self.workers, self.servers, self.relays.members):
             yield from [member for member in group.values() if member.present]
 
+    def list_working(self) -> list[Member]:
+        """Return all current members, apart from relays that stand by (L6d)."""
+        return [m for m in self.everyone() if not (m.is_relay and self.relays.stand_by)]
+
     def describe_network(self) -> dict[str, float] | None:
         """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""
         senders = (*self.workers.values(), *self.relays.members.values())

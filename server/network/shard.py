@@ -347,10 +347,12 @@ class Shard:
         for event in protocol.events:
             if isinstance(event, Reset):
                 self._workers.disconnect_all(now)
-            self._step(event, now)
-            if isinstance(event, Reset) and protocol.stands_by:
+            if isinstance(event, Reset) and protocol.stands_by and self._servers is not None:
+                self._servers.stand_by(now)
                 self._memory.release()
                 gc.collect()  # the dropped sums are in cycles, and an idle process rarely collects
+            else:
+                self._step(event, now)
             if isinstance(event, Adopt):
                 if lack := open_files.limit_warning(len(event.plan.peers)):
                     log.warning("%s", lack)

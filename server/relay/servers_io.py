@@ -66,6 +66,7 @@ class ServersIO:
         self._dialer = Dialer(context, poller, keys, self._names)
         self._relay: Relay | None = None
         self._servers: ServerConnections | None = None
+        self._counters: dict[str, int] = {}  # of the job so far, from before it stood by
 
     # -- events --------------------------------------------------------------------------------
 
@@ -89,6 +90,7 @@ class ServersIO:
             heartbeat=settings.heartbeat,
             schedule=SCHEDULES[settings.schedule],
         )
+        core.counters.update(self._counters)
         self._servers = ServerConnections(
             core, welcome, settings, self._dialer, self._memory, self._feed, self._timeline
         )
@@ -107,6 +109,13 @@ class ServersIO:
         if self._servers is not None:
             self._servers.close()
         self._relay = self._servers = None
+        self._counters = {}
+
+    def stand_by(self, now: float) -> None:
+        """Drop the job's state and connections, but keep its counters (L6d)."""
+        counters = self._counters if self._relay is None else self._relay.core.counters
+        self.step(Reset(), now)
+        self._counters = counters
 
     def _feed(self, event: Any, now: float) -> None:
         """Process an event from a server and execute the resulting actions."""
@@ -160,7 +169,7 @@ class ServersIO:
         Also resolve the host names of unresponsive servers again, in case their addresses have
         changed.
         """
-        above: dict[str, Any] = {"links": {}}
+        above: dict[str, Any] = {"links": {}, **self._counters}
         if self._servers is not None:
             self._servers.follow_addresses(now)
             above = self._servers.describe()

@@ -68,6 +68,10 @@ def sum_compressed(plain: Plain, form: str) -> bytes:
     return started.finish().numpy().tobytes()
 
 
+def describe_relay(daemons: Daemons) -> dict[str, Any]:
+    return ask(daemons.address, START)["relays"][0]
+
+
 def count_shared_bytes(process: Process) -> int:
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith("RssShmem"))
@@ -93,6 +97,10 @@ def test_relays_stand_by_for_shards_and_compression_gives_the_bits_of_an_explici
                 assert set(early.wait()) == set(late.wait()) == {5.0}
                 on_all(job, sum_shard)
                 until(lambda: not count_shared_bytes(relay), START, "the relay has no memory")
+                until(lambda: describe_relay(daemons)["epoch"] == 0, START, "a heartbeat")
+                assert describe_relay(daemons)["info"]["pushed_plain"] >= 4 << 20
+                with pytest.raises(UsageError, match="is not supported with relays"):
+                    job[0].push("total", np.ones(4, "f4"), op="state", root=0)
                 with pytest.raises(UsageError, match="relays sum the ranks of each machine first"):
                     sum_compressed(job[0], "topk:0.1+ef")
                 assert all(map(is_direct, job))
@@ -129,8 +137,8 @@ def test_a_direct_job_outlasts_its_relay_coordinator_and_a_server_and_then_gets_
             kill(daemons.servers[0])
             require_sums(job, 5, 7)
             assert all(map(is_direct, job))
-            (shown,) = ask(daemons.address, START)["relays"]
-            assert shown["stands_by"]
+            shown = daemons.gradsum("status", "--coordinator", daemons.address)
+            assert shown.wait(START) == 0 and "standing by" in shown.out
             first, second = on_all(job, partial(sum_compressed, form="int8"))
             assert first == second and not any(map(is_direct, job))
             require_sums(job, 7, 9)

@@ -154,6 +154,7 @@ def test_l6_one_ranks_request_is_answered_when_the_direct_plan_is_in_force() -> 
     job.idle(3.0)
     assert job.fence is None and job.find_reply(job.ask(True))
     assert [each["stands_by"] for each in job.core.status()["relays"]] == [True, True]
+    assert not any(member.is_relay for member in job.core.members.list_working())
     assert not job.logs("warning")
 
 

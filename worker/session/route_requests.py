@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from gradsum.errors import StallTimeout
 from gradsum.proto.control import ChooseRoute
@@ -10,7 +11,6 @@ from gradsum.scheduler.changes.route_choice import DIRECT_TIMEOUT
 from gradsum.settings.table import Settings
 from gradsum.worker.network.io_thread import IOThread
 from gradsum.worker.network.job_state import JobState
-from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import Future
 
@@ -21,11 +21,17 @@ class RouteRequests:
     """Asks the coordinator for a route, and waits until this rank's plan has it."""
 
     def __init__(
-        self, settings: Settings, job: JobState, protocol: WorkerProtocol, io_thread: IOThread
+        self,
+        settings: Settings,
+        job: JobState,
+        io_thread: IOThread,
+        send: Callable[[ChooseRoute, str], Future],
+        wait: Callable[[Future, float], object],
     ) -> None:
+        """Use the session's functions that ``send`` a request and ``wait`` for a future."""
         self._stall_timeout = settings.stall_timeout
         self._job = job
-        self._protocol = protocol
+        self._send, self._wait = send, wait
         self._io_thread = io_thread
         self._is_fixed = not settings.has_auto_relay  # this rank's route cannot change any more
         self._has_asked = False  # for the direct route
@@ -41,7 +47,7 @@ class RouteRequests:
             return
         self._has_asked = True
         try:
-            self._job.wait(self._send(True, "leaving the relays"), DIRECT_TIMEOUT + 1.0)
+            self._wait(self._send(ChooseRoute(0, True), "leaving the relays"), DIRECT_TIMEOUT + 1.0)
         except StallTimeout:
             log.info("the coordinator does not answer; sums go through the relays for now")
 
@@ -53,16 +59,11 @@ class RouteRequests:
         if self._is_fixed or self._job.outside:
             return
         what = "bringing back the relays (GRADSUM_LOCAL=relay always keeps them)"
-        self._job.wait(self._send(False, what), self._stall_timeout)
+        self._wait(self._send(ChooseRoute(0, False), what), self._stall_timeout)
         adopted = self._job.create_future(what)  # the reply overtakes a plan that was lost
         self._io_thread.watch(_has_relays_back, adopted)
-        self._job.wait(adopted, self._stall_timeout)
+        self._wait(adopted, self._stall_timeout)
         self._is_fixed = True
-
-    def _send(self, direct: bool, what: str) -> Future:
-        future = self._job.create_future(what)
-        self._io_thread.post(lambda now: self._protocol.ask(ChooseRoute(0, direct), future, now))
-        return future
 
 
 def _has_relays_back(core: Core) -> bool:

@@ -123,7 +123,9 @@ class Session:
         )
         self.notes = self.job.notes
         self.drain = Drain(self.job, self.gather, settings)
-        self.routes = RouteRequests(settings, self.job, self.protocol, self.io_thread)
+        self.routes = RouteRequests(
+            settings, self.job, self.io_thread, self._send_request, self._wait_for_reply
+        )
         self._lock = threading.Lock()
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
