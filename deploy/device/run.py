@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.config import CONFIG_VARIABLE
-from gradsum.deploy.device.report import Result, format_report, merge_ranks
+from gradsum.deploy.device.host_facts import describe_host
+from gradsum.deploy.device.report import Result, count_workers, format_report, merge_ranks
 from gradsum.deploy.launch.logged_run import run_logged
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.launch.worker_environment import clean
@@ -23,7 +24,7 @@ from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import LINE_END, printable, use_color
 from gradsum.errors import GradsumError, UsageError
 
-_MAX_WORKERS: Final = 8
+_STAGING_BYTES: Final = 6 << 20  # a quarter of the gradients of the checks with NCCL
 _LOG_CHARACTERS: Final = 6000
 _WORKER: Final = (sys.executable, "-m", "gradsum.deploy.device.worker")
 _FOREIGN: Final = ("GRADSUM_", "BYTEPS_", "HOROVOD_", "DMLC_", "TORCH_ALLOW_TF32_")
@@ -41,12 +42,13 @@ def run(deadline: float, *, as_json: bool) -> int:
     with Progress("training on the accelerator and the CPU"), scratch("gradsum-doctor-") as folder:
         machine = _describe_machine(folder, deadline)
         names = machine.pop("checks")
-        workers = min(max(len(machine["devices"]), 2), _MAX_WORKERS)
+        workers = count_workers(len(machine["devices"]))
         results: list[Result] = []
         while len(results) < len(names):
             results += _run_job(folder, names[len(results) :], workers, start + deadline)
     agreed = all(each.status == "ok" for each in results)
     summary = machine | {"workers": workers, "seconds": round(time.monotonic() - start, 1)}
+    summary["host"] = describe_host()
     if as_json:
         checks = [each._asdict() for each in results]
         print(json.dumps(summary | {"agreed": agreed, "checks": checks}, indent=2))
@@ -56,11 +58,12 @@ def run(deadline: float, *, as_json: bool) -> int:
 
 
 def _make_environment(folder: Path) -> dict[str, str]:
-    """Return the variables of a job with default settings that stays on loopback."""
+    """Return the variables of a job with almost default settings that stays on loopback."""
     (config := folder / "empty.toml").touch()
     kept = {k: v for k, v in clean(os.environ).items() if not k.startswith(_FOREIGN)}
     loopback = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
-    return kept | loopback | {CONFIG_VARIABLE: str(config), "OMP_NUM_THREADS": "1"}
+    settings = {CONFIG_VARIABLE: str(config), "GRADSUM_STAGING_BYTES": str(_STAGING_BYTES)}
+    return kept | loopback | settings | {"OMP_NUM_THREADS": "1"}
 
 
 def _read_tail(log: Path) -> str:

@@ -5,6 +5,7 @@ It writes a file of figures to FOLDER after each check. Without checks it descri
 
 from __future__ import annotations
 
+import importlib
 import json
 import math
 import statistics
@@ -20,6 +21,8 @@ from torch import Tensor
 
 import gradsum
 from gradsum.deploy.device.front_ends import COUNTED, FRONT_ENDS, Trial
+from gradsum.deploy.device.gpu_path import PATH_CHECKS, TOLERANCE, PathTrial, list_path_checks
+from gradsum.deploy.device.report import count_workers
 from gradsum.worker.tensors import accelerators
 
 _COPIES: Final = "copies"
@@ -28,14 +31,35 @@ _COPY_SECONDS: Final = 0.2
 
 
 def describe_machine() -> dict[str, Any]:
-    """Return the version of torch, its accelerators and the names of the checks."""
+    """Return the versions of torch's libraries, its accelerators and the names of the checks."""
     kind, names = accelerators.find_accelerator_type(), []
     if kind is not None:
         module = accelerators.get_module(kind)
         get_name = getattr(module, "get_device_name", lambda index: kind)
         names = [get_name(index) for index in range(module.device_count())]
     checks = [_COPIES, *FRONT_ENDS]
-    return {"torch": torch.__version__, "device_type": kind, "devices": names, "checks": checks}
+    has_nccl = kind == "cuda" and dist.is_nccl_available()
+    if has_nccl and len(names) > 1:
+        checks += list_path_checks(count_workers(len(names)))
+        path = "the GPUs of a machine sum first, with NCCL"
+    else:
+        path = "whole tensors go through host memory; to sum on GPUs first needs NCCL and two GPUs"
+    return {
+        "torch": torch.__version__,
+        "cuda": torch.version.cuda or torch.version.hip,
+        "nccl": _read_nccl_version() if has_nccl else None,
+        "device_type": kind,
+        "devices": names,
+        "path": path,
+        "checks": checks,
+    }
+
+
+def _read_nccl_version() -> str:
+    try:
+        return ".".join(map(str, importlib.import_module("torch.cuda.nccl").version()))
+    except (AttributeError, RuntimeError):
+        return "unknown"
 
 
 def compute_difference(found: Sequence[Tensor], expected: Sequence[Tensor]) -> float | None:
@@ -57,6 +81,22 @@ def _check_front_end(name: str, device: torch.device) -> dict[str, Any]:
         "tolerance": front_end.tolerance,
         "syncs": trial.syncs.total / COUNTED if trial.syncs.is_supported else None,
     }
+
+
+def _check_path(name: str, device: torch.device) -> dict[str, Any]:
+    PATH_CHECKS[name](trial := PathTrial(name, device))
+    return {
+        "difference": compute_difference(trial.found, trial.expected),
+        "tolerance": TOLERANCE,
+        "notes": trial.notes,
+        "warnings": trial.warnings,
+    }
+
+
+def _run_check(name: str, device: torch.device) -> dict[str, Any]:
+    if name == _COPIES:
+        return _check_copies(device)
+    return _check_path(name, device) if name in PATH_CHECKS else _check_front_end(name, device)
 
 
 def _check_copies(device: torch.device) -> dict[str, Any]:
@@ -109,7 +149,7 @@ def _run_checks(folder: Path, names: Sequence[str]) -> None:
         gradsum.barrier()
         (folder / "started").touch()
         for name in names:
-            figures = _check_copies(device) if name == _COPIES else _check_front_end(name, device)
+            figures = _run_check(name, device)
             _write(folder / f"{name}.{rank}.json", json.dumps(figures))
             gradsum.barrier()  # or an error in the next check could be blamed on this one
     except Exception as error:

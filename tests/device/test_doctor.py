@@ -2,11 +2,13 @@
 
 import json
 import os
+import resource
 import sys
 from pathlib import Path
 
 import pytest
 
+import gradsum
 from tests.support import ROOT
 from tests.support.launch import run
 
@@ -46,7 +48,46 @@ def test_planted_faults_are_reported_and_the_other_checks_still_run():
     assert "rank 1: RuntimeError: Expected all tensors" in " ".join(rows["pipeline"])
     assert "2 workers on 1 of 1 cuda devices" in done.stdout
     assert "cuda:0:" in rows and "cuda:1:" not in rows
+    assert "NCCL not found" in done.stdout and "open files (hard limit" in done.stdout
     assert "7 of 9 checks agree" in done.stdout
+
+
+PATHS = {
+    2: "chunks through the servers",
+    4: "reduce-scatter on 2 GPUs, shards through the servers, all-gather",
+}
+OVERLAP = "the backward pass does not wait for a late machine"
+
+
+@pytest.mark.parametrize("gpus", [4, pytest.param(2, marks=pytest.mark.long)])
+def test_the_path_with_nccl_is_checked_and_the_machine_described(gpus, tmp_path):
+    (faults := tmp_path / "faults").touch()
+    variables = {"SIM_PLUGIN": "tests.device.nccl_machine", "SIM_DEVICES": str(gpus)}
+    done = run_doctor("--json", SIM_FAULTS=str(faults), **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    checks = {each["name"]: each for each in report["checks"]}
+    assert list(checks)[-4:] == ["two-machines", "one-machine", "hsdp", "capture"]
+    assert not any(each["warnings"] for each in checks.values()), done.stdout
+    assert checks["two-machines"]["notes"] == [PATHS[gpus], "pinned 2 MiB of 6 MiB", OVERLAP]
+    assert checks["one-machine"]["notes"] == [f"reduce-scatter on {gpus} GPUs, all-gather"]
+    assert checks["hsdp"]["notes"] == [PATHS[2], OVERLAP]
+    assert (report["nccl"], report["host"]["gradsum"]) == ("2.27.3", gradsum.__version__)
+    assert report["host"]["open_files"][1] == resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    assert not faults.read_text()
+
+
+@pytest.mark.long
+def test_a_wait_and_unbounded_memory_are_warnings():
+    done = run_doctor(SIM_PLUGIN="tests.device.nccl_machine", PLANTED="plain path")
+    assert done.returncode == 0, done.stdout + done.stderr
+    for text in (
+        "two-machines: pinned memory exceeds its bound of 6 MiB",
+        "one-machine: the model's sums were not recognized",
+        "hsdp: a late machine holds up the other's backward pass",
+    ):
+        assert f"warning: {text}" in done.stdout
+    assert "NCCL 2.27.3" in done.stdout
 
 
 def test_a_machine_without_an_accelerator_is_told_so():

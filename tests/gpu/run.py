@@ -1,6 +1,6 @@
 """The GPU tests and benchmarks, with all results in one file. `make gpu` starts this.
 
-It takes eight minutes at most, and exits with 1 if there is no CUDA device, or if a test or a
+It takes twelve minutes at most, and exits with 1 if there is no CUDA device, or if a test or a
 benchmark has failed.
 """
 
@@ -30,8 +30,8 @@ NEEDED = (
     "pytest_timeout",
     "hypothesis",
 )
-TESTS, BENCHMARK = 230.0, 115.0
-"""Seconds for all tests, and for each model."""
+DOCTOR, TESTS, BENCHMARK = 210.0, 230.0, 115.0
+"""Seconds for `gradsum doctor --device`, for all tests, and for each model."""
 GRACE = 10.0
 """Seconds to stop what has taken longer."""
 MODELS = ("resnet50", "gpt2")
@@ -74,6 +74,14 @@ def _stop(child: subprocess.Popen[str]) -> str:
         return child.communicate()[0]
 
 
+def doctor() -> dict[str, Any]:
+    """The report of `gradsum doctor --device`, which also describes the machine."""
+    words = ["-m", "gradsum", "doctor", "--device", "--json", "--deadline", str(DOCTOR)]
+    code, said = run([sys.executable, *words], DOCTOR + 3 * GRACE)
+    found: dict[str, Any] = json.loads(said) if said.startswith("{") and code != 124 else {}
+    return found | {"exit_code": code}
+
+
 def tests() -> dict[str, Any]:
     """Names of the tests by outcome."""
     found: dict[str, Any] = {"passed": [], "failed": [], "skipped": []}
@@ -114,10 +122,11 @@ def main() -> int:
     gpus = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
     found = {"torch": torch.__version__, "cuda": torch.version.cuda, "gpus": gpus}
     print(json.dumps(found), flush=True)
+    found["doctor"] = doctor()
     found["tests"] = tests()
     found["benchmarks"] = {model: benchmark(model, max(2, len(gpus))) for model in MODELS}
     args.out.write_text(json.dumps(found, indent=2) + "\n")
-    parts = [found["tests"], *found["benchmarks"].values()]
+    parts = [found["doctor"], found["tests"], *found["benchmarks"].values()]
     failed = any(part["exit_code"] for part in parts)
     print(f"make gpu: {'FAILED' if failed else 'passed'}, results in {args.out}")
     return int(failed)

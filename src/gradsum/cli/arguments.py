@@ -20,7 +20,7 @@ from gradsum.settings.table import options
 from gradsum.settings.values import Kind, automatic, count, seconds, size
 from gradsum.system.paths import typed
 
-DEVICE_DEADLINE = 120.0
+DEVICE_DEADLINE = 240.0
 _LAZY_COMMANDS = ("bench", "plan")
 """Commands whose options are defined in their own module, which is imported only for them."""
 _TORCHRUN_ONLY = ("--rdzv", "--tee", "--redirects", "--log-dir", "--log_dir", "--monitor")
