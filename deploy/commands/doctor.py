@@ -404,6 +404,8 @@ def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
     machine."""
     name, ranks = f"relay {relay['index']}", format_ranges(relay["ranks"])
     heard = f"heard by the coordinator {relay['age']:.1f} s ago"
+    if relay.get("stands_by"):
+        return Finding(name, OK, f"stands by on host {relay['host']}; {heard}")
     if not relay["connected"] or relay["age"] > context.settings.suspect:
         hint = f"its workers wait: start gradsum server --relay on host {relay['host']}"
         return Finding(name, FAIL, f"last {heard}", hint)
