@@ -54,7 +54,7 @@ def merge_ranks(name: str, ranks: Sequence[Mapping[str, Any]]) -> Result:
 
 
 def format_report(summary: Mapping[str, Any], results: Sequence[Result], *, color: bool) -> str:
-    """Return the machine's description, the table of checks, the copy bandwidths and the verdict."""
+    """Return the machine's facts, the table of checks, the copy bandwidths and the verdict."""
     devices = summary["devices"]
     lines = [
         f"torch {summary['torch']}, {summary['workers']} workers on "
