@@ -17,6 +17,7 @@ import torch
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.chunked_sums import ChunkedSums, Series
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.compat.autograd import call_after_backward, get_running_node, is_in_backward
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.ddp import (
@@ -86,8 +87,11 @@ class ModelCalls:
                     other.is_countable = reducer.is_countable = False
             if getattr(ddp, "skip_all_reduce_unused_params", False):
                 reducer.is_countable = False
+        was_routed = reducer.total > 0
         # A rank that has joined makes its calls from elsewhere.
         reducer.total = reducer.left = 0 if is_inside_join(ddp) else read_bucket_bytes(ddp)
+        if was_routed and not reducer.total:
+            require_relays(self._client)
         reducer.is_delayed = delays_buckets(ddp)
 
     def find_caller(self, tensor: torch.Tensor) -> Caller | None:

@@ -78,6 +78,7 @@ from gradsum.worker.data_parallel.backend.work import (
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
@@ -350,10 +351,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             limit = self._timeouts.apply_timeout(timeout)
         if self._monitor is not None:
             self._monitor.require_agreement()
-        traffic.count_served(tensors)
         series = None
         if caller is not None and self._models is not None:
             series = self._models.find_series(caller, tensors[0], limit)
+        if not isinstance(series, GpuSums) or series.is_spread:
+            traffic.count_served(tensors)
         started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor

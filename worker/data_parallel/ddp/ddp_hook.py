@@ -27,6 +27,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.allreduce import announce_captured_sums, future_of_all
 from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.autograd import call_after_backward, get_running_node, is_in_backward
 from gradsum.worker.compat.ddp import get_comm_hooks, is_inside_join
@@ -96,11 +97,13 @@ class BucketSums:
         self._can_capture = self._has_nccl and is_plain and not sparse_gradients
         machine = None if is_plain else sums_by_machine(client, device)
         self._machine: Series | None = machine
+        self._is_auto = False
         if is_plain and (ranks := group_by_machine(client, device)) is not None:
             self._machine = choose_group_series(client, ranks, device)
         elif is_plain and self._has_nccl and client.session.size > 1:
             may_reduce = not sparse_gradients
             self._machine = choose_series(client, self._group, (), device, may_reduce=may_reduce)
+            self._is_auto = isinstance(self._machine, GpuSums)
         self._coded = (
             CodedBuckets(client, model, compressor, machine, self._group, self._names)
             if compressor.coding
@@ -132,6 +135,9 @@ class BucketSums:
             if self._sparse is not None:
                 return self._sparse.average(f"{self._group}/{table}", given, -bucket.index())
             sparse.hint_dense_conversion(self._client, table, given)
+        if self._is_auto and model is not None and is_inside_join(model):
+            self._machine, self._is_auto = None, False  # on all ranks, before their first sum in it
+            require_relays(self._client)
         sums, finish = self._begin_sums(bucket, given.to_dense())
         if bucket.is_last() and not self._can_defer(model):
             self._collect()
@@ -185,6 +191,7 @@ def attach(
     _require_attachable(client, node, model)
     if sparse_gradients:
         sparse.require_supported_job(client)
+        require_relays(client)
     if node is None:
         hook = BucketSums(client, model, compressor, sparse_gradients).hook
     else:

@@ -7,6 +7,7 @@ has one rank on each machine goes past the relays as well. Any other keeps the p
 from __future__ import annotations
 
 import hashlib
+import logging
 import secrets
 from collections.abc import Sequence
 from functools import partial
@@ -37,6 +38,9 @@ from gradsum.worker.tensors.wire_bytes import spec_of
 
 if TYPE_CHECKING:
     from gradsum.worker.compat.c10d import Store
+
+
+log = logging.getLogger(__name__)
 
 
 class Seat(NamedTuple):
@@ -157,8 +161,12 @@ def _sum_on_gpus(
     route: str,
     store: Store | None = None,
 ) -> GpuSums:
-    if len(machines.rows) > 1:
+    is_spread = len(machines.rows) > 1
+    if is_spread:
         request_direct_route(client)
+    if client.session.rank == 0 and not client.turn("note on GPU sums"):
+        rest = "each sends its part to the servers" if is_spread else "they need no server"
+        log.info("the %d GPUs of a machine sum with NCCL first; %s", len(machines.here), rest)
     connect = partial(connect_machine, client, machines, device, store)
     attendance = Attendance(client, name, machines, policy)
     return GpuSums(client, machines, device, connect, route, attendance)

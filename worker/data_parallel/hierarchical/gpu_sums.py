@@ -68,7 +68,7 @@ class GpuSums:
 
     Attributes:
         timeout: Replaces ``stall_timeout``.
-        whole: The series for tensors that skip the level of the machine.
+        is_spread: Whether there are several machines. Otherwise no gradient reaches a server.
     """
 
     def __init__(
@@ -81,7 +81,8 @@ class GpuSums:
         attendance: Attendance | None,
     ) -> None:
         self.timeout: float | None = None
-        self.whole = ChunkedSums(client)
+        self.is_spread = len(ranks.rows) > 1
+        self._whole = ChunkedSums(client)
         self._client = client
         self._ranks = ranks
         self._device = device
@@ -119,7 +120,7 @@ class GpuSums:
     def _describe_shard(self, spec: TensorSpec) -> TensorSpec | None:
         """Return the spec of this rank's shard, or None if it is not sent."""
         ranks, shard = self._ranks, self._find_shard(spec.elements)
-        if shard.start == shard.stop or len(ranks.rows) == 1:
+        if shard.start == shard.stop or not self.is_spread:
             return None
         name = f"{spec.name}/{ranks.here.index(ranks.rank)}"
         shape = (shard.stop - shard.start,)
@@ -193,7 +194,7 @@ class GpuSums:
         pieces = [*flat[:even].view(size, -1).split(columns, dim=1)] if even else []
         if even < flat.numel():
             pieces.append(flat[even:].view(1, -1))  # the last rank's
-        is_alone = len(self._ranks.rows) == 1
+        is_alone = not self.is_spread
         for piece in pieces:
             wide = piece.to(torch.float32, memory_format=torch.contiguous_format)
             pending.reduction = machine.reduce_in_place(wide.mul_(2.0**-exponent).view(-1))
@@ -255,7 +256,7 @@ class GpuSums:
                 flat[shard.stop :].zero_()
             else:
                 flat.zero_()
-        total = self.whole.sum_in_place(
+        total = self._whole.sum_in_place(
             flat, pending.spec, average=False, priority=pending.priority
         )
         total.handle.wait(self._limit)
