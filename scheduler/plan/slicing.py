@@ -15,7 +15,7 @@ sent. It is append-stable: new tensors never move old slices.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
 from typing import Final, NamedTuple, overload
@@ -69,15 +69,16 @@ class Run:
         position, turn = divmod(self.start + number, len(self._pools))
         return self._pools[turn].locate(self.key, position)
 
-    @cached_property
-    def moved(self) -> list[int]:
-        """The numbers of the slices that have moved, in ascending order."""
-        width, numbers = len(self._pools), []
-        for turn, pool in enumerate(self._pools):
+    def find_moved(self, numbers: range) -> list[int]:
+        """Return those of ``numbers`` whose slices have moved, in ascending order."""
+        width, found = len(self._pools), []
+        for turn in {(self.start + number) % width for number in numbers[:width]}:
             first = self.start - turn
             start, stop = -(-first // width), -(-(first + self.count) // width)
-            numbers += [position * width - first for position in pool.find_inherited(start, stop)]
-        return [number for number in sorted(numbers) if self.locate(number)[1]]
+            found += [
+                each * width - first for each in self._pools[turn].find_inherited(start, stop)
+            ]
+        return [number for number in sorted(found) if number in numbers and self.locate(number)[1]]
 
 
 class Slices(Sequence[Slice]):
@@ -126,7 +127,7 @@ class Slices(Sequence[Slice]):
     def find_moved(self) -> list[int]:
         """Return the numbers of the slices that have moved, without computing the others."""
         numbers = self._numbers
-        found = [numbers.index(number) for number in self._run.moved if number in numbers]
+        found = [numbers.index(number) for number in self._run.find_moved(numbers)]
         return found + [slice_.number for slice_ in self._listed if slice_.moved]
 
     def _compute(self, index: int) -> Slice:
@@ -217,7 +218,8 @@ class Layout:
         self._parts: dict[tuple[int, int], Pool] = {}
         self._stripe_count = stripes
         self._stripes = Shares((1.0,) * stripes)
-        self._listed = 0  # slices that count toward MAX_LISTED
+        # With many servers, listing is slowest. Both levels of a relay must list the same slices.
+        self._listable = 0 if order and stripes == 1 else MAX_LISTED
         self._positions: dict[tuple[tuple[Pool, ...], int], int] = {}  # in cycles, by slice size
         self._moved: list[tuple[Unit, list[int]]] = []
         self._searched = 0  # units that ``find_moved`` has looked at
@@ -237,10 +239,15 @@ class Layout:
                 self._add((key,))
         self.known = len(self._table)
 
-    def find_moved(self) -> Sequence[tuple[Unit, list[int]]]:
-        """Return the units that a lost server may have summed, with the numbers of its slices."""
+    def find_moved(
+        self, is_wanted: Callable[[Policy], bool] = lambda policy: True
+    ) -> Sequence[tuple[Unit, list[int]]]:
+        """Return the units that a lost server may have summed, with the numbers of its slices.
+
+        Each unit is searched only once, so ``is_wanted`` must answer alike in all calls.
+        """
         for unit in islice(self.units.values(), self._searched, None):
-            if numbers := unit.find_moved():
+            if is_wanted(unit.policy) and (numbers := unit.find_moved()):
                 self._moved.append((unit, numbers))
         self._searched = len(self.units)
         return self._moved
@@ -330,8 +337,8 @@ class Layout:
     def _start_run(self, key: int, nbytes: int, step: int, pools: tuple[Pool, ...]) -> Run:
         """Return the whole slices of a unit, or an empty run if the unit may still be listed."""
         count = -(-nbytes // step)
-        if self._listed + count <= MAX_LISTED:
-            self._listed += count
+        if count <= self._listable:
+            self._listable -= count
             return Run(key, step, 0, 0, pools)
         run = Run(key, step, nbytes // step, self._positions.get((pools, step), 0), pools)
         self._positions[pools, step] = run.start + run.count

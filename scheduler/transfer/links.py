@@ -185,15 +185,17 @@ class Links(Generic[T]):
         self._open(number, connected=connected, local=local, condensing=condensing)
         self._fit_windows()
 
+    def add(self, number: int, share: float) -> None:
+        """Add a peer that is not connected yet. The windows are sized when it connects."""
+        self._open(number, connected=False, local=False, condensing=NOTHING)
+        self.by_peer[number].lane.share = share
+
     def set_shares(self, shares: Mapping[int, float]) -> None:
-        """Set peers' relative shares of the window. Unknown ones are added, not yet connected."""
+        """Change the relative shares of the window that these peers have."""
         for number, share in shares.items():
-            if number not in self.by_peer:
-                self._open(number, connected=False, local=False, condensing=NOTHING)
             self.by_peer[number].lane.share = share
-        if shares:
-            self._fit_windows()
-            self._pending |= self.by_peer
+        self._fit_windows()
+        self._pending |= self.by_peer
 
     def _open(self, number: int, *, connected: bool, local: bool, condensing: int) -> None:
         self._forget_estimates(number)

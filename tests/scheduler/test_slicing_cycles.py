@@ -165,10 +165,10 @@ def make_8b_table() -> Table:
     return table
 
 
-@pytest.mark.parametrize("stripes", [1, 8])
+@pytest.mark.parametrize(("stripes", "is_wide"), [(1, False), (1, True), (8, True)])
 @pytest.mark.parametrize("slice_bytes", [16 << 10, 256 << 10])
 def test_the_work_for_8b_parameters_grows_with_names_and_moved_slices(
-    stripes, slice_bytes, monkeypatch
+    stripes, is_wide, slice_bytes, monkeypatch
 ):
     calls = Counter()
 
@@ -180,6 +180,7 @@ def test_the_work_for_8b_parameters_grows_with_names_and_moved_slices(
     count("locate")
     table = make_8b_table()
     options = {"slice_bytes": slice_bytes, "weights": (1.0,) * 256, "lost": ((9, len(table), 256),)}
+    options["order"] = tuple(sorted(range(256), key=lambda server: server % 8)) if is_wide else ()
     layout = Layout(table, **options) if stripes == 1 else OuterLayout(table, stripes, **options)
     assert calls["assign"] <= MAX_LISTED + len(table)
     assert calls["locate"] == 0

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Container
 
 from gradsum.proto import peer
-from gradsum.scheduler.plan.policy import STATE
+from gradsum.proto.limits import MAX_RANKS
+from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase
@@ -58,11 +59,15 @@ class Failover:
         if plan is None or layout is None or not plan.message.lost:
             return
         rank = self._operations.rank
-        for unit, numbers in layout.find_moved():
-            is_mine = rank not in plan.relays or plan.carries(rank, unit.policy)
-            if is_mine and self._operations.concerns(unit.policy):
-                for number in numbers:
-                    self.report(unit, number)
+
+        def is_own(policy: Policy) -> bool:
+            if rank < MAX_RANKS:
+                return policy.concerns(rank)
+            return rank not in plan.relays or plan.carries(rank, policy)
+
+        for unit, numbers in layout.find_moved(is_own):
+            for number in numbers:
+                self.report(unit, number)
 
     def report(self, unit: Unit, index: int) -> None:
         """Tell the replacement of a lost server which sum of a slice this rank last received.

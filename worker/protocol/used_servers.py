@@ -43,8 +43,9 @@ class UsedServers:
 
     def add(self, servers: Iterable[int]) -> None:
         """Add the links to these servers that do not exist yet."""
-        known = self._links.by_peer
-        self._links.set_shares({each: self._weights[each] for each in servers if each not in known})
+        for server in servers:
+            if server not in self._links.by_peer:
+                self._links.add(server, self._weights[server])
 
     def add_all(self) -> None:
         """Add a link to every server."""
@@ -65,7 +66,8 @@ class UsedServers:
             links = self._links.by_peer
             shares = {server: shard[1] * self._weights[server] for server in servers}
             raised = {s: share for s, share in shares.items() if share > links[s].lane.share}
-            self._links.set_shares(raised)
+            if raised:
+                self._links.set_shares(raised)
 
     def add_heirs(self, units: Iterable[Unit]) -> None:
         """Add the links to the servers that have inherited slices of these units."""
