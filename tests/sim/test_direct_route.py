@@ -26,7 +26,7 @@ def run_seeds(seeds: Iterable[int], immediate: bool, losses: bool) -> Counter[st
         if immediate:
             job.newcomers = ()
         else:
-            job.fences = tuple(range(2, min(job.last) + 1))
+            job.fences = tuple(sorted({*job.fences, *range(2, min(job.last) + 1)}))
         settle(job, seed)
         if seed % 2 or not job.machines:
             shard(job, seed)
