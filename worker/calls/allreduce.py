@@ -193,7 +193,8 @@ def announce_captured_sums(client: Client, rank: int) -> None:
     if rank == 0:
         client.warn_once(
             "sums within the capture of a CUDA graph run on NCCL, so they are not encrypted and do "
-            "not use the servers; keep the backward pass out of the graph to use the service"
+            "not use the servers; NCCL must be connected before the capture, as with device_id= in "
+            "init_process_group()"
         )
 
 

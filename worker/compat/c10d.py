@@ -64,6 +64,13 @@ class GroupRequest:
 
 
 @report_missing_names("torch")
+def list_process_groups() -> list[Any]:
+    """Return the process groups that this rank belongs to."""
+    world: Any = distributed_c10d._world
+    return list(world.pg_map)
+
+
+@report_missing_names("torch")
 def rename_backend(group: Any, backend: str) -> None:
     """Set what ``get_backend`` and ``get_backend_config`` return, and ``new_group`` inherits."""
     world: Any = distributed_c10d._world

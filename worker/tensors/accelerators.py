@@ -40,12 +40,12 @@ def has_streams(device: torch.device) -> bool:
 
 
 def is_capturing(device: torch.device) -> bool:
-    """Return whether the calling thread is capturing a graph on the device's current stream."""
+    """Return whether the calling thread is capturing a graph on this type of device."""
     module = get_module(device.type)
     if not has_streams(device) or not hasattr(module, "is_current_stream_capturing"):
         return False
-    with module.device(device):
-        return bool(module.is_current_stream_capturing())
+    is_used = getattr(module, "is_initialized", lambda: True)()
+    return bool(is_used and module.is_current_stream_capturing())
 
 
 def find_accelerator_type() -> str | None:

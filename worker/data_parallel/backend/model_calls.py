@@ -23,18 +23,18 @@ from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.ddp import (
     delays_buckets,
     is_inside_join,
-    list_replicated,
     read_bucket_bytes,
 )
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.stack import (
+    calling_module,
     find_fsdp_group,
     is_called_by_autograd,
     is_fsdp_result_read,
 )
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
-from gradsum.worker.data_parallel.hierarchical.choice import choose_series
+from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, may_interleave
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 
 
@@ -55,7 +55,7 @@ class Caller(NamedTuple):
 
     Attributes:
         shards: FSDP2's parameter group, or None for a bucket of DDP.
-        is_last: Whether no further bucket may follow.
+        is_last: Whether no bucket may follow the end of the running backward pass.
         waits: Whether DDP waits for the result before the callbacks of the backward pass run.
     """
 
@@ -73,6 +73,7 @@ class ModelCalls:
         self._store = store
         self._reducers: weakref.WeakKeyDictionary[Any, _Reducer] = weakref.WeakKeyDictionary()
         self._series: dict[bool, GpuSums | ChunkedSums] = {}  # by whether it serves FSDP2
+        self._is_late = False
         self._uncollected: list[Series] = []
         self._shards = DeferredShards("do not change gradients before backward() has returned")
 
@@ -80,13 +81,14 @@ class ModelCalls:
         """Record the buckets that a DDP model will sum after this forward pass."""
         reducer = self._reducers.get(ddp)
         if reducer is None or reducer.owner != id(ddp.reducer):
-            parameters = frozenset(id(p) for _, p in list_replicated(ddp)[0])
+            parameters = frozenset(map(id, ddp.module.parameters()))
             reducer = self._reducers[ddp] = _Reducer(id(ddp.reducer), parameters)
             for other in self._reducers.values():
                 if other is not reducer and not parameters.isdisjoint(other.parameters):
                     other.is_countable = reducer.is_countable = False
             if getattr(ddp, "skip_all_reduce_unused_params", False):
                 reducer.is_countable = False
+            self._is_late |= may_interleave(ddp)
         was_routed = reducer.total > 0
         # A rank that has joined makes its calls from elsewhere.
         reducer.total = reducer.left = 0 if is_inside_join(ddp) else read_bucket_bytes(ddp)
@@ -114,27 +116,32 @@ class ModelCalls:
         is_last = reducer.left <= 0 or not reducer.is_countable
         if is_last:
             reducer.left = reducer.total
-        return Caller(None, is_last)
+        return Caller(None, is_last or not calling_module())  # no pass encloses this one
 
     def find_series(self, caller: Caller, tensor: torch.Tensor, timeout: float) -> Series | None:
-        """Return the series of a model's call, or None for a plain sum. Collective at first."""
+        """Return the series of a model's call, or None for a plain sum."""
         is_sharded = caller.shards is not None
         series: GpuSums | ChunkedSums | None
         if isinstance(self._sums, MachineAllReduce):
             found = None if is_sharded else self._sums.open_device(tensor.device)
             series = found if isinstance(found, GpuSums) else None
         else:
+            seats = self._client.features.find(Seats)
+            if seats is None or not tensor.is_cuda:
+                return None
             if is_sharded not in self._series:
                 self._series[is_sharded] = choose_series(
                     self._client,
                     f"{self._sums.name} {'FSDP' if is_sharded else 'DDP'}",
                     self._sums.ranks,
+                    seats,
                     tensor.device,
-                    timeout,
                     self._store,
                     may_reduce=not is_sharded,
                 )
             series = self._series[is_sharded]
+            if isinstance(series, GpuSums):
+                series.is_late = self._is_late
         if series is None or not series.supports(tensor):
             return None
         if isinstance(series, GpuSums):
@@ -145,12 +152,13 @@ class ModelCalls:
     def end_bucket(self, caller: Caller) -> None:
         """Have DDP's buckets collected before it waits, which it does in a later callback."""
         if caller.waits:
-            self._collect()
+            self.collect()
         elif caller.is_last:
-            call_after_backward(self._collect)
+            call_after_backward(self.collect)
 
     @untraced
-    def _collect(self) -> None:
+    def collect(self) -> None:
+        """Complete the buckets that have been started, also by a backward pass that has failed."""
         uncollected, self._uncollected = self._uncollected, []
         for series in dict.fromkeys(uncollected):
             series.collect()

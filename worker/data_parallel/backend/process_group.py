@@ -78,6 +78,7 @@ from gradsum.worker.data_parallel.backend.work import (
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
+from gradsum.worker.data_parallel.hierarchical.choice import exchange_seats
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
@@ -394,6 +395,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Wait for pending all-reduces, then forward a barrier to Gloo or NCCL."""
+        if self._models is not None:
+            self._models.collect()
         self._pending.wait()
         return self._forward(name, *args, **kwargs)
 
@@ -504,6 +507,8 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     else:
         use_nccl = devices.can_use_nccl(store, rank, size)
     nccl = devices.create_nccl(options, pg_options) if use_nccl else None
+    if use_nccl and world is None and sums is not None and size > 1:
+        client.features.keep(exchange_seats(client, None))
     excluded = [device for device, backend in chosen.items() if backend != NAME]
     check = client.session.check
     comparison = client.features.find(Comparison) if sums is not None else None

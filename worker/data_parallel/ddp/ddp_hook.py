@@ -45,7 +45,9 @@ from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_group_series,
     choose_series,
+    exchange_seats,
     has_nccl,
+    may_interleave,
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
@@ -101,9 +103,11 @@ class BucketSums:
         if is_plain and (ranks := group_by_machine(client, device)) is not None:
             self._machine = choose_group_series(client, ranks, device)
         elif is_plain and self._has_nccl and client.session.size > 1:
-            may_reduce = not sparse_gradients
-            self._machine = choose_series(client, self._group, (), device, may_reduce=may_reduce)
-            self._is_auto = isinstance(self._machine, GpuSums)
+            seats, is_dense = exchange_seats(client, device), not sparse_gradients
+            series = choose_series(client, self._group, (), seats, device, may_reduce=is_dense)
+            self._machine = series
+            if isinstance(series, GpuSums):
+                self._is_auto, series.is_late = True, may_interleave(model)
         self._coded = (
             CodedBuckets(client, model, compressor, machine, self._group, self._names)
             if compressor.coding
@@ -154,7 +158,7 @@ class BucketSums:
         """Return whether all ranks are in a backward pass, and DDP waits only at its end."""
         if not isinstance(self._machine, GpuSums) or model is None or is_inside_join(model):
             return False
-        return is_in_backward() and get_running_node() is not None
+        return hasattr(get_running_node(), "variable")  # the node of a parameter
 
     @untraced
     def _collect(self) -> None:

@@ -32,7 +32,11 @@ from gradsum.worker.data_parallel.ddp import node_models
 from gradsum.worker.data_parallel.ddp.accumulated_shards import AccumulatedShards
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
-from gradsum.worker.data_parallel.hierarchical.choice import choose_node_series, choose_series
+from gradsum.worker.data_parallel.hierarchical.choice import (
+    choose_node_series,
+    choose_series,
+    exchange_seats,
+)
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
 from gradsum.worker.features.conflicts import FSDP, require_compatible
 from gradsum.worker.features.nodes import Node
@@ -98,11 +102,13 @@ def _groups(
         seen = session.gather("fsdp coordinates", own)
         ranks = [rank for rank in sorted(seen) if seen[rank][0] == seen[session.rank][0]]
         groups[mesh] = None
+        is_on_devices = all(seen[rank][1] != "cpu" for rank in seen)
+        seats = exchange_seats(client, _find_device(mesh)) if is_on_devices else None
         if len(ranks) > 1:
             sums, series = AllReduce.among(client, ranks, "fsdp"), None
-            if all(seen[rank][1] != "cpu" for rank in ranks):
+            if seats is not None:
                 series = choose_series(
-                    client, sums.name, sums.ranks, _find_device(mesh), may_reduce=False
+                    client, sums.name, sums.ranks, seats, _find_device(mesh), may_reduce=False
                 )
             groups[mesh] = sums, series
     if not groups:
@@ -204,7 +210,7 @@ class ShardSums:
         self,
         module: FSDPModule,
         sums: AllReduce | _ModuleSums,
-        series: Series | None,
+        series: Series | None = None,
         name: str = "",
     ) -> None:
         """Register a hook that averages the gradients that ``module`` manages directly."""

@@ -35,7 +35,11 @@ from gradsum.worker.data_parallel.ddp.parameter_units import Unit, Units
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.ddp.unused_gradients import UnusedGradients
-from gradsum.worker.data_parallel.hierarchical.choice import choose_group_series, choose_node_series
+from gradsum.worker.data_parallel.hierarchical.choice import (
+    choose_group_series,
+    choose_node_series,
+    may_interleave,
+)
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
@@ -104,6 +108,8 @@ class NodeSums:
             self._machine = choose_node_series(
                 client, node, group, device, is_sharded=False, is_dense=not sparse_gradients
             )
+        if isinstance(self._machine, GpuSums):
+            self._machine.is_late = may_interleave(model)
         kinds = [
             [(n, p.detach()) for n, p in parameters if p.requires_grad == t] for t in (True, False)
         ]

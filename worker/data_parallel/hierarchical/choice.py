@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import secrets
-from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,7 +22,6 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.chunked_sums import ChunkedSums
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import is_auto, request_direct_route
-from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, list_nodes
@@ -34,9 +32,10 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
 )
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.tensors.accelerators import has_streams, identify_gpu
-from gradsum.worker.tensors.wire_bytes import spec_of
 
 if TYPE_CHECKING:
+    from torch.nn.parallel import DistributedDataParallel
+
     from gradsum.worker.compat.c10d import Store
 
 
@@ -44,7 +43,7 @@ log = logging.getLogger(__name__)
 
 
 class Seat(NamedTuple):
-    """What a rank tells the others. All fields are 0 for a rank that has called ``join()``.
+    """What a rank tells the others.
 
     Attributes:
         machine: A digest of its machine.
@@ -57,6 +56,10 @@ class Seat(NamedTuple):
     local_rank: int
     local_size: int
     token: int
+
+
+class Seats(dict[int, Seat]):
+    """The seat of each rank, in ascending order."""
 
 
 def has_nccl(group: dist.ProcessGroup | None) -> bool:
@@ -76,24 +79,37 @@ def choose_group_series(
     return GpuSums(client, ranks, device, lambda: connected, route, None)
 
 
+def may_interleave(model: DistributedDataParallel) -> bool:
+    """Return whether ranks may start a DDP model's buckets on different sides of a collective.
+
+    DDP starts a bucket early on a rank that has not used its parameters.
+    """
+    if not (model.find_unused_parameters or model.static_graph):
+        return False
+    # imported when it is used: torch can be built without torch.distributed
+    from gradsum.worker.compat.c10d import list_process_groups
+
+    is_synced = any("Sync" in kind.__name__ for m in model.modules() for kind in type(m).__mro__)
+    return is_synced or sum(map(has_nccl, list_process_groups())) > 1
+
+
 def choose_series(
     client: Client,
     name: str,
     ranks: tuple[int, ...],
+    seats: Seats,
     device: torch.device,
-    timeout: float | None = None,
     store: Store | None = None,
     *,
     may_reduce: bool = True,
 ) -> GpuSums | ChunkedSums:
-    """Return the series of ``ranks``, or with () of the whole job. Collective among them.
+    """Return the series of ``ranks``, or with () of the whole job.
 
     ``store`` is used for NCCL's rendezvous; it defaults to torch's default store. Without
     ``may_reduce``, tensors are always sent whole.
     """
     session = client.session
-    members = ranks or tuple(range(session.size))
-    seats = _exchange_seats(client, name, ranks, members, _find_gpu(client, device), timeout)
+    seats = Seats((rank, seats[rank]) for rank in ranks or seats)
     machines = arrange_seats(seats, session.rank)
     if machines is None:
         return ChunkedSums(client)
@@ -110,7 +126,7 @@ def choose_series(
     return _sum_on_gpus(client, name, machines, Policy(ranks=ranks), device, route, store)
 
 
-def arrange_seats(seats: dict[int, Seat], rank: int) -> MachineRanks | None:
+def arrange_seats(seats: Seats, rank: int) -> MachineRanks | None:
     """Group ranks by machine, or return None unless all machines have equally many own GPUs."""
     rows: dict[int, list[int]] = {}
     for member, seat in seats.items():
@@ -121,35 +137,29 @@ def arrange_seats(seats: dict[int, Seat], rank: int) -> MachineRanks | None:
     return MachineRanks(tuple(map(tuple, rows.values())), rank, f"{seats[min(seats)].token:x}")
 
 
-def _exchange_seats(
-    client: Client,
-    name: str,
-    ranks: tuple[int, ...],
-    members: Sequence[int],
-    gpu: str,
-    timeout: float | None,
-) -> dict[int, Seat]:
-    """Exchange the seats in a sum, which unlike a gather may have a part of the job's ranks."""
+def exchange_seats(client: Client, device: torch.device | None) -> Seats:
+    """Tell all ranks where this one runs. Collective.
+
+    ``device`` is None if the script has not chosen one, and NCCL will refuse a GPU that is shared.
+    """
     session = client.session
+    gpu = _find_gpu(client, device)
     place = _digest(machine() or f"unknown {session.rank}")
     own = Seat(place, _digest(gpu), session.local_rank, session.local_size, secrets.randbits(56))
-    table = torch.zeros(len(members), len(own), dtype=torch.int64, device="cpu")
-    table[members.index(session.rank)] = torch.tensor(own, device="cpu")
-    (entry,) = client.enter([spec_of(f"{name}/places of the ranks", table, Policy(ranks=ranks))])
-    started = entry.sum(session, table, table, average=False, priority=HIGHEST_PRIORITY)
-    started.handle.wait(timeout)
-    return {rank: Seat(*row) for rank, row in zip(members, started.finish().tolist(), strict=True)}
+    seen = session.gather("machines and GPUs", list(own))
+    return Seats((rank, Seat(*seen[rank])) for rank in sorted(seen))
 
 
 def _digest(text: str) -> int:
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=7).digest()) if text else 0
 
 
-def _find_gpu(client: Client, device: torch.device) -> str:
+def _find_gpu(client: Client, device: torch.device | None) -> str:
     """Return the ID of this rank's GPU, or "" if the rank must keep the path of its job."""
     session = client.session
-    is_free = is_auto(session.settings) and device.type == "cuda" and not session.deterministic
-    return identify_gpu(device) if is_free else ""
+    if not is_auto(session.settings) or session.deterministic:
+        return ""
+    return f"of rank {session.rank}" if device is None else identify_gpu(device)
 
 
 def _sum_on_gpus(
@@ -175,12 +185,12 @@ def _sum_on_gpus(
 def choose_node_series(
     client: Client, node: Node, name: str, device: torch.device, *, is_sharded: bool, is_dense: bool
 ) -> GpuSums | ChunkedSums | None:
-    """Return the series of a model on nodes, or None if the job began on CPUs. Collective.
+    """Return the series of a model on nodes, or None on CPUs or alone. Collective.
 
     The ranks of a node that ``is_sharded`` send different tensors. Unless the gradients are all
     dense, they are sent whole.
     """
-    if not _agree(client, f"{name} is on devices", has_streams(device)):
+    if client.session.alone or not _agree(client, f"{name} is on devices", has_streams(device)):
         return None
     if node.size == 1 or not is_dense:
         return ChunkedSums(client)

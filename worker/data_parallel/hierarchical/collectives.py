@@ -124,33 +124,29 @@ class Collectives(Resource):
             work = self._sums.allreduce([flat])
         return work  # type: ignore[no-any-return]
 
-    def reduce_in_place(self, flat: torch.Tensor) -> dist.Work:
+    def reduce_in_place(self, flat: torch.Tensor) -> None:
         """Reduce-scatter a GPU tensor of any length, and make the current stream wait for that.
 
         The elements behind the equal shards are summed on all ranks.
         """
         even = flat.numel() // self.size * self.size
-        works = [self.reduce(flat[:even])] if even else []
+        if even:
+            self.reduce(flat[:even]).wait()
         if even < flat.numel():
-            works.append(self._sums.allreduce([flat[even:]]))
-        for work in works:
-            work.wait()
-        return works[-1]
+            self._sums.allreduce([flat[even:]]).wait()
 
-    def gather_in_place(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
-        """Start an all-gather on GPUs, of shards of which the last may be longer."""
+    def gather_in_place(self, flat: torch.Tensor) -> None:
+        """All-gather on GPUs, where the last shard may be longer, and make the current stream wait.
+
+        Without that wait, torch would keep the tensor allocated until this group's next call.
+        """
         even = flat.numel() // self.size * self.size
-        if even == flat.numel():
-            return self.gather(flat)
-        options = dist.BroadcastOptions()
-        options.rootRank = self.size - 1
-        rest: torch.futures.Future[Any] = self._results.broadcast(
-            [flat[even:]], options
-        ).get_future()
-        if not even:
-            return rest
-        rest.wait()  # for the stream, so that the next future covers both
-        return self.gather(flat[:even])
+        if even:
+            get_all_gather(self._results)(flat[:even], self.shard(flat[:even])).wait()
+        if even < flat.numel():
+            options = dist.BroadcastOptions()
+            options.rootRank = self.size - 1
+            self._results.broadcast([flat[even:]], options).wait()
 
     def gather(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
         """Start an in-place all-gather of the local ranks' shards."""

@@ -56,6 +56,10 @@ class _GpuSum(SumInFlight):
         self.start: Ready | None = None  # the last event before the shard is read
         self.sent: Handle | None = None
         self.divisor = 1.0  # of the shard, once it has arrived
+        self.is_launched = False
+
+    def is_reduced(self) -> bool:
+        return self.start is not None and self.start.done()
 
 
 class GpuSums:
@@ -68,6 +72,8 @@ class GpuSums:
 
     Attributes:
         timeout: Replaces ``stall_timeout``.
+        is_late: Whether ``collect`` also launches the reduce-scatters, since ranks may start a sum
+            before or after another collective.
         is_spread: Whether there are several machines. Otherwise no gradient reaches a server.
     """
 
@@ -81,6 +87,7 @@ class GpuSums:
         attendance: Attendance | None,
     ) -> None:
         self.timeout: float | None = None
+        self.is_late = False
         self.is_spread = len(ranks.rows) > 1
         self._whole = ChunkedSums(client)
         self._client = client
@@ -97,7 +104,7 @@ class GpuSums:
 
     @cached_property
     def _stream(self) -> Any:
-        """The stream that waits for reduce-scatters. On a lane they would delay older copies."""
+        """The stream that waits for NCCL. On a lane its calls would delay the copies."""
         return torch.cuda.Stream(self._device)
 
     @property
@@ -139,15 +146,11 @@ class GpuSums:
         pending = _GpuSum(session, spec, flatten(tensor), average, priority)
         if pending.flat.data_ptr() != tensor.data_ptr():
             pending.target = tensor
+        pending.start = self._lanes.record_event()
+        self._begun.append(pending)
         try:
-            if self._attendance is not None and not self._begun:
-                self._is_whole = self._attendance.begin_pass(self._limit)
-            self._begun.append(pending)
-            pending.start = self._lanes.record_event()
-            if self._is_whole:
-                self._reduce_and_push(pending, pending.start)
-            elif shard := self._describe_shard(spec):
-                pending.sent = self._shards.skip_sum(shard, priority)
+            if not self.is_late:
+                self._launch(pending, is_first=len(self._begun) == 1)
         except Exception as error:
             failure = self._fail(pending, error, self._begun)
             if failure is error:
@@ -155,8 +158,20 @@ class GpuSums:
             raise failure from error
         return Sum(tensor, pending, pending)
 
+    def _launch(self, pending: _GpuSum, *, is_first: bool) -> None:
+        pending.is_launched = True
+        if is_first and self._attendance is not None:
+            self._is_whole = self._attendance.begin_pass(self._limit)
+        if self._is_whole:
+            self._reduce_and_push(pending, cast(Ready, pending.start))
+        elif shard := self._describe_shard(pending.spec):
+            pending.sent = self._shards.skip_sum(shard, pending.priority)
+
     def _reduce_and_push(self, pending: _GpuSum, start: Ready) -> None:
-        self._machine = machine = self._machine or self._connect()
+        if self._machine is None:
+            torch.cuda.empty_cache()  # NCCL allocates outside of it, here at the peak of a step
+            self._machine = self._connect()
+        machine = self._machine
         flat, size, shard = pending.flat, machine.size, self._describe_shard(pending.spec)
         is_group, is_half = self._attendance is None, pending.spec.wire in HALVES
         exponent = (size - 1).bit_length() if is_half and (is_group or pending.average) else 0
@@ -167,9 +182,7 @@ class GpuSums:
                 if is_group and is_half:
                     self._reduce_widened(machine, pending, exponent)
                 else:
-                    pending.reduction = machine.reduce_in_place(
-                        flat.mul_(2.0**-exponent) if exponent else flat
-                    )
+                    machine.reduce_in_place(flat.mul_(2.0**-exponent) if exponent else flat)
             pending.start = self._lanes.record_event()
             if shard is None:
                 return
@@ -197,7 +210,7 @@ class GpuSums:
         is_alone = not self.is_spread
         for piece in pieces:
             wide = piece.to(torch.float32, memory_format=torch.contiguous_format)
-            pending.reduction = machine.reduce_in_place(wide.mul_(2.0**-exponent).view(-1))
+            machine.reduce_in_place(wide.mul_(2.0**-exponent).view(-1))
             row = min(own, len(piece) - 1)
             piece[row].copy_(_divide(wide[row], pending.divisor if is_alone else 1.0))
             del wide
@@ -213,15 +226,21 @@ class GpuSums:
             return
         pending = begun[0]
         try:
+            for pending in begun:
+                if not pending.is_launched:
+                    self._launch(pending, is_first=pending is begun[0])
             gaps = None if self._attendance is None else self._attendance.end_pass(self._limit)
             for pending in begun:
                 self._wait_for_shard(pending)
-                with self._lanes.inbound_stream():
+                devices: list[Any] = [self._device]
+                result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+                with accelerators.use_stream(self._stream):
                     self._finish_shard(pending)
-                    if gaps is None and self._machine is not None:
-                        result = self._machine.gather_in_place(pending.flat)
-                    else:
-                        result = self._fill_gaps(pending, cast(Gaps, gaps))
+                    if gaps is not None:
+                        self._fill_gaps(pending, gaps)
+                    elif self._machine is not None:
+                        self._machine.gather_in_place(pending.flat)
+                    result.set_result(pending.flat)
                 pending.end(result)
         except Exception as error:
             self._fail(pending, error, begun)
@@ -245,7 +264,7 @@ class GpuSums:
         with torch.inference_mode():
             _divide(pending.flat[self._find_shard(pending.flat.numel())], pending.divisor)
 
-    def _fill_gaps(self, pending: _GpuSum, gaps: Gaps) -> torch.futures.Future[Any]:
+    def _fill_gaps(self, pending: _GpuSum, gaps: Gaps) -> None:
         """Add the tensors of the machines that lack ranks to the sum of the others."""
         flat, shard = pending.flat, self._find_shard(pending.flat.numel())
         with torch.inference_mode():
@@ -260,10 +279,7 @@ class GpuSums:
             flat, pending.spec, average=False, priority=pending.priority
         )
         total.handle.wait(self._limit)
-        devices: list[Any] = [self._device]
-        result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
-        result.set_result(total.finish())
-        return result
+        total.finish()
 
     def _fail(self, failed: _GpuSum, error: Exception, begun: list[_GpuSum]) -> GradsumError:
         """Fail the pending sums, and abort NCCL, whose calls no longer match those of the peers."""
