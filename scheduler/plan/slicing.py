@@ -226,8 +226,10 @@ class Layout:
         self._pack_bytes = pack_bytes
         self._packing = packing
         self._clocks = clocks or {}
-        self.units: dict[int, Unit] = {}
-        self.unit_of: dict[int, Unit] = {}
+        self._units: dict[int, Unit] = {}
+        self._unit_of: dict[int, Unit] = {}
+        self.units: Mapping[int, Unit] = self._units
+        self.unit_of: Mapping[int, Unit] = self._unit_of
         self.known = 0
         self._pack(packed)
         self.extend()
@@ -235,7 +237,7 @@ class Layout:
     def extend(self) -> None:
         """Add the tensors that were appended to the table since the last call."""
         for key in range(self.known, len(self._table)):
-            if key not in self.unit_of:
+            if key not in self._unit_of:
                 self._add((key,))
         self.known = len(self._table)
 
@@ -246,11 +248,17 @@ class Layout:
 
         Each unit is searched only once, so ``is_wanted`` must answer alike in all calls.
         """
-        for unit in islice(self.units.values(), self._searched, None):
-            if is_wanted(unit.policy) and (numbers := unit.find_moved()):
-                self._moved.append((unit, numbers))
-        self._searched = len(self.units)
+        for key in islice(self._units, self._searched, None):
+            for unit in self._select_parts(key, is_wanted):
+                if numbers := unit.find_moved():
+                    self._moved.append((unit, numbers))
+        self._searched = len(self._units)
         return self._moved
+
+    def _select_parts(self, key: int, is_wanted: Callable[[Policy], bool]) -> list[Unit]:
+        """Return the wanted units that carry a tensor or packed buffer: itself, without stripes."""
+        unit = self._units[key]
+        return [unit] if is_wanted(unit.policy) else []
 
     def _pack(self, packed: int) -> None:
         """Lay out the tensors in the order in which they become ready, packing the small ones."""
@@ -298,9 +306,9 @@ class Layout:
 
     def _store(self, unit: Unit, run: Run, listed: list[tuple[Slice, int]]) -> None:
         """Add a unit, which consists of ``run`` and further slices, each with its stripe."""
-        self.units[unit.key] = unit
+        self._units[unit.key] = unit
         for member in unit.members:
-            self.unit_of[member.key] = unit
+            self._unit_of[member.key] = unit
 
     def _choose_pools(self, spec: TensorSpec, nbytes: int) -> tuple[Pool, ...]:
         """Return the servers of a unit that begins with ``spec``: one pool, or one per stripe."""

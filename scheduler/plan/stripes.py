@@ -12,7 +12,7 @@ unit have the same peers, just as without shards.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
 from gradsum.errors import UsageError
@@ -114,6 +114,75 @@ class _SliceIds(dict[SliceId, SliceId]):
             return default
 
 
+class _Parts:
+    """The units into which stripes divide a tensor or packed buffer, which are made on demand.
+
+    Attributes:
+        policies: The policy of each part.
+        listed: By part, the slices that follow those of the run, with their numbers in the whole.
+    """
+
+    __slots__ = ("_made", "_stripes", "_whole", "listed", "policies", "run")
+
+    def __init__(
+        self, whole: Unit, run: Run, listed: list[tuple[Slice, int]], policies: list[StripePolicy]
+    ) -> None:
+        """Divide ``whole``. ``policies`` has its policy for each stripe."""
+        self.run = run
+        self._whole = whole
+        self._stripes = len(policies)
+        self._made: dict[int, Unit] = {}
+        first = run.start % len(policies)
+        self.policies = (policies[first:] + policies[:first])[: run.count]
+        self.listed: dict[int, list[Slice]] = {}
+        for slice_, stripe in listed:
+            position = (stripe - first) % len(policies)
+            if position >= run.count:  # the run does not reach that stripe
+                if policies[stripe] not in self.policies:
+                    self.policies.append(policies[stripe])
+                position = self.policies.index(policies[stripe])
+            self.listed.setdefault(position, []).append(slice_)
+
+    def list_run(self, position: int) -> range:
+        """Return the numbers, in the whole, of the run's slices that belong to a part."""
+        return range(position, self.run.count, self._stripes)
+
+    def make(self, position: int) -> Unit:
+        """Return a part, or raise KeyError if there is none at this position."""
+        if position not in self._made:
+            if not 0 <= position < len(self.policies):
+                raise KeyError(position)
+            numbers = self.list_run(position)
+            others = enumerate(self.listed.get(position, ()), len(numbers))
+            listed = tuple(Slice(number, *slice_[1:]) for number, slice_ in others)
+            key, members, nbytes, wire, _, _ = self._whole
+            slices = Slices(self.run, numbers, listed) if numbers else listed
+            key += position * KEY_STRIDE
+            self._made[position] = Unit(key, members, nbytes, wire, self.policies[position], slices)
+        return self._made[position]
+
+
+class _StripedUnits(Mapping[int, Unit]):
+    """Units by key: the first parts in ``first``, and the further ones of ``parts``."""
+
+    def __init__(self, first: Mapping[int, Unit], parts: Mapping[int, _Parts]) -> None:
+        self._first = first
+        self._parts = parts
+
+    def __getitem__(self, key: int) -> Unit:
+        if key < KEY_STRIDE:
+            return self._first[key]
+        return self._parts[key % KEY_STRIDE].make(key // KEY_STRIDE)
+
+    def __iter__(self) -> Iterator[int]:
+        for key in self._first:
+            count = len(self._parts[key].policies) if key in self._parts else 1
+            yield from range(key, key + count * KEY_STRIDE, KEY_STRIDE)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
 class OuterLayout(Layout):
     """Assigns the slices that sharded relays forward to the servers.
 
@@ -123,57 +192,44 @@ class OuterLayout(Layout):
     """
 
     def __init__(self, table: Table, stripes: int, **options: Any) -> None:
-        counts: dict[int, int] = {}  # by key: the slices of the unit's run
+        parts: dict[int, _Parts] = {}
 
         def to_outer(key: int, number: int) -> SliceId:
-            if not 0 <= number < counts[key]:
+            if not 0 <= number < parts[key].run.count:
                 raise KeyError((key, number))
             return key + number % stripes * KEY_STRIDE, number // stripes
 
         def to_inner(key: int, number: int) -> SliceId:
             position, key = divmod(key, KEY_STRIDE)
             number = number * stripes + position
-            if not (0 <= position < stripes and 0 <= number < counts[key]):
+            if not (0 <= position < stripes and 0 <= number < parts[key].run.count):
                 raise KeyError((key, number))
             return key, number
 
         self.inner: dict[SliceId, SliceId] = _SliceIds(to_inner)
         self.outer: dict[SliceId, SliceId] = _SliceIds(to_outer)
-        self._counts = counts
+        self._divided = parts
         self._policies: dict[Policy, list[StripePolicy]] = {}
         super().__init__(table, stripes=stripes, **options)
+        self.units = _StripedUnits(self._units, parts)
+        self.unit_of = _StripedUnits(self._unit_of, parts)
 
     def _store(self, unit: Unit, run: Run, listed: list[tuple[Slice, int]]) -> None:
         if unit.key >= KEY_STRIDE:
             text = f"relays with shards support at most {KEY_STRIDE} tensor names"
             raise UsageError(text, hint="reuse names, or start relays with one shard")
-        stripes = self._stripe_count
         if unit.policy not in self._policies:
-            self._policies[unit.policy] = [StripePolicy.of(unit.policy, s) for s in range(stripes)]
-        policies = self._policies[unit.policy]
-        self._counts[unit.key] = run.count
-        groups: dict[int, list[Slice]] = {
-            (run.start + number) % stripes: [] for number in range(min(run.count, stripes))
-        }
-        for slice_, stripe in listed:
-            groups.setdefault(stripe, []).append(slice_)
-        for position, (stripe, others) in enumerate(groups.items()):
-            key, numbers = unit.key + position * KEY_STRIDE, range(position, run.count, stripes)
-            renumbered = self._renumber(unit.key, key, others, len(numbers)) if others else ()
-            slices = Slices(run, numbers, renumbered) if numbers else renumbered
-            part = Unit(key, unit.members, unit.nbytes, unit.wire, policies[stripe], slices)
-            if position:
-                self.units[key] = self.unit_of[key] = part
-            else:
-                super()._store(part, run, listed)
+            stripes = range(self._stripe_count)
+            self._policies[unit.policy] = [StripePolicy.of(unit.policy, each) for each in stripes]
+        parts = self._divided[unit.key] = _Parts(unit, run, listed, self._policies[unit.policy])
+        for position, slices in parts.listed.items():
+            key = unit.key + position * KEY_STRIDE
+            for number, slice_ in enumerate(slices, len(parts.list_run(position))):
+                self.outer[unit.key, slice_.number] = (key, number)
+                self.inner[key, number] = (unit.key, slice_.number)
+        super()._store(parts.make(0), run, listed)
 
-    def _renumber(
-        self, inner: int, outer: int, slices: list[Slice], first: int
-    ) -> tuple[Slice, ...]:
-        """Return slices of the unit ``inner`` as those of ``outer`` from ``first`` on."""
-        renumbered = []
-        for number, slice_ in enumerate(slices, first):
-            self.outer[inner, slice_.number] = (outer, number)
-            self.inner[outer, number] = (inner, slice_.number)
-            renumbered.append(Slice(number, *slice_[1:]))
-        return tuple(renumbered)
+    def _select_parts(self, key: int, is_wanted: Callable[[Policy], bool]) -> list[Unit]:
+        parts = self._divided[key]
+        policies = enumerate(parts.policies)
+        return [parts.make(position) for position, policy in policies if is_wanted(policy)]

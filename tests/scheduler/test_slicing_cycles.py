@@ -153,6 +153,26 @@ def test_l5_both_levels_agree_on_the_slices_of_a_cycle(lost):
         assert outer.inner.get(unknown) is outer.outer.get(unknown) is None
 
 
+@settings(deadline=None, max_examples=50)
+@given(SIZES, st.integers(2, 9))
+def test_l5_every_slice_is_in_the_one_part_of_its_stripe(sizes, stripes):
+    relay = ServerInfo(0, 9, "", "", 1.0)
+    shards = [Machine(shard, (0,), (relay,), (), shard, stripes) for shard in range(stripes)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(slicing, "MAX_LISTED", 8)
+        inner = InnerLayout(make_table(sizes), stripes, shards, slice_bytes=STEP)
+        outer = OuterLayout(make_table(sizes), stripes, slice_bytes=STEP, weights=(1.0, 2.0))
+    found = {
+        outer.inner[key, each.number]: (each.offset, each.length, outer.units[key].policy.stripe)
+        for key, each in list_slices(outer)
+    }
+    assert found == {(key, each.number): each[1:4] for key, each in list_slices(inner)}
+    assert len(found) == len(list_slices(outer))
+    assert len({(key % KEY_STRIDE, u.policy) for key, u in outer.units.items()}) == len(outer.units)
+    assert outer.units == outer.unit_of
+    assert stripes * KEY_STRIDE not in outer.units
+
+
 def make_8b_table() -> Table:
     """Return DDP's first bucket, its later ones, and the chunks of both on 32 machines."""
     table, total = Table(), 8_030_000_000
