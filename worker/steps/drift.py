@@ -278,13 +278,14 @@ class DriftCheck:
                 probes = [self._probe.detect_change()] if self._probe else []
                 sample = self._take_sample(named, self._count_writes(), probes)
             point = f"{self._name} {self._clock} end"
-            reporter.queue.append((point, self._subject, self._step, sample))
+            if self._reporter is not None:  # a garbage collection may have canceled it meanwhile
+                reporter.queue.append((point, self._subject, self._step, sample))
         self.cancel()
 
     def cancel(self) -> None:
         """Stop comparing, and release the parameters."""
         self._reporter = self._sample = self._listed = self._probe = None
-        self._trained, self._holders = [], {}
+        self._trained, self._versions, self._holders = [], [], {}
 
     def __del__(self, suppress: Any = contextlib.suppress) -> None:
         # gradsum's own threads must not wait for a device, which may be waiting for their sums.
