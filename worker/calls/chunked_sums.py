@@ -18,7 +18,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum, Through
 from gradsum.worker.calls.memory_forecast import check_host_memory
-from gradsum.worker.calls.reservations import enter_sum, pool_of
+from gradsum.worker.calls.reservations import enter_sums, pool_of
 from gradsum.worker.interfaces import Result
 from gradsum.worker.protocol.rounds import Outcome
 from gradsum.worker.tensors import lanes as devices
@@ -157,8 +157,7 @@ class ChunkedSums:
         start = None if lanes is None else lanes.record_event()
         parts: list[Result] = []
         handles = []
-        for chunk, each in zip(chunks, specs, strict=True):
-            entry = enter_sum(client, each)
+        for chunk, each, entry in zip(chunks, specs, enter_sums(client, specs), strict=True):
             if lanes is None or start is None:
                 part = entry.sum(session, chunk, chunk, average=average, priority=priority)
                 parts.append(part)
@@ -176,7 +175,7 @@ class ChunkedSums:
 
     def skip_sum(self, spec: TensorSpec, priority: int) -> HandleGroup:
         """Take part in a sum without contributing to it or reading it."""
-        entries = [enter_sum(self._client, each) for each in self.list_specs(spec)]
+        entries = enter_sums(self._client, self.list_specs(spec))
         handles = [each.submit(self._client.session, None, Discard(), priority) for each in entries]
         return HandleGroup(spec.name, handles)
 

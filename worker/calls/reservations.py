@@ -39,15 +39,22 @@ class MemoryReservation:
         Call ``track`` once the sum has started. Raises ProtocolError if the job's limit is
         exceeded.
         """
+        return self.enter_all([spec])[0]
+
+    def enter_all(self, specs: Sequence[TensorSpec]) -> list[Entry]:
+        """Like ``enter``, for sums that start together, with as few requests as for one."""
         client: Client = self._client
         needed = self._reserved
-        if spec.name not in self._sums and self._used + spec.held > needed:
+        if self._used + self._count_new(specs) > needed:
             self._drop_completed()
-            needed = max(needed, self._used + spec.held)
+            needed = max(needed, self._used + self._count_new(specs))
         if needed > self._reserved:
-            client.session.register([spec], "", (self._name, needed))
+            client.session.register(specs, "", (self._name, needed))
             self._reserved = needed
-        return client.enter([spec], (self._name, needed))[0]
+        return client.enter(specs, (self._name, needed))
+
+    def _count_new(self, specs: Sequence[TensorSpec]) -> int:
+        return sum(spec.held for spec in specs if spec.name not in self._sums)
 
     def track(self, spec: TensorSpec, handle: Handle) -> None:
         """Count a sum as in flight until its handle is done.
@@ -81,16 +88,16 @@ class _Registered(dict[str, Entry]):
 
 
 def register_ahead(client: Client, specs: Sequence[TensorSpec]) -> None:
-    """Register tensors in one request, so that ``enter_sum`` need not ask the coordinator."""
+    """Register tensors in one request, so that ``enter_sums`` need not ask the coordinator."""
     entries = client.enter(specs)
     client.features.get(_Registered).update((entry.spec.name, entry) for entry in entries)
 
 
-def enter_sum(client: Client, spec: TensorSpec) -> Entry:
-    """Return the entry of a tensor, with server memory for its next sum."""
-    if spec.name in client.features.get(_Registered):
-        return client.enter([spec])[0]
-    return pool_of(client, spec).enter(spec)
+def enter_sums(client: Client, specs: Sequence[TensorSpec]) -> list[Entry]:
+    """Return the entries of a tensor's chunks, with server memory for their next sums."""
+    if specs[0].name in client.features.get(_Registered):
+        return client.enter(specs)
+    return pool_of(client, specs[0]).enter_all(specs)
 
 
 def pool_of(client: Client, spec: TensorSpec) -> MemoryReservation:

@@ -36,7 +36,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
-from gradsum.worker.calls.reservations import enter_sum, pool_of, register_ahead
+from gradsum.worker.calls.reservations import enter_sums, pool_of, register_ahead
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.features.components import Component
 from gradsum.worker.interfaces import Handle, Session
@@ -122,7 +122,7 @@ def begin_sum(
     if sums is not None and sums.supports(tensor):
         return sums.sum_in_place(tensor, spec, average=average, priority=priority)
     check_host_memory(client, [spec], tensor.device)
-    entry = enter_sum(client, spec)
+    (entry,) = enter_sums(client, [spec])
     if prepare is not None and entry.coder is not None:
         prepare(entry.coder, 0)
     started = entry.sum(
@@ -282,7 +282,7 @@ class TwoLevelSums(Component):
     def _entry(self, flat: torch.Tensor, length: int, name: str, wire: str) -> Entry | None:
         """Return the entry of this rank's shard of a buffer, or None if it is not sent."""
         spec = self.describe_shard(spec_of(name, flat[:length], Policy(), 1, wire))
-        return None if spec is None else enter_sum(self._client, spec)
+        return None if spec is None else enter_sums(self._client, [spec])[0]
 
     # -- steps, on any thread ------------------------------------------------------------------
 
