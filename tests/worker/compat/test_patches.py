@@ -37,6 +37,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "fsdp": f"{FSDP}._fsdp_state {FSDP}._fsdp_param distributed.fsdp._flat_param "
     "distributed.fsdp.fully_sharded_data_parallel distributed.fsdp._common_utils "
     f"distributed.fsdp._dynamo_utils {FSDP}.{FULLY_SHARD}",
+    "host_allocator": "cuda.graphs",
     "loss_graph": "",
     "modules": "nn.modules.module nn.modules.batchnorm _dynamo.eval_frame utils.data.dataloader",
     "optimizers": "optim.optimizer optim.lr_scheduler amp.grad_scaler "
