@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -57,7 +58,7 @@ class SimulatedJob:
         return max(1.0, copies * piece.slice.length / self.frame_bytes)
 
     @property
-    def units(self) -> dict[int, Unit]:
+    def units(self) -> Mapping[int, Unit]:
         """The simulated job's tensors and packed buffers, by key."""
         return self.layout.units
 
