@@ -16,6 +16,7 @@ import pytest
 import gradsum
 from tests.promises import monitoring, record
 from tests.promises.shapes import Shape
+from tests.support.polling import until
 
 RELEASES = {
     file.stem: json.loads(file.read_text()) for file in Path(__file__).parent.glob("*.json")
@@ -122,9 +123,19 @@ def test_settings_and_variables_are_what_they_were(release: str) -> None:
 
 
 def test_metrics_and_routes_are_what_they_were(tmp_path: Path) -> None:
+    releases = sorted(RELEASES.keys() - {"0.1.0"})  # which had no HTTP port
+    metrics: dict[str, Shape] = {}
     with monitoring.monitored_job(tmp_path) as addresses:
-        metrics, routes = monitoring.read_metrics(addresses), monitoring.read_routes(addresses)
-    for release in sorted(RELEASES.keys() - {"0.1.0"}):  # which had no HTTP port
+
+        def list_missing() -> list[str]:
+            """Scrape again, since a rate appears only after several heartbeats of its member."""
+            metrics.update(monitoring.read_metrics(addresses))
+            old = (pair for release in releases for pair in RELEASES[release]["metrics"].items())
+            return [text for name, it in old for text in broken_entry(it, metrics.get(name), name)]
+
+        until(lambda: not list_missing(), 30.0, lambda: "\n".join(list_missing()))
+        routes = monitoring.read_routes(addresses)
+    for release in releases:
         check("metrics", release, metrics, broken_entry)
         check("routes", release, routes, broken_entry)
 
