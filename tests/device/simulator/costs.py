@@ -19,7 +19,10 @@ _shared_peak = [0]
 
 
 class Costs(NamedTuple):
-    """Bytes. Copies exclude those of NCCL's stand-in, and peaks are those since ``reset_peaks``."""
+    """Bytes. Copies exclude those of NCCL's stand-in, and peaks are those since ``reset_peaks``.
+
+    Shared memory is measured only by ``read``, which suffices since it is kept for a minute.
+    """
 
     to_device: int
     to_host: int
