@@ -30,6 +30,7 @@ LAUNCHERS = {
     "group": f"run --local group {_TORCHRUN} -m",
     "attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",
     "nodes": "launch --serve --min-workers {gpus} -- {python} -m",
+    "nodes-again": "launch --serve --min-workers {gpus} --max-restarts 1 -- {python} -m",
 }
 
 

@@ -17,7 +17,7 @@ import torch._dynamo
 import torch.cuda.nccl
 import torch.distributed as dist
 
-from tests.device.cluster import cases
+from tests.device.cluster import cases, unusual
 from tests.device.cluster.models import Place
 from tests.device.simulator import costs, nccl
 
@@ -27,7 +27,7 @@ def main(launcher, *names):
     torch.cuda.nccl.version = lambda: (2, 27, 0)
     rank, device = int(os.environ["RANK"]), torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
-    if launcher == "nodes":
+    if launcher.startswith("nodes"):
         import gradsum.torch
 
         gradsum.torch.init_node_group("nccl")
@@ -42,7 +42,8 @@ def main(launcher, *names):
         attaches = launcher in ("attach", "nodes") and not name.startswith("stock-")
         gc.collect()
         start = time.process_time()
-        result = getattr(cases, function)(Place(name, rank, wrapper, attaches), *variant)
+        run = getattr(cases, function, None) or getattr(unusual, function)
+        result = run(Place(name, rank, wrapper, attaches), *variant)
         torch.cuda.synchronize()
         result["faults"] = dict(simulator.faults)
         result["cpu_seconds"] = time.process_time() - start

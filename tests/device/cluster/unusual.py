@@ -1,0 +1,283 @@
+"""Less common uses of DDP and HSDP on machines of GPUs, compared with one process on the CPU."""
+
+import copy
+import gc
+import os
+import signal
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+import gradsum
+from tests.device import simulator
+from tests.device.simulator import nccl
+
+WIDTH = 37  # no number of GPUs divides a bucket
+DDP = partial(DistributedDataParallel, bucket_cap_mb=0.004)
+
+
+class Blocks(nn.Module):
+    def __init__(self, call=lambda blocks, x: blocks(x), dtype=torch.float32):
+        super().__init__()
+        torch.manual_seed(0)
+        self.blocks = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, dtype=dtype) for _ in range(4)))
+        self.call = call
+
+    def forward(self, x):
+        return self.call(self.blocks, x.to(self.blocks[0].weight.dtype))
+
+
+def draw(step, rank):
+    return torch.randn(3, WIDTH, generator=torch.Generator().manual_seed(100 * step + rank))
+
+
+def compute_loss(output):
+    return output.abs().square().mean()
+
+
+def compare_step(reference, wrapped, step, ranks=None):
+    """Run one backward pass, and compare its gradients with the mean over ``ranks``."""
+    reference.zero_grad(), wrapped.zero_grad()
+    for rank in range(dist.get_world_size()) if ranks is None else ranks:
+        (compute_loss(reference(draw(step, rank))) / dist.get_world_size()).backward()
+    compute_loss(wrapped(draw(step, dist.get_rank()).cuda())).backward()
+    for found, wanted in zip(wrapped.parameters(), reference.parameters(), strict=True):
+        assert (found.grad is None) == (wanted.grad is None)
+        if found.grad is not None:
+            grad = found.grad.full_tensor() if hasattr(found.grad, "placements") else found.grad
+            torch.testing.assert_close(grad.to_dense().cpu(), wanted.grad.to_dense())
+
+
+def count_scatters():
+    return sum(launch.operation == "reduce_scatter_base" for launch in nccl.launches)
+
+
+def check(reference, wrap, sums_on_gpus=True):
+    wrapped = wrap(copy.deepcopy(reference).cuda())
+    for step in range(3):
+        before = count_scatters()
+        compare_step(reference, wrapped, step)
+        assert (count_scatters() > before) == sums_on_gpus, step
+
+
+def attached(model, **options):
+    wrapped = DDP(model, **options)
+    gradsum.torch.attach(wrapped)
+    return wrapped
+
+
+def static_graph(wrap):
+    check(Blocks(), partial(wrap, static_graph=True, gradient_as_bucket_view=True))
+
+
+def nested_passes(wrap):
+    def call(blocks, x):
+        x = blocks[0](x)
+        for block in blocks[1:]:
+            x = checkpoint(block, x, use_reentrant=True)
+        return x
+
+    check(Blocks(call), wrap)
+
+
+def two_models(wrap):
+    check(nn.Sequential(Blocks(), Blocks()), lambda both: nn.Sequential(*map(wrap, both)))
+
+
+def skipped_buckets(wrap):
+    options = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
+    check(Blocks(lambda blocks, x: blocks[2:](x)), partial(wrap, **options))
+
+
+def fewer_elements_than_gpus(wrap):
+    wrapped = wrap(nn.PReLU().cuda())
+    compare_step(nn.PReLU(), wrapped, 0)
+    assert [launch.operation for launch in nccl.launches[-2:]] == ["allreduce", "broadcast"]
+
+
+def complex_parameters(wrap):
+    check(Blocks(dtype=torch.complex64), wrap)
+
+
+def the_mean_of_the_largest_halves(wrap):
+    model = wrap(nn.Linear(WIDTH, 1, bias=False, dtype=torch.float16).cuda())
+    model(torch.full((1, WIDTH), 49152.0, dtype=torch.float16).cuda()).sum().backward()
+    torch.testing.assert_close(
+        model.module.weight.grad.cpu(), torch.full((1, WIDTH), 49152.0).half()
+    )
+
+
+def the_join_of_torch(wrap):
+    reference = Blocks()
+    wrapped = wrap(copy.deepcopy(reference).cuda())
+    compare_step(reference, wrapped, 0)
+    with wrapped.join():
+        for step in range(1, 2 + dist.get_rank()):
+            compare_step(reference, wrapped, step, range(step - 1, dist.get_world_size()))
+
+
+def a_captured_step(wrap):
+    reference = Blocks()
+    wrapped = wrap(copy.deepcopy(reference).cuda())
+    for step in range(3):
+        compare_step(reference, wrapped, step)
+    expected = [p.grad.cpu() for p in wrapped.parameters()]
+    wrapped.zero_grad()
+    inputs, first = draw(2, dist.get_rank()).cuda(), len(nccl.launches)
+    with torch.cuda.graph(torch.cuda.CUDAGraph()):
+        compute_loss(wrapped(inputs)).backward()
+    torch.cuda.synchronize()
+    assert {launch.operation for launch in nccl.launches[first:]} == {"allreduce"}
+    torch.testing.assert_close([p.grad.cpu() for p in wrapped.parameters()], expected)
+    compare_step(reference, wrapped, 3)
+
+
+def a_head_that_some_ranks_use_beside_a_collective(wrap):
+    """Ranks without the head start its bucket before the backward pass's other collective."""
+
+    class Synchronize(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            return x.clone()
+
+        @staticmethod
+        def backward(ctx, grad):
+            if grad.is_cuda:
+                dist.all_reduce(torch.ones(1, device=grad.device), group=other)
+            return grad
+
+    def call(blocks, x):
+        early = blocks[3](x) if x[0, 0] > 0 else 0
+        return blocks[1](Synchronize.apply(blocks[0](x) + early)) + blocks[2](x)
+
+    other = dist.new_group(backend="nccl")
+    check(Blocks(call), partial(wrap, find_unused_parameters=True))
+
+
+WRAPPED = (
+    static_graph,
+    nested_passes,
+    two_models,
+    skipped_buckets,
+    fewer_elements_than_gpus,
+    complex_parameters,
+    the_mean_of_the_largest_halves,
+    the_join_of_torch,
+    a_captured_step,
+    a_head_that_some_ranks_use_beside_a_collective,
+)
+
+
+def a_communication_hook():
+    def wrap(model):
+        wrapped = DDP(model)
+        wrapped.register_comm_hook(None, allreduce_hook)
+        return wrapped
+
+    check(Blocks(), wrap, sums_on_gpus=False)
+
+
+def a_parameter_that_torch_fails_to_ignore():
+    model = Blocks()
+    model.scale = nn.Parameter(torch.ones(WIDTH))
+    model.register_forward_pre_hook(lambda module, inputs: inputs[0] * module.scale)
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["scale"])
+    check(model, DDP)
+
+
+def a_barrier_after_a_failed_pass():
+    def fail(grad):
+        raise MemoryError("planted")
+
+    reference = Blocks()
+    wrapped = DDP(copy.deepcopy(reference).cuda())
+    for step in range(2):
+        compare_step(reference, wrapped, step)
+    wrapped.module.blocks[0].weight.register_hook(fail)
+    with suppress(MemoryError):
+        compare_step(reference, wrapped, 2)
+        raise AssertionError("the pass has not failed")
+    dist.barrier()
+
+
+def shard(model):
+    size = torch.cuda.device_count()
+    shape, names = (dist.get_world_size() // size, size), ("copies", "shards")
+    mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
+    for module in *model.blocks, model:
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+def hsdp_that_changes_its_habits():
+    """Each change comes after passes whose waits were deferred."""
+    is_repeated = []
+    reference = Blocks(lambda blocks, x: blocks(blocks(x)) if is_repeated else blocks(x))
+    model = shard(copy.deepcopy(reference).cuda())
+    for step in range(8):
+        is_repeated[:] = [True] * (step == 2)
+        for block in model.blocks:
+            block.set_force_sum_reduction_for_comms(step == 4)
+        seen = []
+        if step == 6:
+            model.blocks[1].set_all_reduce_hook(lambda sums, seen=seen: seen.append(sums.clone()))
+        compare_step(reference, model, step)
+        if step == 6:
+            local = model.blocks[1].weight.grad.to_local().flatten()
+            assert torch.equal(seen[0][: len(local)], local)
+
+
+def the_join_of_gradsum(wrap):
+    """Ranks join in the order 1, 0, 3, 2, so machines lack one rank, or all. Ends the job."""
+    reference, size = Blocks(), dist.get_world_size()
+    wrapped = wrap(copy.deepcopy(reference).cuda())
+    steps = [2 + (rank ^ 1 if size % 2 == 0 else rank) for rank in range(size)]
+    for step in range(steps[dist.get_rank()]):
+        compare_step(reference, wrapped, step, [r for r in range(size) if step < steps[r]])
+    assert gradsum.join(wrapped.module) == steps.index(max(steps))
+
+
+def unusual(place, last):
+    """Run all cases under ``gradsum run``, and end with ``gradsum.join()`` for one wrapper."""
+    wrappers = {"backend": DDP, "attach": attached}
+    cases = [partial(case, wrap) for case in WRAPPED for wrap in wrappers.values()]
+    cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
+    cases += [hsdp_that_changes_its_habits, a_communication_hook]
+    for case in *cases, partial(the_join_of_gradsum, wrappers[last]):
+        print(case, flush=True)
+        case()
+        assert not simulator.faults, (case, dict(simulator.faults))
+        gc.collect()
+    return {"cases": len(cases) + 1}
+
+
+def churn(place):
+    """Lose the second node within a step, and train on until it is back. Gradients are rank + 1."""
+    model = attached(nn.Linear(WIDTH, 1, bias=False).cuda())
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    state, means = gradsum.State(model=model, optimizer=optimizer, together=0), []
+    for step in state.steps(100_000):
+        is_whole = gradsum.size() == 2 * torch.cuda.device_count()
+        if step == 3 and place.machine == 1 and not Path("lost").exists():
+            Path("lost").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.zero_grad()
+        first = count_scatters()
+        model(torch.full((1, WIDTH), place.rank + 1.0).cuda()).sum().backward()
+        assert count_scatters() > first
+        means += model.module.weight.grad.unique().tolist() if step != 3 else []
+        optimizer.step()
+        state.together += is_whole and step > 3
+        if state.together == 3:
+            break
+        time.sleep(0.2 * (not is_whole))
+    return {"means": means, "weights": model.module.weight.flatten().tolist()}

@@ -1,0 +1,27 @@
+"""Machines of simulated GPUs with less common programs, uneven data and a lost node."""
+
+from itertools import groupby
+
+import pytest
+
+from tests.device.cluster import run_job
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "last"), [(2, "backend"), pytest.param(3, "attach", marks=pytest.mark.long)]
+)
+def test_gradients_equal_those_of_one_process(tmp_path, gpus, last):
+    job = run_job(tmp_path / "job", "run", gpus, [f"unusual-ddp-{last}"], 300.0 * gpus)
+    assert {rank["cases"] for rank in job.read(f"unusual-ddp-{last}")} == {25}
+    assert job.exit_codes == [0, 0], job.log[-8000:]
+
+
+def test_a_node_is_lost_and_joins_again(tmp_path):
+    job = run_job(tmp_path / "job", "nodes-again", 2, ["churn-ddp"])
+    ranks = job.read("churn-ddp")
+    assert [mean for mean, _ in groupby(ranks[0]["means"])] == [2.5, 1.5, 2.5]
+    assert ranks[3]["means"] == [2.5] * 3
+    assert all(rank["weights"] == ranks[0]["weights"] for rank in ranks)
+    assert job.exit_codes == [0, 0], job.log[-8000:]
