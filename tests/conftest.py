@@ -30,7 +30,12 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("shared machine")
 
-LONGEST = ("tests/e2e/test_scenarios.py", "tests/combinations/", "tests/oracle/")
+LONGEST = (
+    "tests/e2e/test_scenarios.py",
+    "tests/combinations/",
+    "tests/oracle/",
+    "tests/device/test_clusters.py",
+)
 """Started first under xdist, so that no worker is left with a long file at the end."""
 
 # Idle OpenMP threads of torch would spin, on cores that other tests need.
