@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 import gradsum.torch
 from gradsum.worker.data_parallel.backend import job_start
+from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 from gradsum.worker.session.global_session import default
 from tests.device.run import device_scenario
 from tests.device.scenarios.ddp import init_native_group, train
@@ -51,11 +52,21 @@ def train_with(run, front_end, **options):
 
 def train_in_groups(run, front_end, **options):
     """Train with two ranks on each machine. Without NCCL, a device's sums go to the servers."""
-    with pair_ranks(run), run.stage.listening():
+    sizes, create = [], Collectives.__init__
+
+    def connect(machine, *args):  # it may be freed with the model
+        create(machine, *args)
+        sizes.append(machine.size)
+
+    with (
+        pair_ranks(run),
+        run.stage.listening(),
+        mock.patch.object(Collectives, "__init__", connect),
+    ):
         run.stage.notices.clear()
         results = train_with(run, front_end, **options)
     groups = run.device.type == "cpu" or run.habit.has_nccl
-    assert groups == any(hasattr(each, "local_rank") for each in default.get().components)
+    assert set(sizes) == ({2} if groups else set())
     warned = any("needs NCCL" in each for each in run.stage.notices)
     assert warned == (not groups and run.rank == 0), run.stage.notices
     return results
