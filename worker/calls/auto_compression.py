@@ -17,6 +17,7 @@ from gradsum.proto.shm.segment import machine
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, require_compressor
 
@@ -48,8 +49,14 @@ def resolve_compression(
     The first use of "auto" measures the bandwidth, so all ranks must make the call.
     """
     compressor = require_compressor(compression, default)
-    if compressor.name != AUTO:
-        return compressor
+    if compressor.name == AUTO:
+        compressor = _resolve_auto(client)
+    if compressor.coding or compressor.wire is not None:
+        require_relays(client)  # also for the tensors that are too small to be compressed
+    return compressor
+
+
+def _resolve_auto(client: Client) -> Compressor:
     if earlier := client.features.find(AutoCompression):
         return earlier.compressor
     chosen, why = _choose(client)

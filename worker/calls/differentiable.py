@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 import torch
 
 from gradsum.settings.table import Settings
+from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.tensors import is_view
 
@@ -32,6 +33,7 @@ class _Collective(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> Any:
+        backward_calls.note_call()
         # Gradients may be expanded, or share their memory with each other.
         given = [grads[i].clone() if grads[i].is_sparse else _copy(grads[i]) for i in ctx.positions]
         by_position = dict(zip(ctx.positions, ctx.backward_fn(given), strict=True))

@@ -20,6 +20,7 @@ from gradsum.errors import ProtocolError, UsageError
 from gradsum.integers import require_int
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.fusion import FusedRound, Fusion
@@ -120,6 +121,7 @@ def start(
 
     ``waits`` is True if the caller blocks on the handle immediately.
     """
+    backward_calls.note_call()
     policy = client.policy(name or "")
     if policy.op == STATE and average:
         raise UsageError(

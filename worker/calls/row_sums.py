@@ -33,6 +33,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.device_rows import drop_repeats, merge_rows
+from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.row_layout import (
@@ -209,6 +210,7 @@ class RowSums:
         self._row_bytes = math.prod(like.shape[1:]) * like.element_size()
         empty = torch.empty((0, *like.shape), dtype=like.dtype, device="cpu")
         self.spec = spec_of(f"{name}/shape", empty, Policy())
+        require_relays(client)
         (self._shape_entry,) = client.enter([self.spec])
         self._entries: dict[str, Entry] = {}
         self._reserved = 0

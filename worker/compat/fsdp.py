@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor
@@ -40,23 +42,35 @@ def is_sharded_by_deepspeed(parameter: Tensor) -> bool:
 
 
 @report_missing_names("torch", "attach() of FSDP2")
-def list_shards(owner: Any) -> list[tuple[str, Any]]:
-    """Return the named parameters that a module or a parameter group of FSDP2 manages directly.
-
-    The list is empty if this version of torch stores them elsewhere.
-    """
+def _list_records(owner: Any) -> list[Any]:
     groups = [owner]
     if not hasattr(owner, "fsdp_params"):
         state = owner._get_fsdp_state()
         groups = getattr(state, "_fsdp_param_groups", None) or [
             getattr(state, "_fsdp_param_group", None)  # before torch 2.13
         ]
+    records = (record for group in groups for record in getattr(group, "fsdp_params", ()))
+    return [record for record in records if hasattr(record, "sharded_param")]
+
+
+def list_shards(owner: Any) -> list[tuple[str, Any]]:
+    """Return the named parameters that a module or a parameter group of FSDP2 manages directly.
+
+    The list is empty if this version of torch stores them elsewhere.
+    """
     return [
         (plain_name(getattr(record, "_param_fqn", None) or "?"), record.sharded_param)
-        for group in groups
-        for record in getattr(group, "fsdp_params", ())
-        if hasattr(record, "sharded_param")
+        for record in _list_records(owner)
     ]
+
+
+def call_when_final(owner: Any, call: Callable[[], None]) -> None:
+    """Have FSDP2 run ``call`` where it waits for the owner's gradients, after a backward pass.
+
+    It takes the place of the event of an offloaded gradient. FSDP2 may skip that wait in a pass.
+    """
+    for record in _list_records(owner)[:1]:
+        record.grad_offload_event = SimpleNamespace(synchronize=call)
 
 
 def get_local_shard(tensor: Tensor) -> Tensor:

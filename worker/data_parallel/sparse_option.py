@@ -11,6 +11,7 @@ from torch import nn
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.features.conflicts import (
     FSDP,
@@ -58,6 +59,7 @@ def require_supported_job(client: Client) -> None:
     if client.session.settings.local == "group":
         refuse(SPARSE, MACHINE_GROUPS)
     require_compatible(SPARSE, client.features)
+    require_relays(client)
 
 
 def require_sparse_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> None:

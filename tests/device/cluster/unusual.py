@@ -18,6 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import gradsum
+from gradsum.worker.calls.backward_calls import backward_calls
+from gradsum.worker.compat.autograd import call_after_backward
 from tests.device import simulator
 from tests.device.simulator import nccl
 
@@ -152,15 +154,17 @@ def a_head_that_some_ranks_use_beside_a_collective(wrap):
         @staticmethod
         def backward(ctx, grad):
             if grad.is_cuda:
-                dist.all_reduce(torch.ones(1, device=grad.device), group=other)
+                collective(torch.ones(1, device=grad.device))
             return grad
 
     def call(blocks, x):
         early = blocks[3](x) if x[0, 0] > 0 else 0
         return blocks[1](Synchronize.apply(blocks[0](x) + early)) + blocks[2](x)
 
-    other = dist.new_group(backend="nccl")
-    check(Blocks(call), partial(wrap, find_unused_parameters=True))
+    other = partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=dist.new_group(backend="nccl"))
+    for collective in partial(gradsum.push_pull, name="beside"), other:  # noqa: B007
+        backward_calls.were_made = False
+        check(Blocks(call), partial(wrap, find_unused_parameters=True))
 
 
 WRAPPED = (
@@ -236,6 +240,25 @@ def hsdp_that_changes_its_habits():
             assert torch.equal(seen[0][: len(local)], local)
 
 
+def hsdp_with_a_callback_that_scales_the_gradients():
+    def scale():
+        for parameter in model.parameters():
+            parameter.grad.mul_(2)
+            parameter.grad.to_local().record_stream(torch.cuda.current_stream())
+
+    def queue_callback(module, inputs, output):
+        output.register_hook(lambda grad: call_after_backward(scale))
+
+    reference = Blocks()
+    model = shard(copy.deepcopy(reference).cuda())
+    for step in range(2):
+        compare_step(reference, model, step)
+    model.blocks[3].register_forward_hook(queue_callback)
+    for parameter in reference.parameters():
+        parameter.register_hook(lambda grad: 2 * grad)
+    compare_step(reference, model, 2)
+
+
 def the_join_of_gradsum(wrap):
     """Ranks join in the order 1, 0, 3, 2, so machines lack one rank, or all. Ends the job."""
     reference, size = Blocks(), dist.get_world_size()
@@ -251,7 +274,8 @@ def unusual(place, last):
     wrappers = {"backend": DDP, "attach": attached}
     cases = [partial(case, wrap) for case in WRAPPED for wrap in wrappers.values()]
     cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
-    cases += [hsdp_that_changes_its_habits, a_communication_hook]
+    cases += [hsdp_that_changes_its_habits, hsdp_with_a_callback_that_scales_the_gradients]
+    cases += [a_communication_hook]
     for case in *cases, partial(the_join_of_gradsum, wrappers[last]):
         print(case, flush=True)
         case()

@@ -34,8 +34,8 @@ from gradsum.worker.compat.stack import (
 )
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
-from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, may_interleave
-from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
+from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, judge_order
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
 
 
 @dataclass(eq=False)
@@ -73,7 +73,7 @@ class ModelCalls:
         self._store = store
         self._reducers: weakref.WeakKeyDictionary[Any, _Reducer] = weakref.WeakKeyDictionary()
         self._series: dict[bool, GpuSums | ChunkedSums] = {}  # by whether it serves FSDP2
-        self._is_late = False
+        self._order = Order.FIXED
         self._uncollected: list[Series] = []
         self._shards = DeferredShards("do not change gradients before backward() has returned")
 
@@ -88,7 +88,7 @@ class ModelCalls:
                     other.is_countable = reducer.is_countable = False
             if getattr(ddp, "skip_all_reduce_unused_params", False):
                 reducer.is_countable = False
-            self._is_late |= may_interleave(ddp)
+            self._order = max(self._order, judge_order(ddp))
         was_routed = reducer.total > 0
         # A rank that has joined makes its calls from elsewhere.
         reducer.total = reducer.left = 0 if is_inside_join(ddp) else read_bucket_bytes(ddp)
@@ -141,7 +141,7 @@ class ModelCalls:
                 )
             series = self._series[is_sharded]
             if isinstance(series, GpuSums):
-                series.is_late = self._is_late
+                series.order = self._order
         if series is None or not series.supports(tensor):
             return None
         if isinstance(series, GpuSums):

@@ -36,6 +36,7 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums
+from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.c10d import (
@@ -55,6 +56,7 @@ from gradsum.worker.compat.stack import (
     P2P_BATCH,
     find_argument,
     find_fsdp_group,
+    is_called_by_autograd,
     is_called_by_powersgd,
 )
 from gradsum.worker.data_parallel.backend import devices
@@ -131,6 +133,7 @@ def _call(
 def _make_method(route: str, name: str) -> Callable[..., Any]:
     def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
         self._follow_timeout()
+        backward_calls.note_call()
         self._report_plaintext(name, args or list(kwargs.values()))
         return _call(partial(getattr(self, route), name), name, args, kwargs)
 
@@ -265,6 +268,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             getattr(opts, "reduceOp", opts),
             getattr(opts, "timeout", given.get("timeout")),
         )
+        if is_in_backward() and not is_called_by_autograd():
+            backward_calls.note_call()
         if self._is_captured(listed):
             return _call(self._plain.allreduce, "allreduce", args, kwargs)
         if self.drift is not None:
@@ -290,6 +295,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
+        backward_calls.note_call()
         if self._is_captured(tensors):
             return _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
         self._inspect_gradients(tensors)

@@ -47,7 +47,7 @@ from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_series,
     exchange_seats,
     has_nccl,
-    may_interleave,
+    judge_order,
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
@@ -107,7 +107,7 @@ class BucketSums:
             series = choose_series(client, self._group, (), seats, device, may_reduce=is_dense)
             self._machine = series
             if isinstance(series, GpuSums):
-                self._is_auto, series.is_late = True, may_interleave(model)
+                self._is_auto, series.order = True, judge_order(model)
         self._coded = (
             CodedBuckets(client, model, compressor, machine, self._group, self._names)
             if compressor.coding
@@ -195,7 +195,6 @@ def attach(
     _require_attachable(client, node, model)
     if sparse_gradients:
         sparse.require_supported_job(client)
-        require_relays(client)
     if node is None:
         hook = BucketSums(client, model, compressor, sparse_gradients).hook
     else:

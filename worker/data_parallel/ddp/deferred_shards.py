@@ -17,7 +17,7 @@ from gradsum.worker.compat.autograd import (
     has_accumulation_hooks,
 )
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.compat.fsdp import get_local_shard, list_shards
+from gradsum.worker.compat.fsdp import call_when_final, get_local_shard, list_shards
 from gradsum.worker.compat.tensors import get_version
 
 
@@ -52,8 +52,8 @@ class DeferredShards:
       backward pass blocks for every sum and detects where this is true. It is not with CPU
       offloading, or if FSDP casts or divides afterward.
     - A call also blocks if FSDP reads the result immediately, to accumulate it or to call a hook.
-    - The final wait follows FSDP's own end-of-backward work: autograd runs callbacks in
-      registration order, and FSDP registers first.
+    - The final wait is part of FSDP's own end-of-backward work, so later callbacks see the sums.
+      If FSDP skips that, a callback of the pass waits.
 
     Args:
         remedy: What the user can do if FSDP has read a result that was deferred.
@@ -84,19 +84,30 @@ class DeferredShards:
         is_direct = module in self._direct and not is_read and _only_stores_gradients(module)
         call = _Call(module, buffer, finish, running is not None and is_direct)
         if not call.is_deferred:
-            self._finish_earlier(module)
+            self._finish_module(module)
             finish()
+        else:
+            call_when_final(module, partial(self._finish_module, module))
         if running is not None:
             call.version = get_version(buffer)
             running.calls.append(call)
 
-    def _finish_earlier(self, module: Any) -> None:
-        """Wait for the deferred sums of a module that is used again, since FSDP adds to them."""
+    @untraced
+    def _finish_module(self, module: Any) -> None:
+        """Wait for the deferred sums of a module, since FSDP adds to them or hands them over."""
         for running in list(self._passes.values()):
             for call in running.calls:
                 if call.is_deferred and call.module is module:
-                    call.finish()
-                    call.is_deferred = False
+                    self._finish_call(call)
+
+    def _finish_call(self, call: _Call) -> None:
+        call.is_deferred = False
+        call.finish()
+        if not _is_untouched(call):
+            raise UsageError(
+                "FSDP has changed how it computes gradients since the last backward pass",
+                hint=self._remedy,
+            )
 
     @untraced
     def _finish(self, ended: _BackwardPass) -> None:
@@ -104,15 +115,13 @@ class DeferredShards:
         self._end_pass()
         for call in ended.calls:
             if call.is_deferred:
-                call.finish()
-        for call in ended.calls:
-            if get_version(call.buffer) == call.version and _are_views_of(call.module, call.buffer):
+                self._finish_call(call)
+            elif call.module not in self._direct and _is_untouched(call):
                 self._direct.add(call.module)
-            elif call.is_deferred:
-                raise UsageError(
-                    "FSDP has changed how it computes gradients since the last backward pass",
-                    hint=self._remedy,
-                )
+
+
+def _is_untouched(call: _Call) -> bool:
+    return get_version(call.buffer) == call.version and _are_views_of(call.module, call.buffer)
 
 
 def _only_stores_gradients(module: Any) -> bool:

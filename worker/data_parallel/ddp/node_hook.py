@@ -38,7 +38,7 @@ from gradsum.worker.data_parallel.ddp.unused_gradients import UnusedGradients
 from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_group_series,
     choose_node_series,
-    may_interleave,
+    judge_order,
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
@@ -109,7 +109,7 @@ class NodeSums:
                 client, node, group, device, is_sharded=False, is_dense=not sparse_gradients
             )
         if isinstance(self._machine, GpuSums):
-            self._machine.is_late = may_interleave(model)
+            self._machine.order = judge_order(model)
         kinds = [
             [(n, p.detach()) for n, p in parameters if p.requires_grad == t] for t in (True, False)
         ]

@@ -23,7 +23,7 @@ from gradsum.worker.calls.chunked_sums import ChunkedSums
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import is_auto, request_direct_route
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance
-from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
+from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, list_nodes
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     TwoLevelSums,
@@ -79,18 +79,22 @@ def choose_group_series(
     return GpuSums(client, ranks, device, lambda: connected, route, None)
 
 
-def may_interleave(model: DistributedDataParallel) -> bool:
-    """Return whether ranks may start a DDP model's buckets on different sides of a collective.
+def judge_order(model: DistributedDataParallel) -> Order:
+    """Return whether ranks start a DDP model's buckets on the same side of other collectives.
 
-    DDP starts a bucket early on a rank that has not used its parameters.
+    A bucket starts earlier or later on a rank that has not used some of the parameters.
     """
     if not (model.find_unused_parameters or model.static_graph):
-        return False
+        return Order.FIXED
     # imported when it is used: torch can be built without torch.distributed
     from gradsum.worker.compat.c10d import list_process_groups
 
+    groups = list_process_groups()
+    if all(hasattr(group, "has_nccl") for group in groups):  # gradsum's backend sees their calls
+        return Order.FIXED_IF_ALONE
     is_synced = any("Sync" in kind.__name__ for m in model.modules() for kind in type(m).__mro__)
-    return is_synced or sum(map(has_nccl, list_process_groups())) > 1
+    has_neighbors = is_synced or sum(map(has_nccl, groups)) > 1
+    return Order.VARYING if has_neighbors else Order.FIXED_IF_ALONE
 
 
 def choose_series(

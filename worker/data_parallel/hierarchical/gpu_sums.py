@@ -16,6 +16,7 @@ Each rank sends its shard of the machine's sum, so one copy of a tensor crosses 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -25,6 +26,7 @@ from gradsum.errors import GradsumError, StallTimeout
 from gradsum.proto.dtypes import HALVES
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.chunked_sums import ChunkedSums, flatten
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
@@ -45,13 +47,27 @@ if TYPE_CHECKING:
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 
 
+class Order(IntEnum):
+    """How the start of a series' sums is ordered against the other collectives of a pass."""
+
+    FIXED = 0
+    FIXED_IF_ALONE = 1  # it may vary by rank, but any other collective would be noticed
+    VARYING = 2
+
+
 class _GpuSum(SumInFlight):
     """A pending sum of ``GpuSums``."""
 
     def __init__(
-        self, session: Session, spec: TensorSpec, flat: torch.Tensor, average: bool, priority: int
+        self,
+        session: Session,
+        spec: TensorSpec,
+        flat: torch.Tensor,
+        length: int,
+        average: bool,
+        priority: int,
     ) -> None:
-        super().__init__(session, spec.name, flat, flat.numel(), None, average, priority, 0)
+        super().__init__(session, spec.name, flat, length, None, average, priority, 0)
         self.spec = spec
         self.start: Ready | None = None  # the last event before the shard is read
         self.sent: Handle | None = None
@@ -72,8 +88,7 @@ class GpuSums:
 
     Attributes:
         timeout: Replaces ``stall_timeout``.
-        is_late: Whether ``collect`` also launches the reduce-scatters, since ranks may start a sum
-            before or after another collective.
+        order: If it may vary beside another collective, ``collect`` launches all of NCCL's calls.
         is_spread: Whether there are several machines. Otherwise no gradient reaches a server.
     """
 
@@ -87,7 +102,8 @@ class GpuSums:
         attendance: Attendance | None,
     ) -> None:
         self.timeout: float | None = None
-        self.is_late = False
+        self.order = Order.FIXED
+        self._has_collected = False
         self.is_spread = len(ranks.rows) > 1
         self._whole = ChunkedSums(client)
         self._client = client
@@ -116,8 +132,15 @@ class GpuSums:
         return here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
 
     def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
-        shard = self._describe_shard(spec)
+        shard = self._describe_shard(self._pad_spec(spec))
         return [] if shard is None else self._shards.list_specs(shard)
+
+    def _pad_spec(self, spec: TensorSpec) -> TensorSpec:
+        """Keep the shards of ``local=group`` equal, since they decide the order of additions."""
+        missing = -spec.elements % len(self._ranks.here)
+        if not missing or self._attendance is not None or spec.wire in HALVES:
+            return spec
+        return spec._replace(shape=(spec.elements + missing,))
 
     def _find_shard(self, length: int) -> slice:
         here = self._ranks.here
@@ -143,13 +166,16 @@ class GpuSums:
         if self._failure is not None:
             raise self._failure.renew()
         self._lanes.require_no_capture(spec.name)
-        pending = _GpuSum(session, spec, flatten(tensor), average, priority)
+        flat, padded = flatten(tensor), self._pad_spec(spec)
+        if padded is not spec:
+            flat = torch.cat([flat, flat.new_zeros(padded.elements - spec.elements)])
+        pending = _GpuSum(session, padded, flat, spec.elements, average, priority)
         if pending.flat.data_ptr() != tensor.data_ptr():
             pending.target = tensor
         pending.start = self._lanes.record_event()
         self._begun.append(pending)
         try:
-            if not self.is_late:
+            if self._may_launch():
                 self._launch(pending, is_first=len(self._begun) == 1)
         except Exception as error:
             failure = self._fail(pending, error, self._begun)
@@ -157,6 +183,12 @@ class GpuSums:
                 raise
             raise failure from error
         return Sum(tensor, pending, pending)
+
+    def _may_launch(self) -> bool:
+        """Return whether a sum may wait for this machine's ranks and launch NCCL calls at once."""
+        if self.order is Order.FIXED_IF_ALONE:  # the first pass shows whether it is alone
+            return self._has_collected and not backward_calls.were_made
+        return self.order is Order.FIXED
 
     def _launch(self, pending: _GpuSum, *, is_first: bool) -> None:
         pending.is_launched = True
@@ -224,7 +256,7 @@ class GpuSums:
         begun, self._begun = self._begun, []
         if not begun:
             return
-        pending = begun[0]
+        pending, self._has_collected = begun[0], True
         try:
             for pending in begun:
                 if not pending.is_launched:
