@@ -213,6 +213,15 @@ def a_barrier_after_a_failed_pass():
     dist.barrier()
 
 
+def models_that_come_and_go():
+    used = set()
+    for _ in range(3):
+        gc.collect()
+        check(Blocks(), attached)
+        used.add(nccl.launches[-1].group)
+    assert len(used) == 1, used
+
+
 def shard(model):
     size = torch.cuda.device_count()
     shape, names = (dist.get_world_size() // size, size), ("copies", "shards")
@@ -275,7 +284,7 @@ def unusual(place, last):
     cases = [partial(case, wrap) for case in WRAPPED for wrap in wrappers.values()]
     cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
     cases += [hsdp_that_changes_its_habits, hsdp_with_a_callback_that_scales_the_gradients]
-    cases += [a_communication_hook]
+    cases += [models_that_come_and_go, a_communication_hook]
     for case in *cases, partial(the_join_of_gradsum, wrappers[last]):
         print(case, flush=True)
         case()

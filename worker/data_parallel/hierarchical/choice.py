@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import secrets
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -27,7 +26,6 @@ from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, list_nodes
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     TwoLevelSums,
-    connect_machine,
     sums_of,
 )
 from gradsum.worker.features.nodes import Node
@@ -74,9 +72,10 @@ def choose_group_series(
     """Return the series of uncompressed sums with ``local=group``. Collective among ``ranks``."""
     if device.type != "cuda":
         return sums_of(client, ranks, device, store)
-    connected = connect_machine(client, ranks, device, store)
-    route = make_shard_route(connected.local_rank, connected.size)
-    return GpuSums(client, ranks, device, lambda: connected, route, None)
+    route = make_shard_route(ranks.here.index(ranks.rank), len(ranks.here))
+    sums = GpuSums(client, ranks, device, store, route, None)
+    sums.connect()
+    return sums
 
 
 def judge_order(model: DistributedDataParallel) -> Order:
@@ -181,9 +180,8 @@ def _sum_on_gpus(
     if client.session.rank == 0 and not client.turn("note on GPU sums"):
         rest = "each sends its part to the servers" if is_spread else "they need no server"
         log.info("the %d GPUs of a machine sum with NCCL first; %s", len(machines.here), rest)
-    connect = partial(connect_machine, client, machines, device, store)
     attendance = Attendance(client, name, machines, policy)
-    return GpuSums(client, machines, device, connect, route, attendance)
+    return GpuSums(client, machines, device, store, route, attendance)
 
 
 def choose_node_series(

@@ -83,6 +83,11 @@ class Collectives(Resource):
         watchdog = 2 * timeout + _WATCHDOG_MARGIN
         return nccl.connect(store, self.local_rank, self.size, self.device, watchdog)
 
+    @property
+    def is_aborted(self) -> bool:
+        """Whether NCCL has been told to abort."""
+        return self._aborting is not None
+
     def close(self) -> None:
         """Shut down the NCCL process group, as NCCL requires before the process exits."""
         if self._aborting is not None:

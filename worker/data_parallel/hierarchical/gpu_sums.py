@@ -15,7 +15,6 @@ Each rank sends its shard of the machine's sum, so one copy of a tensor crosses 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from enum import IntEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
@@ -31,6 +30,7 @@ from gradsum.worker.calls.chunked_sums import ChunkedSums, flatten
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance, Gaps
+from gradsum.worker.data_parallel.hierarchical.communicators import lease_communicator
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     ShardSink,
@@ -44,6 +44,7 @@ from gradsum.worker.tensors.lanes import Lanes, lanes_of
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 if TYPE_CHECKING:
+    from gradsum.worker.compat.c10d import Store
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 
 
@@ -82,7 +83,7 @@ class GpuSums:
     """A series of sums that the GPUs of each machine add first.
 
     Args:
-        connect: Connects this machine's ranks. It is called once they are known to be present.
+        store: For NCCL's rendezvous. None is torch's default store.
         route: The route of this rank's shards.
         attendance: Counts the ranks of each pass, under ``local=auto``. None for ``local=group``.
 
@@ -97,7 +98,7 @@ class GpuSums:
         client: Client,
         ranks: MachineRanks,
         device: torch.device,
-        connect: Callable[[], Collectives],
+        store: Store | None,
         route: str,
         attendance: Attendance | None,
     ) -> None:
@@ -110,7 +111,7 @@ class GpuSums:
         self._ranks = ranks
         self._device = device
         self._lanes = cast(Lanes, lanes_of(device))
-        self._connect = connect
+        self._store = store
         self._machine: Collectives | None = None
         self._shards = ChunkedSums(client, route)
         self._attendance = attendance
@@ -126,6 +127,13 @@ class GpuSums:
     @property
     def _limit(self) -> float:
         return self.timeout or self._client.session.settings.stall_timeout
+
+    def connect(self) -> Collectives:
+        """Connect this machine's ranks, unless they are. All of them must be present."""
+        if self._machine is None:
+            where = self._ranks, self._device, self._store
+            self._machine = lease_communicator(self._client, *where, self)
+        return self._machine
 
     def supports(self, tensor: torch.Tensor) -> bool:
         here = tensor.device == self._device and tensor.numel() > 0
@@ -200,10 +208,7 @@ class GpuSums:
             pending.sent = self._shards.skip_sum(shard, pending.priority)
 
     def _reduce_and_push(self, pending: _GpuSum, start: Ready) -> None:
-        if self._machine is None:
-            torch.cuda.empty_cache()  # NCCL allocates outside of it, here at the peak of a step
-            self._machine = self._connect()
-        machine = self._machine
+        machine = self.connect()
         flat, size, shard = pending.flat, machine.size, self._describe_shard(pending.spec)
         is_group, is_half = self._attendance is None, pending.spec.wire in HALVES
         exponent = (size - 1).bit_length() if is_half and (is_group or pending.average) else 0
