@@ -143,6 +143,19 @@ def test_an_ordinary_script_starts_resumes_and_rolls_back_in_silence(run, save, 
     assert not caplog.messages
 
 
+def test_a_tensor_that_the_script_replaces_after_a_load_is_not_named(caplog):
+    def work(client):
+        saved = save_as_release_0_4(State(client, {"center": torch.ones(3)}))
+        state = State(client, {"center": torch.full((3,), 2.0)})
+        state.load_state_dict(saved)
+        state.center = state.center + 1
+        client.close()
+        return state.center.tolist()
+
+    assert NaiveCluster(1).run(work) == [[2.0] * 3]
+    assert not caplog.messages
+
+
 def test_a_change_is_remembered_by_later_checkpoints(client, caplog):
     state = State(client, {"stats": {"best": 9.0, "steps": 4}})
     state.stats["best"] = 1.0

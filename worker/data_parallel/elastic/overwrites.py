@@ -274,6 +274,8 @@ def _find_weights(parts: Parts, leaves: dict[str, Any]) -> set[str]:
 
 
 def _follow_leaf(name: str, part: Any, path: str) -> Callable[[], Any]:
+    if isinstance(part, ARRAYS):  # the script may drop it, and assign another to the State
+        return weakref.ref(part)
     return lambda: list_leaves(name, part).get(path, ABSENT)
 
 
