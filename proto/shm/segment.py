@@ -63,12 +63,6 @@ def home() -> str:
     return found and f"{found}:{processes}"
 
 
-def _round_size(nbytes: int) -> int:
-    """Round a size up to whole pages, and to one of four steps between two powers of two."""
-    step = max(PAGE, (1 << nbytes.bit_length()) // 8)
-    return -(-nbytes // step) * step
-
-
 class _Segment:
     """One memfd, mapped by its owner. ``top`` is the number of bytes allocated as blocks."""
 
@@ -144,7 +138,8 @@ class Arena:
         """
         if nbytes <= 0 or self._closed or os.getpid() != self._process:
             return None
-        size = _round_size(nbytes)
+        step = max(PAGE, (1 << nbytes.bit_length()) // 8)  # four between two powers of two
+        size = -(-nbytes // step) * step
         with self._lock:
             free = self._free.get(size)
             found = free.pop().position if free else self._cut(size)
