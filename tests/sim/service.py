@@ -23,6 +23,7 @@ from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Reset
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.network import coordinator_handler, job_state, step_gate, watchdog
+from gradsum.worker.network.io_thread import IOThread
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.protocol import handle
 from gradsum.worker.session import drain, session
@@ -183,6 +184,8 @@ class IOPort(Port):
     @property
     def core(self):
         return self.server_io.core
+
+    relayed = IOThread.relayed
 
     def post(self, work):
         if not self.killed:
