@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
@@ -91,12 +91,16 @@ class PathTrial:
         self.warnings: list[str] = []
         self._store = PrefixStore(f"doctor {name}", get_default_store())
 
+    def divide_gpus(self, machines: int) -> AbstractContextManager[None]:
+        """Return a context in which new process groups take the GPUs for that many machines."""
+        return _replace(choice, "machine", lambda: f"machine {self.rank * machines // self.size}")
+
     def train(self, model: nn.Module, machines: int, *, is_sharded: bool = False) -> None:
         """Run backward passes as one of ``machines``. In the last, the second machine is late."""
         gpus = self.size // machines
         values = _make_values(self.rank).to(self.device, torch.bfloat16)
         mean = torch.stack([_make_values(rank) for rank in range(self.size)]).mean(0)
-        with self._observe(self.rank // gpus, gpus, is_sharded):
+        with self._observe(gpus, is_sharded):
             for step in range(_STEPS):
                 model.zero_grad()
                 first = torch.zeros((), dtype=values.dtype, device=self.device, requires_grad=True)
@@ -126,8 +130,8 @@ class PathTrial:
             self.notes.append("the backward pass does not wait for a late machine")
 
     @contextmanager
-    def _observe(self, machine: int, gpus: int, is_sharded: bool) -> Iterator[None]:
-        """Act as a rank of that machine, and record the chosen path and its pinned memory."""
+    def _observe(self, gpus: int, is_sharded: bool) -> Iterator[None]:
+        """Record the chosen path and its pinned memory."""
         lanes: Any = lanes_of(self.device)
         allocate, pinned, chosen = lanes.allocate_pinned, [], []
 
@@ -140,7 +144,6 @@ class PathTrial:
             return chosen[-1]
 
         with (
-            _replace(choice, "machine", lambda: f"machine {machine}"),
             _replace(model_calls, "choose_series", choose_series),
             _replace(lanes, "allocate_pinned", allocate_pinned),
         ):
@@ -165,7 +168,8 @@ class PathTrial:
 
 
 def _check_ddp(trial: PathTrial, machines: int) -> None:
-    group = dist.new_group(backend="gradsum")
+    with trial.divide_gpus(machines):
+        group = dist.new_group(backend="gradsum")
     model = DistributedDataParallel(_Model().to(trial.device), process_group=group, bucket_cap_mb=4)
     trial.train(model, machines)
 
@@ -173,10 +177,11 @@ def _check_ddp(trial: PathTrial, machines: int) -> None:
 def _check_hsdp(trial: PathTrial) -> None:
     fsdp = importlib.import_module("torch.distributed.fsdp")
     layout = torch.arange(trial.size).view(2, -1)
-    groups = [
-        dist.new_subgroups_by_enumeration(ranks.tolist(), backend=backend)[0]
-        for ranks, backend in ((layout.t(), "gradsum"), (layout, "nccl"))
-    ]
+    with trial.divide_gpus(2):
+        groups = [
+            dist.new_subgroups_by_enumeration(ranks.tolist(), backend=backend)[0]
+            for ranks, backend in ((layout.t(), "gradsum"), (layout, "nccl"))
+        ]
     names = ("replicate", "shard")
     mesh = dist.device_mesh.DeviceMesh.from_group(groups, "cuda", layout, mesh_dim_names=names)
     model = _Model().to(trial.device)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tests.device.budgets import BUDGETS
-from tests.device.cluster import GRADIENT_BYTES, LAUNCHERS, STAGING_BYTES, Job, run_job
+from tests.device.cluster import GRADIENT_BYTES, STAGING_BYTES, Job, run_job
 from tests.device.cluster.launch_order import count_orders, find_conflicts
 
 FRONT_ENDS = [
@@ -68,7 +68,7 @@ def get_job(request, tmp_path_factory):
 
 
 pytestmark = pytest.mark.timeout(4200)  # a test may start two jobs, which have their own limits
-each_launcher = pytest.mark.parametrize("launcher", list(LAUNCHERS))
+each_launcher = pytest.mark.parametrize("launcher", list(dict(FRONT_ENDS)))
 each_front_end = pytest.mark.parametrize(("launcher", "wrapper"), FRONT_ENDS)
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor
@@ -43,12 +43,19 @@ def is_sharded_by_deepspeed(parameter: Tensor) -> bool:
 
 @report_missing_names("torch", "attach() of FSDP2")
 def _list_records(owner: Any) -> list[Any]:
-    groups = [owner]
-    if not hasattr(owner, "fsdp_params"):
-        state = owner._get_fsdp_state()
-        groups = getattr(state, "_fsdp_param_groups", None) or [
-            getattr(state, "_fsdp_param_group", None)  # before torch 2.13
-        ]
+    if hasattr(owner, "fsdp_params"):
+        return _list_group_records([owner])
+    return _list_state_records(owner._get_fsdp_state())
+
+
+def _list_state_records(state: Any) -> list[Any]:
+    groups = getattr(state, "_fsdp_param_groups", None) or [
+        getattr(state, "_fsdp_param_group", None)  # before torch 2.13
+    ]
+    return _list_group_records(groups)
+
+
+def _list_group_records(groups: list[Any]) -> list[Any]:
     records = (record for group in groups for record in getattr(group, "fsdp_params", ()))
     return [record for record in records if hasattr(record, "sharded_param")]
 
@@ -64,13 +71,27 @@ def list_shards(owner: Any) -> list[tuple[str, Any]]:
     ]
 
 
-def call_when_final(owner: Any, call: Callable[[], None]) -> None:
-    """Have FSDP2 run ``call`` where it waits for the owner's gradients, after a backward pass.
+class _FinalCalls(list[Callable[[], None]]):
+    """Takes the place of the event of an offloaded gradient, for which FSDP2 waits last."""
 
-    It takes the place of the event of an offloaded gradient. FSDP2 may skip that wait in a pass.
+    def synchronize(self) -> None:
+        for call in self:
+            call()
+
+
+def call_when_final(owner: Any, call: Callable[[], None]) -> None:
+    """Have FSDP2 run ``call`` once it has reduced all gradients of the owner's whole model.
+
+    FSDP2 may skip that in a backward pass, or lack the names that it takes.
     """
-    for record in _list_records(owner)[:1]:
-        record.grad_offload_event = SimpleNamespace(synchronize=call)
+    with contextlib.suppress(AttributeError, IndexError):
+        module = owner.modules[0] if hasattr(owner, "fsdp_params") else owner
+        states = module._get_fsdp_state()._state_ctx.all_states
+        last = next(filter(None, map(_list_state_records, reversed(states))), [])[-1]
+        if last.grad_offload_event is None:
+            last.grad_offload_event = _FinalCalls()
+        if isinstance(calls := last.grad_offload_event, _FinalCalls) and call not in calls:
+            calls.append(call)
 
 
 def get_local_shard(tensor: Tensor) -> Tensor:

@@ -67,10 +67,11 @@ class Caller(NamedTuple):
 class ModelCalls:
     """Routes the all-reduces that DDP and FSDP2 make in one process group."""
 
-    def __init__(self, client: Client, sums: AllReduce, store: Store) -> None:
+    def __init__(self, client: Client, sums: AllReduce, store: Store, seats: Seats) -> None:
         self._client = client
         self._sums = sums
         self._store = store
+        self._seats = seats
         self._reducers: weakref.WeakKeyDictionary[Any, _Reducer] = weakref.WeakKeyDictionary()
         self._series: dict[bool, GpuSums | ChunkedSums] = {}  # by whether it serves FSDP2
         self._order = Order.FIXED
@@ -126,15 +127,14 @@ class ModelCalls:
             found = None if is_sharded else self._sums.open_device(tensor.device)
             series = found if isinstance(found, GpuSums) else None
         else:
-            seats = self._client.features.find(Seats)
-            if seats is None or not tensor.is_cuda:
+            if not tensor.is_cuda:
                 return None
             if is_sharded not in self._series:
                 self._series[is_sharded] = choose_series(
                     self._client,
                     f"{self._sums.name} {'FSDP' if is_sharded else 'DDP'}",
                     self._sums.ranks,
-                    seats,
+                    self._seats,
                     tensor.device,
                     self._store,
                     may_reduce=not is_sharded,

@@ -80,9 +80,10 @@ from gradsum.worker.data_parallel.backend.work import (
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
-from gradsum.worker.data_parallel.hierarchical.choice import exchange_seats
+from gradsum.worker.data_parallel.hierarchical.choice import Seats, exchange_group_seats
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
+from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
@@ -206,12 +207,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
             register_backends(group, gloo, cuda, find_accelerator_type())
 
-    def watch_calls(self, client: Client, limit: float, is_remote: bool) -> None:
+    def watch_calls(
+        self, client: Client, limit: float, is_remote: bool, seats: Seats | None = None
+    ) -> None:
         """Give futures ``limit`` seconds, and report stalled calls and unencrypted gradients."""
         session = client.session
         self._timeouts, self._limit = client.features.find(Timeouts), limit
-        if self.has_nccl and self._sums is not None and self.size() > 1:
-            self._models = ModelCalls(client, self._sums, self._store)
+        if seats is not None and self._sums is not None:
+            self._models = ModelCalls(client, self._sums, self._store, seats)
             watch_forwards(self, self._models.begin_forward)
             self._announce_capture = partial(announce_captured_sums, client, self.rank())
         if self.size() > 1:
@@ -513,17 +516,18 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     else:
         use_nccl = devices.can_use_nccl(store, rank, size)
     nccl = devices.create_nccl(options, pg_options) if use_nccl else None
-    if use_nccl and world is None and sums is not None and size > 1:
-        client.features.keep(exchange_seats(client, None))
     excluded = [device for device, backend in chosen.items() if backend != NAME]
     check = client.session.check
+    seats = None
+    if use_nccl and sums is not None and size > 1:
+        seats = connect_in_background(partial(exchange_group_seats, client, ranks, store), check)
     comparison = client.features.find(Comparison) if sums is not None else None
     if comparison is not None and world is None:
         comparison.enroll(store)
     group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
     group.is_replacement, group.features = replaced is not None, client.features
     group.job_start = start
-    group.watch_calls(client, limit, start is None or start.spans_machines(ranks))
+    group.watch_calls(client, limit, start is None or start.spans_machines(ranks), seats)
     if sums is not None:
         label = f"group {hash(ranks)}"
         group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")

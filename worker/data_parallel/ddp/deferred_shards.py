@@ -84,20 +84,20 @@ class DeferredShards:
         is_direct = module in self._direct and not is_read and _only_stores_gradients(module)
         call = _Call(module, buffer, finish, running is not None and is_direct)
         if not call.is_deferred:
-            self._finish_module(module)
+            self._finish_deferred(module)
             finish()
         else:
-            call_when_final(module, partial(self._finish_module, module))
+            call_when_final(module, self._finish_deferred)
         if running is not None:
             call.version = get_version(buffer)
             running.calls.append(call)
 
     @untraced
-    def _finish_module(self, module: Any) -> None:
-        """Wait for the deferred sums of a module, since FSDP adds to them or hands them over."""
+    def _finish_deferred(self, module: Any = None) -> None:
+        """Wait for the deferred sums of a module whose gradients FSDP adds to, or else for all."""
         for running in list(self._passes.values()):
             for call in running.calls:
-                if call.is_deferred and call.module is module:
+                if call.is_deferred and (module is None or call.module is module):
                     self._finish_call(call)
 
     def _finish_call(self, call: _Call) -> None:

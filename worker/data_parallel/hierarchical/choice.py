@@ -7,8 +7,10 @@ has one rank on each machine goes past the relays as well. Any other keeps the p
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import secrets
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -46,7 +48,7 @@ class Seat(NamedTuple):
     Attributes:
         machine: A digest of its machine.
         gpu: A digest of its GPU, or 0 if it must keep the path of its job.
-        token: A random number.
+        token: Tells the keys of this exchange from earlier ones in a store.
     """
 
     machine: int
@@ -140,17 +142,28 @@ def arrange_seats(seats: Seats, rank: int) -> MachineRanks | None:
     return MachineRanks(tuple(map(tuple, rows.values())), rank, f"{seats[min(seats)].token:x}")
 
 
-def exchange_seats(client: Client, device: torch.device | None) -> Seats:
-    """Tell all ranks where this one runs. Collective.
-
-    ``device`` is None if the script has not chosen one, and NCCL will refuse a GPU that is shared.
-    """
-    session = client.session
-    gpu = _find_gpu(client, device)
-    place = _digest(machine() or f"unknown {session.rank}")
-    own = Seat(place, _digest(gpu), session.local_rank, session.local_size, secrets.randbits(56))
-    seen = session.gather("machines and GPUs", list(own))
+def exchange_seats(client: Client, device: torch.device) -> Seats:
+    """Tell all ranks of the job where this one runs. Collective."""
+    seen = client.session.gather("machines and GPUs", list(_describe_seat(client, device)))
     return Seats((rank, Seat(*seen[rank])) for rank in sorted(seen))
+
+
+def exchange_group_seats(client: Client, ranks: Sequence[int], store: Store) -> Seats:
+    """Tell the ranks of a new process group where this one runs. Collective among them.
+
+    The script may not have chosen its device yet, but NCCL will refuse one that is shared.
+    """
+    own = _describe_seat(client, None)._replace(token=0)  # the store is the group's own
+    store.set(f"seat/{client.session.rank}", json.dumps(own))
+    ordered = sorted(ranks)
+    seen = store.multi_get([f"seat/{rank}" for rank in ordered])
+    return Seats(zip(ordered, (Seat(*json.loads(each)) for each in seen), strict=True))
+
+
+def _describe_seat(client: Client, device: torch.device | None) -> Seat:
+    session, gpu = client.session, _digest(_find_gpu(client, device))
+    place = _digest(machine() or f"unknown {session.rank}")
+    return Seat(place, gpu, session.local_rank, session.local_size, secrets.randbits(56))
 
 
 def _digest(text: str) -> int:
