@@ -110,7 +110,9 @@ SCALER_READ = Patch(
 
 _NO_HOOK = "a hook would end up in copies and pickles of the model"
 DDP_BEGIN_STEP = Patch(
-    f"{_DDP}._check_sync_bufs_pre_fwd", On.DRIFT, f"begins a step of the drift check; {_NO_HOOK}"
+    f"{_DDP}._check_sync_bufs_pre_fwd",
+    On.DRIFT,
+    f"begins a step of the drift check, and tells the backend of the buckets; {_NO_HOOK}",
 )
 MODULE_LOAD = Patch(
     f"{_MODULE}.load_state_dict", On.LOCAL_STEPS, f"loaded weights are not a delta; {_NO_HOOK}"
