@@ -56,6 +56,7 @@ class Hello(NamedTuple):
     node_rank: int = 0  # worker: its index among the workers of its launcher
     node_size: int = 0  # worker: their number, 0 if unknown
     auto_relay: bool = False  # worker: ``local`` is "relay" only because auto has chosen that
+    site: str = ""  # the name of the machines with which it shares a slow uplink, "" for none
 
 
 class Welcome(NamedTuple):

@@ -169,6 +169,11 @@ class Member:
         return self.hello.machine or self.hello.host
 
     @property
+    def site(self) -> str:
+        """The ID of the member's site, or of its machine if it has named none (L7)."""
+        return f"site {self.hello.site}" if self.hello.site else self.machine
+
+    @property
     def present(self) -> bool:
         """Whether the member is still in the job, having neither left nor been lost."""
         return self.state not in (MemberState.LEFT, MemberState.LOST)
