@@ -108,17 +108,22 @@ def rebalance_servers(
 
 
 def machines(members: Membership) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the workers' and the servers' machines, which determine each server's share of
-    bytes.
-    """
+    """Return the workers' and the servers' sites or machines, which determine the shares."""
     workers = [m for _, m in sorted(members.workers.items()) if m.state in PARTICIPATING]
-    servers = [m for _, m in sorted(members.servers.items())]
-    return tuple(m.machine for m in workers), tuple(m.machine for m in servers)
+    return locate(workers, [m for _, m in sorted(members.servers.items())])
+
+
+def locate(
+    workers: Sequence[Member], servers: Sequence[Member]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the site or machine of each. A server beside a worker is in that worker's site."""
+    sites = {worker.machine: worker.site for worker in workers}
+    return tuple(m.site for m in workers), tuple(sites.get(m.machine, m.site) for m in servers)
 
 
 def _optimum(members: Membership, indices: Sequence[int]) -> tuple[float, ...]:
-    homes, _ = machines(members)
-    return weights(homes, [members.servers[index].machine for index in indices])
+    workers = [m for _, m in sorted(members.workers.items()) if m.state in PARTICIPATING]
+    return weights(*locate(workers, [members.servers[index] for index in indices]))
 
 
 def _extended(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.changes.next_plan import server_info
+from gradsum.scheduler.changes.next_plan import locate, server_info
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
@@ -39,7 +39,7 @@ def first_plan(
 ) -> PlanMessage:
     """Return a job's initial plan, without tensors. ``Rollout.start`` assigns its version."""
     servers = [member for _, member in sorted(members.servers.items())]
-    shares = weights([m.machine for m in workers], [m.machine for m in servers])
+    shares = weights(*locate(workers, servers))
     return PlanMessage(
         coordinator=coordinator,
         job=members.job or "",
