@@ -52,6 +52,7 @@ class Launch:
     serve: Settings | None = (
         None  # with --serve, the settings of this machine's part of the service
     )
+    site: str | None = None  # of this machine
 
     def list_sizes(self, servers: int) -> tuple[str, ...]:
         """Return the options of a coordinator for this job that waits for ``servers``."""
@@ -78,7 +79,8 @@ class Launch:
         if self.local == "auto" and self.relay_shards != 1:
             return True
         has_others = (self.layout.launchers > 1 or self.join) and not self.servers
-        return wants_relay(self.local, self.layout.workers, has_other_machines=has_others)
+        workers = self.layout.workers
+        return wants_relay(self.local, workers, has_other_machines=has_others, site=self.site)
 
 
 def validate_options(args: argparse.Namespace) -> None:

@@ -10,8 +10,12 @@ from gradsum.deploy.launch.service import ServicePlan, count_processes
 from gradsum.settings.table import Settings
 
 
-def wants_relay(local: str, workers: int, *, has_other_machines: bool) -> bool:
+def wants_relay(
+    local: str, workers: int, *, has_other_machines: bool, site: str | None = None
+) -> bool:
     """Return whether a machine's workers sum through a relay before they send to the servers."""
+    if site:
+        return True
     return local == "relay" or (local == "auto" and workers > 1 and has_other_machines)
 
 
@@ -24,7 +28,8 @@ def make_relay_variables(local: str) -> dict[str, str]:
 def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> ServicePlan:
     """Return ``plan`` with the servers of a machine that shares them with others.
 
-    A server listens on one address, so each address gets the same number, and at least one.
+    A server listens on one address, so each address gets the same number, and at least one. The
+    same holds for the relay shards of a site.
 
     Args:
         plan: The plan so far. If it has one relay process, that becomes as many as fit.
@@ -32,10 +37,12 @@ def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> S
         addresses: Where the servers listen.
     """
     processes = count_processes(workers)
+    servers = math.ceil(processes / len(addresses)) * len(addresses)
+    shards = servers if plan.site else processes
     return replace(
         plan,
-        servers=math.ceil(processes / len(addresses)) * len(addresses),
-        relays=processes if plan.relays == 1 else plan.relays,
+        servers=servers,
+        relays=shards if plan.relays == 1 else plan.relays,
         bind=addresses[0],
         spread=tuple(addresses),
         is_shared=True,
@@ -44,7 +51,9 @@ def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> S
 
 def count_listeners(plan: ServicePlan) -> int:
     """Return how many processes need ports of their own. Those on other addresses share ports."""
-    return math.ceil(plan.servers / max(len(plan.spread), 1)) + plan.table_servers + plan.relays
+    addresses = max(len(plan.spread), 1)
+    relays = math.ceil(plan.relays / addresses) if plan.site else plan.relays
+    return math.ceil(plan.servers / addresses) + plan.table_servers + relays
 
 
 def add_coordinator(plan: ServicePlan, settings: Settings, options: Sequence[str]) -> ServicePlan:

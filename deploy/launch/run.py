@@ -99,6 +99,7 @@ def run(launch: Launch) -> int:
         relays=shards,
         verbose=launch.verbose,
         daemon=launch.daemon,
+        site=launch.site,
     )
     if launch.servers:
         options = launch.list_sizes(launch.servers)

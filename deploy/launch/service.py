@@ -62,6 +62,7 @@ class ServicePlan:
     is_shared: bool = False  # other machines use them: they get a journal and free restarts
     verbose: bool = False
     daemon: tuple[str, ...] = DAEMON
+    site: str | None = None  # if set, the relay shards listen where the servers do
 
 
 def count_processes(workers: int) -> int:
@@ -144,7 +145,11 @@ class Service:
             self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options)
         for i in range(plan.relays):
             label, name = RELAY, "the relay of this machine"
-            words = ["server", "--relay", *where, "--bind", LOOPBACK, "--advertise", LOOPBACK]
+            words = ["server", "--relay", *where]
+            if plan.site:
+                words += binds[i % len(binds)]
+            else:
+                words += ["--bind", LOOPBACK, "--advertise", LOOPBACK]
             words += NO_HTTP if plan.is_shared else (*NO_HTTP, "--once")
             if plan.relays > 1:
                 label, name = f"{label}{i}", f"shard {i} of {name}"

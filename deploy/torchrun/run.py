@@ -163,8 +163,10 @@ class _LocalMachine:
         bind = addresses.leave_loopback(own.address, remote) if remote else own.address
         addresses.require_protection(settings, bind)
         is_spread = len(machines) > 1
-        relays = planning.wants_relay(settings.local, own.workers, has_other_machines=is_spread)
-        plan = ServicePlan(relays=int(relays), verbose=self._verbose)
+        relays = planning.wants_relay(
+            settings.local, own.workers, has_other_machines=is_spread, site=settings.site
+        )
+        plan = ServicePlan(relays=int(relays), verbose=self._verbose, site=settings.site)
         plan = planning.plan_machine(plan, own.workers, self._choose_addresses(meeting, bind))
         require_ports(settings.port_range, planning.count_listeners(plan))
         servers = sum(meeting.gather("servers", plan.servers))

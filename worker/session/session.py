@@ -104,6 +104,7 @@ class Session:
             node_rank=settings.local_rank % settings.ranks_per_node,
             node_size=settings.ranks_per_node,
             auto_relay=settings.has_auto_relay,
+            site=settings.site or "",
         )
         require_sendable(hello, "this worker's job name, rank or world size")
         self.protocol = WorkerProtocol(

@@ -315,7 +315,7 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         help="write the address to FILE as HOST:PORT; needs --shards 1",
     )
     names = ("coordinator", "bind", "advertise", "port_range", "trace", *DAEMON, *MONITORING)
-    add_settings(parser, (*names, *DATA_PLANE, "drain_timeout"))
+    add_settings(parser, (*names, *DATA_PLANE, "drain_timeout", "site"))
 
 
 def _table_server_options(parser: argparse.ArgumentParser) -> None:
@@ -374,7 +374,7 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
     _add_flags(parser, ("keys", "insecure", "compare"))
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
-    network = ("coordinator", "bind", "advertise", "port_range", "encrypt", *MONITORING)
+    network = ("coordinator", "bind", "advertise", "port_range", "site", "encrypt", *MONITORING)
     results = ("deterministic", "behavior")
     add_settings(parser, (*network, "condense", "local", *results, "lease", "trace", "log_level"))
 
@@ -462,7 +462,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     )
     add("-v", "--verbose", action="store_true", help="also show the log of coordinator and servers")
     add("words", nargs=argparse.REMAINDER, metavar="command", help="command to run")
-    names = ("job", "bind", "advertise", "insecure", "port_range")
+    names = ("job", "bind", "advertise", "insecure", "port_range", "site")
     add_settings(parser, (*names, *TUNING, *WORKER, *MONITORING))
 
 

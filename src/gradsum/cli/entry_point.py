@@ -278,6 +278,7 @@ def _launch(args: argparse.Namespace) -> int:
             start_timeout=settings.connect_timeout,
             unknown=settings.unknown,
             local=settings.local,
+            site=settings.site,
             relay_shards=args.relay_shards,
             port_range=settings.port_range,
             verbose=args.verbose,

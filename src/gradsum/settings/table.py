@@ -20,6 +20,7 @@ from gradsum.settings.values import (
     LISTENING,
     PORTS,
     SECRET,
+    SITE,
     TEXT,
     Kind,
     automatic,
@@ -316,6 +317,12 @@ class Settings:
         size(1 << 20),
         "most pinned and shared memory through which a worker sends the gradients of DDP and FSDP2 "
         "from a device; the same on all workers",
+    )
+    site: str | None = _option(
+        None,
+        SITE,
+        "name of the machines that share a slow uplink, such as a rack or zone; they sum their "
+        "gradients first, so that one copy leaves them",
     )
 
     @property

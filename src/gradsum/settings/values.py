@@ -13,6 +13,7 @@ from collections.abc import Callable
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+MAX_SITE_NAME = 64  # characters
 _LARGEST = (1 << 63) - 1
 _SIZE = re.compile(r"([0-9]+(?:\.[0-9]*)?(?:[eE]\+?[0-9]{1,2})?)\s*(|K|KiB|M|MiB|G|GiB)")
 _UNIT = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
@@ -161,6 +162,13 @@ def _secret(raw: Any) -> str:
     return text
 
 
+def _site(raw: Any) -> str:
+    name = _text(str(raw) if type(raw) is int else raw)  # such as a rack's number in TOML
+    if len(name) > MAX_SITE_NAME or name != name.strip():
+        raise ValueError(raw)
+    return name
+
+
 def port_numbers(text: str) -> range:
     """Return the ports of ``FIRST-LAST``, both included."""
     first, _, last = text.partition("-")
@@ -177,6 +185,7 @@ def _ports(raw: Any) -> str:
 PORTS = Kind("FIRST-LAST", "a range of two or more TCP ports, such as 7710-7725", _ports)
 FLAG = Kind("BOOL", "1 or 0, true or false, yes or no, on or off", _flag)
 TEXT = Kind("TEXT", "a non-empty printable string", _text)
+SITE = Kind("NAME", f"1 to {MAX_SITE_NAME} printable characters, without spaces at the ends", _site)
 # config.load makes paths absolute, since it knows the directory that they refer to
 DIRECTORY = Kind("DIR", "a directory path", _path)
 FILE = Kind("FILE", "the path of a file", _path)
