@@ -161,6 +161,7 @@ class Shard:
             new_name(),
             run=settings.run.id if role == "relay" and settings.launcher else "",
             unnamed=role == "relay" and settings.unnamed,
+            site=settings.site or "",
         )
         may_be_early = role == "server" and settings.origin("connect_timeout") == "default"
         self._protocol = ServerProtocol(
