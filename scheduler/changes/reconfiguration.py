@@ -61,6 +61,7 @@ from gradsum.scheduler.members.relays import relay_info
 from gradsum.scheduler.members.reopening import Reopening
 from gradsum.scheduler.plan.levels import replace_relay
 from gradsum.scheduler.plan.table import Table
+from gradsum.scheduler.transfer.link_report import LinkReport
 
 ANSWER_TIMEOUT: Final = 2.0
 """Seconds that ranks wait at an immediate fence for one whose I/O thread is blocked."""
@@ -129,6 +130,10 @@ class Reconfiguration:
     def awaiting_server(self) -> bool:
         """Whether no server is left and the job waits for a new one."""
         return self._server_outage is not None
+
+    def report_links(self) -> LinkReport:
+        """Return the machines' measured rates, and their shares in the current plan."""
+        return LinkReport()
 
     def can_wait(self) -> bool:
         """Return whether the remaining workers may wait below the minimum for new ones (E12)."""

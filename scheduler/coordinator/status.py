@@ -82,6 +82,7 @@ def describe(
         "tensors": len(table),
         "bytes": job.registry.nbytes,
         "packing": len(plan.packing),
+        "shares": job.plans.report_links().describe(),
         "tune": None if tuning is None else tuning.snapshot(),
         "fence": None
         if fence is None
@@ -112,6 +113,8 @@ def _numbers(value: Any) -> bool:
 def _common(member: Member, now: float) -> dict[str, Any]:
     return {
         "host": member.hello.host,
+        "site": member.hello.site,
+        "machine": member.machine,
         "pid": member.hello.pid,
         "incarnation": member.incarnation,
         "state": member.state.value,
