@@ -3,6 +3,7 @@
 Steps with gradsum are simulated (scheduler/estimator), with the real queue, flow control and
 slicing. They are compared with lower bounds (scheduler/estimator/fluid_model.py), which no
 implementation can beat, so the comparison is conservative. The output names its assumptions.
+Unequal links and sites have a report of their own (network.py).
 """
 
 from __future__ import annotations
@@ -21,6 +22,16 @@ from typing import Any, Final
 
 from gradsum.deploy.plan.costs import MEASURED, count_cores, read_costs
 from gradsum.deploy.plan.machine import estimate_machine
+from gradsum.deploy.plan.network import describe_network, estimate_network
+from gradsum.deploy.plan.network_options import (
+    MAX_MACHINES,
+    add_network_arguments,
+    describes_network,
+    parse_count,
+    parse_positive,
+    parse_rates,
+    read_topology,
+)
 from gradsum.deploy.plan.report import PlanReport, StepEstimate, ahead, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
@@ -37,12 +48,12 @@ from gradsum.system.paths import typed
 GOODPUT: Final = 1448 / 1514
 """Fraction of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""
 
+BYTES_PER_GBIT: Final = 1e9 / 8 * GOODPUT
+"""Bytes of payload in a gigabit on the link."""
+
 KNEE_TOLERANCE: Final = 1.02
 """The recommended number of servers (the knee) is the smallest one whose step takes at most this
 factor times the best step."""
-
-MAX_MACHINES: Final = 10_000
-"""Maximum number of workers or servers to plan for."""
 
 MAX_PER_MACHINE: Final = 64
 """Maximum number of workers on one machine to plan for."""
@@ -78,22 +89,24 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     what.add_argument("--model", choices=MODELS, help="a model whose profile is built in")
     what.add_argument("--profile", type=typed, metavar="FILE", help="a model profile (JSON)")
     parser.add_argument(
-        "--workers", type=_number, required=True, metavar="N", help="number of worker machines"
+        "--workers", type=parse_count, required=True, metavar="N", help="number of worker machines"
     )
     parser.add_argument(
         "--workers-per-machine",
-        type=partial(_number, most=MAX_PER_MACHINE),
+        type=partial(parse_count, most=MAX_PER_MACHINE),
         default=1,
         metavar="W",
         help="workers per machine, usually one per GPU (default %(default)s)",
     )
     parser.add_argument(
         "--gbps",
-        type=_positive,
+        type=parse_rates,
         required=True,
         metavar="G",
-        help="rate of each machine's link in Gbit/s",
+        help="rate of each machine's link in Gbit/s, or one for each worker machine, such as "
+        "10,10,10,1 or 3x10,1",
     )
+    add_network_arguments(parser)
     parser.add_argument(
         "--servers",
         type=_range,
@@ -104,7 +117,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--step-ms",
-        type=_positive,
+        type=parse_positive,
         metavar="MS",
         help="compute time per step "
         "in ms (default: the seconds in --profile, or as long as plain gradients take with one "
@@ -112,14 +125,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--latency-us",
-        type=_positive,
+        type=parse_positive,
         default=LATENCY_US,
         metavar="US",
         help="latency between two machines (default %(default)g)",
     )
     parser.add_argument(
         "--frame-us",
-        type=_positive,
+        type=parse_positive,
         default=FRAME_US,
         metavar="US",
         action=_StoreFrame,
@@ -153,20 +166,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
     parser.add_argument(
         "--cores",
-        type=_positive,
+        type=parse_positive,
         metavar="C",
         help="cores for gradsum on each machine (default: one for each thread)",
     )
     parser.add_argument(
         "--shards",
-        type=_number,
+        type=parse_count,
         default=1,
         metavar="S",
         help="processes of each server and relay (default %(default)s)",
     )
     parser.add_argument(
         "--io-threads",
-        type=_number,
+        type=parse_count,
         default=1,
         metavar="T",
         help="I/O threads of each process (default %(default)s)",
@@ -335,16 +348,16 @@ def _rows(inputs: PlanInputs, servers: tuple[int, ...]) -> Iterator[StepEstimate
 def run(args: argparse.Namespace) -> int:
     """Print the table and return 0. Raises ConfigError for a file that cannot be read or
     written."""
+    if describes_network(args):
+        _print_network(args)
+        return 0
     figure = _figure() if args.plot else None  # before minutes of work
-    shape = profile(args.model) if args.model else _read(args.profile)
+    shape, step = _read_model(args)
     servers = args.servers or spread(args.workers)
-    step = None if args.step_ms is None else args.step_ms / 1e3
-    if step is None and args.profile and shape.seconds <= MAX_PROFILE_SECONDS:
-        step = shape.seconds
     found = answer(
         shape,
         args.workers,
-        args.gbps,
+        args.gbps[0],
         servers,
         step,
         args.latency_us / 1e6,
@@ -357,6 +370,28 @@ def run(args: argparse.Namespace) -> int:
         _plot(figure, found, args.plot)
     print(json.dumps(asdict(found), indent=2) if args.json else "\n".join(describe(found)))
     return 0
+
+
+def _print_network(args: argparse.Namespace) -> None:
+    network = read_topology(args, BYTES_PER_GBIT)
+    shape, step = _read_model(args)
+    encoding = Encoding(args.precision, args.compression, not args.no_condense)
+    round_trip = max(2 * args.latency_us / 1e6, (args.site_rtt_ms or 0.0) / 1e3)
+    shape = _resize(shape, encoding.gradient_bits)
+    found = estimate_network(shape, network, encoding, step, round_trip)
+    if args.json:
+        print(json.dumps(asdict(found), indent=2))
+    else:
+        print("\n".join(describe_network(found, BYTES_PER_GBIT)))
+
+
+def _read_model(args: argparse.Namespace) -> tuple[Profile, float | None]:
+    """Return the model, and the seconds of its computation if they are known."""
+    shape = profile(args.model) if args.model else _read(args.profile)
+    step = None if args.step_ms is None else args.step_ms / 1e3
+    if step is None and args.profile and shape.seconds <= MAX_PROFILE_SECONDS:
+        step = shape.seconds
+    return shape, step
 
 
 def _choose_processors(args: argparse.Namespace, *, encrypted: bool) -> Processors:
@@ -406,22 +441,6 @@ def _plot(figure: Any, found: PlanReport, path: Path) -> None:
         raise ConfigError(
             f"cannot write {path}: {error}", hint="use a writable image path, such as plan.png"
         ) from None
-
-
-def _number(text: str, most: int = MAX_MACHINES) -> int:
-    if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= most:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {most}")
-    return int(text)
-
-
-def _positive(text: str) -> float:
-    try:
-        value = float(text)
-    except ValueError:
-        value = 0.0
-    if not 0 < value < float("inf"):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number above 0")
-    return value
 
 
 def _range(text: str) -> tuple[int, ...]:
