@@ -101,6 +101,8 @@ class ShardState:
         plan = self.plan
         if plan is not None and policy not in self._rosters:
             writers = self.writers(policy)
+            # Workers by rank, then relays by their ranks: their IDs depend on who came first.
+            order = tuple(sorted(writers, key=lambda peer: peer in plan.relays))
             self._rosters[policy] = Roster(
                 # A relay's push may include ranks that have been lost since.
                 may_push=frozenset(
@@ -110,7 +112,7 @@ class ShardState:
                 ),
                 required=frozenset(writers),
                 # Two addends give the same sum in either order.
-                order=writers if plan.message.deterministic and len(writers) > 2 else None,
+                order=order if plan.message.deterministic and len(writers) > 2 else None,
                 readers=self.readers(policy),
                 audience=tuple(peer for peer in plan.peers if self.domain(policy, peer)),
                 paced=policy.kind == SUM and not policy.ranks and SLOT_TYPES[policy.op].synchronous,

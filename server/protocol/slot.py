@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection, Iterable
+from itertools import takewhile
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 from gradsum.proto import data, peer
@@ -79,12 +80,12 @@ class OpenRound:
     def is_next(self, rank: int) -> bool:
         """Return whether ``rank``'s push may be added now.
 
-        In deterministic mode all lower ranks must have contributed first; otherwise any order is
-        allowed.
+        In deterministic mode all peers before it must have contributed first; otherwise any order
+        is allowed.
         """
         if self.order is None:
             return True
-        return all(r in self.contributed for r in self.order if r < rank)
+        return all(r in self.contributed for r in takewhile(lambda r: r != rank, self.order))
 
 
 class CompletedRound:
@@ -322,7 +323,8 @@ class Slot:
             round_.sum.add(push.payload, push.wide)
 
     def _take_parked(self, round_: OpenRound, adder: Adder, parking: ByteBudget) -> None:
-        for rank in sorted(round_.parked):
+        places = {rank: place for place, rank in enumerate(round_.order or ())}
+        for rank in sorted(round_.parked, key=lambda rank: places.get(rank, len(places))):
             if not round_.is_next(rank):
                 return
             push, nbytes = round_.parked.pop(rank)
