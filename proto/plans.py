@@ -29,7 +29,8 @@ class ServerInfo(NamedTuple):
 class Machine(NamedTuple):
     """A machine whose workers push to a local relay, which sends their sum to the servers (L1).
 
-    A relay with several shards has one entry for each, all with the same ranks (L5).
+    A relay with several shards has one entry for each, all with the same ranks (L5). The machines
+    of a site share one such relay (L7).
     """
 
     number: int  # shared by the relay and its replacements
@@ -38,6 +39,8 @@ class Machine(NamedTuple):
     lost: tuple[tuple[int, int, int], ...] = ()  # relays lost since the fence, as in PlanMessage
     shard: int = 0
     shards: int = 1
+    machine: str = ""  # in a site, the ID of the machine on which this shard runs
+    heir: int | None = None  # the shard that has taken over its stripes since the fence (L8)
 
     @property
     def peer(self) -> int:

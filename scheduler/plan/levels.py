@@ -4,7 +4,8 @@ Within a machine, workers push to the relay as their only server. Between machin
 peer of the servers and represents all of those workers. Both levels have the same slices, since
 slicing does not depend on the servers. The topology changes only at fences (L4), though a forced
 epoch may replace a relay. A relay may have several shards, each of which is a local server and an
-upstream peer (L5, stripes.py).
+upstream peer (L5, stripes.py). A site is a machine whose shards run on several hosts (L7), so one
+of them inherits the stripes of another whose host is lost (L8).
 """
 
 from __future__ import annotations
@@ -60,6 +61,26 @@ def shards_of(message: PlanMessage, rank: int) -> tuple[Machine, ...]:
     return tuple(sorted(found, key=lambda machine: machine.shard))
 
 
+def list_heirs(shards: Sequence[Machine], shard: Machine) -> list[Machine]:
+    """Return ``shard`` and those that have inherited its stripes in turn. The last one has them."""
+    line = [shard]
+    while (heir := line[-1].heir) is not None:
+        line.append(shards[heir])
+    return line
+
+
+def find_carriers(machines: Iterable[Machine]) -> dict[int, int]:
+    """Return, by the peer ID of each relay shard, that of the shard which has its stripes now."""
+    relays: dict[tuple[int, ...], list[Machine]] = {}
+    for machine in sorted(machines, key=lambda machine: machine.shard):
+        relays.setdefault(machine.ranks, []).append(machine)
+    return {
+        shard.peer: list_heirs(shards, shard)[-1].peer
+        for shards in relays.values()
+        for shard in shards
+    }
+
+
 def absent_id(rank: int, shard: int) -> int:
     """Return the ID by which a relay shard reports that a rank has called ``join()`` (E7).
 
@@ -92,7 +113,7 @@ def server_peers(message: PlanMessage) -> dict[int, Peer]:
     relayed: set[int] = set()
     for machine in message.machines:
         relayed.update(machine.ranks)
-        if any(rank in members for rank in machine.ranks):
+        if machine.heir is None and any(rank in members for rank in machine.ranks):
             found[machine.peer] = Peer(machine.relays[-1].incarnation, machine.ranks)
     found |= workers(message, members.keys() - relayed)
     return dict(sorted(found.items(), key=lambda peer: peer[1].ranks))
@@ -130,6 +151,21 @@ def replace_relay(
         )
 
     return message._replace(machines=tuple(map(with_successor, message.machines)))
+
+
+def pass_on_stripes(message: PlanMessage, number: int, heir: int, tensors: int) -> PlanMessage:
+    """Return the plan in which shard ``heir`` has the stripes of the lost shard ``number`` (L8).
+
+    Open rounds carry over. ``tensors`` is the current length of the tensor table.
+    """
+
+    def with_heir(machine: Machine) -> Machine:
+        if machine.number != number:
+            return machine
+        count = len(machine.relays)
+        return machine._replace(lost=(*machine.lost, (count - 1, tensors, count)), heir=heir)
+
+    return message._replace(machines=tuple(map(with_heir, message.machines)))
 
 
 def _at_index(relay: ServerInfo, index: int, weight: float) -> ServerInfo:

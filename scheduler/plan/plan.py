@@ -7,7 +7,14 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import Peer, local_plan, server_peers, shards_of, workers
+from gradsum.scheduler.plan.levels import (
+    Peer,
+    find_carriers,
+    local_plan,
+    server_peers,
+    shards_of,
+    workers,
+)
 from gradsum.scheduler.plan.pools import order_servers, weigh_part
 from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.stripes import InnerLayout, OuterLayout, StripePolicy, count_stripes
@@ -29,6 +36,7 @@ class Plan:
         peers: The workers and relays that connect to ``servers``, with their ranks.
         relays: All relay shards, by peer ID.
         shards: In a machine's local plan, the shards of its relay.
+        carried: By peer ID, the shards whose stripes it has: its own, and those it has inherited.
     """
 
     message: PlanMessage
@@ -38,6 +46,7 @@ class Plan:
     peers: Mapping[int, Peer]
     relays: Mapping[int, Machine]
     shards: tuple[Machine, ...]
+    carried: Mapping[int, frozenset[int]]
 
     @classmethod
     def of(
@@ -47,14 +56,19 @@ class Plan:
         shards: tuple[Machine, ...] = (),
     ) -> Plan:
         """Build the plan from a message, as the servers see it."""
+        relays = {machine.peer: machine for machine in message.machines}
+        carried = dict.fromkeys(relays, frozenset[int]())
+        for peer, carrier in find_carriers(message.machines).items():
+            carried[carrier] |= {relays[peer].shard}
         return cls(
             message,
             MappingProxyType(dict(message.members)),
             MappingProxyType(dict(message.versions)),
             MappingProxyType(dict(message.tokens)),
             MappingProxyType(server_peers(message) if peers is None else dict(peers)),
-            MappingProxyType({machine.peer: machine for machine in message.machines}),
+            MappingProxyType(relays),
             shards,
+            MappingProxyType(carried),
         )
 
     @classmethod
@@ -102,8 +116,14 @@ class Plan:
         """
         if not isinstance(policy, StripePolicy):
             return True
-        relay = self.relays[peer]
-        return policy.stripe % relay.shards == relay.shard
+        return policy.stripe % self.relays[peer].shards in self.carried[peer]
+
+    def find_heirs(self, before: Plan) -> dict[int, int]:
+        """Return, by peer ID, the heir of each shard that has lost its stripes since ``before``."""
+        carriers = find_carriers(self.message.machines)
+        return {
+            peer: heir for peer, heir in carriers.items() if peer != heir and peer in before.peers
+        }
 
     def shard_of(self, peer: int) -> int:
         """Return a relay process's index among those of its machine, or 0 for a worker."""
@@ -158,7 +178,7 @@ class Plan:
             return []
         weights = [server.weight for server in self.servers]
         stripes = count_stripes(self.message.machines)
-        own = range(relay.shard, stripes, relay.shards)
+        own = [stripe for stripe in range(stripes) if stripe % relay.shards in self.carried[peer]]
         parts = [weigh_part(weights, order, stripe, stripes) for stripe in own]
         return [server for server in self.alive if any(part[server] for part in parts)]
 

@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 from gradsum.errors import UsageError
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.proto.plans import Machine
-from gradsum.scheduler.plan.levels import local_server_index
+from gradsum.scheduler.plan.levels import list_heirs, local_server_index
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.pools import Pool
 from gradsum.scheduler.plan.shares import Shares
@@ -66,12 +66,12 @@ class StripePolicy(Policy):
 
 
 class _ShardPool(Pool):
-    """One shard of a machine's relay, which has all slices of its stripes."""
+    """The last of a shard's ``heirs``, which has all slices of that shard's stripes."""
 
-    def __init__(self, shard: Machine) -> None:
+    def __init__(self, heirs: Sequence[Machine]) -> None:
         super().__init__((1.0,))
-        self._server = local_server_index(shard, len(shard.relays) - 1)
-        self._known = max((known for _, known, _ in shard.lost), default=0)
+        self._server = local_server_index(heirs[-1], len(heirs[-1].relays) - 1)
+        self._known = max((known for shard in heirs for _, known, _ in shard.lost), default=0)
 
     def assign(self, key: int, length: int, unit: Shares | None = None) -> tuple[int, bool]:
         return self._server, key < self._known
@@ -89,7 +89,8 @@ class InnerLayout(Layout):
     def __init__(
         self, table: Table, stripes: int, shards: Sequence[Machine], **options: Any
     ) -> None:
-        self._shards = tuple(_ShardPool(shards[stripe % len(shards)]) for stripe in range(stripes))
+        owners = (shards[stripe % len(shards)] for stripe in range(stripes))
+        self._shards = tuple(_ShardPool(list_heirs(shards, owner)) for owner in owners)
         super().__init__(table, stripes=stripes, **options | {"weights": (1.0,), "lost": ()})
 
     def _choose_pools(self, spec: TensorSpec, nbytes: int) -> tuple[Pool, ...]:

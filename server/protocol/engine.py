@@ -43,6 +43,7 @@ from gradsum.server.protocol.events import (
     Records,
     Reset,
 )
+from gradsum.server.protocol.inheritance import replace_peers
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.link_share import RETRY, LinkShare
 from gradsum.server.protocol.rounds import Rounds
@@ -241,6 +242,9 @@ class Engine:
             self._fetch()
             return
         forced = plan.follows(self.plan)
+        heirs = plan.find_heirs(state.plan) if forced and state.plan is not None else {}
+        for slot in state.slots.values() if heirs else ():
+            replace_peers(slot, heirs)
         self.links.clear()
         for rank in state.adopt_forced(plan) if forced else state.adopt(plan, event.index):
             self._disconnect(rank)
@@ -249,6 +253,8 @@ class Engine:
             for rank in self.links.by_peer:
                 self._recover(rank)
             self._rounds.remove_peers()
+            for heir in sorted(set(heirs.values())):  # it may have declared its ranks absent first
+                self._rounds.mark_exhausted(heir)
         else:  # the slots are gone, with the frames that were parked in them (E1)
             self.links.resize(plan.message.slice_bytes, plan.message.window)
             self._level.reset()

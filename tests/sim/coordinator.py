@@ -212,15 +212,19 @@ class Coordinator:
         self._mend()
 
     def replace_relay(self, number: int) -> None:
-        """A forced epoch with another relay of a machine (L4)."""
+        """A forced epoch with another relay of a machine (L4), or an heir of its stripes (L8)."""
         if self.plan is None or self.machines is None:
             return
         if self.fence:
             self.aborted.add(self.fence)
             self._forget()
-        plan = self.machines.replace(self.plan, number, len(self.table))
+        plan = None
+        if self.job.inherits and self.rng.random() < self.job.inherits:
+            plan = self.machines.pass_on(self.plan, number, len(self.table))
+        if plan is None:
+            plan = self.machines.replace(self.plan, number, len(self.table))
+            self.ports += [self.machines.processes[number][-1].inside]
         self.plan = plan._replace(epoch=plan.epoch + 1)
-        self.ports += [self.machines.processes[number][-1].inside]
         for port in self.ports:
             self._send(port, len(port.table), self.rng.random() * 0.3)
 

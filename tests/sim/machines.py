@@ -8,7 +8,13 @@ from typing import Any
 
 from gradsum.proto.data import Frame
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import after_fence, replace_relay, server_peers
+from gradsum.scheduler.plan.levels import (
+    after_fence,
+    pass_on_stripes,
+    replace_relay,
+    server_peers,
+    shards_of,
+)
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.server.protocol import events as serving
@@ -137,6 +143,7 @@ class Machines:
         self.job = job
         self._common = common
         self.processes = [[self._start(number, 0)] for number in range(len(job.machines))]
+        self.retired: set[int] = set()  # shards that have an heir, or had one
         self._known: dict[int, Machine] = {}  # of the last plan
         self._random = random.Random(job.seed ^ 0xD12EC7)
         self.changes: Counter[str] = Counter()  # of the route
@@ -164,10 +171,11 @@ class Machines:
         found = []
         for number, each in enumerate(self.processes):
             here = [rank for rank in self.job.machines[number] if rank in ranks]
-            if here:
+            if here and number not in self.retired:
                 entry = after_fence(number, here, _info(each[-1]), self._known.get(number))
                 all_, own = self.job.machines, self.job.machines[number]
-                found.append(entry._replace(shard=all_[:number].count(own), shards=all_.count(own)))
+                used = [n for n in range(len(all_)) if all_[n] == own and n not in self.retired]
+                found.append(entry._replace(shard=used.index(number), shards=len(used)))
         self._remember(found)
         return tuple(found)
 
@@ -190,6 +198,18 @@ class Machines:
         self._remember(plan.machines)
         return plan
 
+    def pass_on(self, plan: PlanMessage, number: int, tensors: int) -> PlanMessage | None:
+        """A shard was lost with its machine. Return None if no other shard can inherit (L8)."""
+        lost = next((machine for machine in plan.machines if machine.number == number), None)
+        shards = () if lost is None else shards_of(plan, lost.ranks[0])
+        heirs = [each.shard for each in shards if each.heir is None and each.number != number]
+        if not heirs:
+            return None
+        self.retired.add(number)
+        plan = pass_on_stripes(plan, number, self._random.choice(heirs), tensors)
+        self._remember(plan.machines)
+        return plan
+
     def tokens(self) -> tuple[tuple[int, bytes], ...]:
         """Of the relays that run."""
         return tuple((each[-1].above.core.rank, each[-1].token) for each in self.processes)
@@ -209,6 +229,32 @@ def shard(job: Job, seed: int) -> Job:
         (rng.choice((0.6, 2.0, 2 * job.chaos)) * rng.random(), rng.randrange(len(job.machines)))
         for _ in range(rng.randint(0, 3))
     )
+    return job
+
+
+def place_in_sites(job: Job, seed: int) -> Job:
+    """Put the ranks of a job into up to three sites, each rank on a machine with its own shards.
+
+    A rank is lost with its machine: with its shards and, if one is due to fail, a server. Other
+    shards are lost alone, and most of them are not replaced.
+    """
+    rng = random.Random(seed ^ 0x517E)
+    names = [rng.randrange(rng.choice((1, 2, 2, 3))) for _ in range(job.workers)]
+    hosts = [rank for rank in range(job.workers) for _ in range(rng.choice((1, 1, 2)))]
+    job.machines = tuple(
+        tuple(rank for rank, name in enumerate(names) if name == names[host]) for host in hosts
+    )
+    job.relay_losses = tuple(
+        (at, number) for at, rank in job.losses for number, host in enumerate(hosts) if host == rank
+    )
+    job.relay_losses += tuple(
+        (rng.choice((0.6, 2.0, 2 * job.chaos)) * rng.random(), rng.randrange(len(hosts)))
+        for _ in range(rng.randint(1, 3))
+    )
+    if job.losses and job.failures and rng.random() < 0.5:
+        job.failures = ((job.losses[0][0], job.failures[0][1]), *job.failures[1:])
+    job.relay_follows = bool(job.failures) and rng.random() < 0.3
+    job.inherits = 0.8
     return job
 
 

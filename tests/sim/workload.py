@@ -46,6 +46,7 @@ class Job:
     machines: tuple[tuple[int, ...], ...] = ()  # ranks that have a relay
     relay_losses: tuple[tuple[float, int], ...] = ()  # (seconds after the start, machine)
     relay_follows: bool = False  # soon after a server is lost, a relay is, too
+    inherits: float = 0.0  # how often another shard takes over from a lost one (L8)
     stands_by: bool = False  # at most fences, the relays leave the plan or return (L6)
     additions: int = 0  # that a rank makes at most to each running value
     faults: str = "all"  # or the only type: see FAULTS

@@ -232,7 +232,7 @@ class Core:
             self._actions.append(FetchPlan(len(operations.table)))
             return
         operations.plan, operations.epoch = plan, plan.epoch
-        self._servers.follow(plan, before)
+        self._receiver.drop_parked(self._servers.follow(plan, before))
         if before is not None and plan.follows(before):
             if before.message.lost != plan.message.lost:
                 operations.layout = plan.layout(operations.table)

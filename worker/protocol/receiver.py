@@ -6,6 +6,7 @@ a duplicate or belongs to an older plan. One that arrives early is buffered, or 
 
 from __future__ import annotations
 
+from collections.abc import Container
 from itertools import chain
 from typing import Final
 
@@ -145,6 +146,14 @@ class Receiver:
     def _park(self, frame: Frame) -> None:
         header = frame.header
         self.parked.setdefault(header.key, {})[header.epoch, header.version, header.slice] = frame
+
+    def drop_parked(self, servers: Container[int]) -> None:
+        """Drop the early sums that came from these indices, which other processes have now.
+
+        Their senders repeat them on the connection of their new index (C5).
+        """
+        for key, frames in self.parked.items():
+            self.parked[key] = {at: sum_ for at, sum_ in frames.items() if sum_.peer not in servers}
 
     def replay(self, key: int, now: float) -> None:
         """Process the sums of a tensor that were buffered because they arrived too early."""

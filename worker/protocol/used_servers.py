@@ -25,12 +25,17 @@ class UsedServers:
         self._weights: dict[int, float] = {}  # of the servers that are left
         self._is_wide = False
 
-    def follow(self, plan: Plan, before: Plan | None) -> None:
-        """Remove the links to servers that have left, and add those that every process needs."""
+    def follow(self, plan: Plan, before: Plan | None) -> set[int]:
+        """Remove the links to servers that have left, and add those that every process needs.
+
+        Return the indices of the former, which a relay shard also leaves when it is renumbered.
+        """
         links, alive = self._links, {place: plan.servers[place] for place in plan.alive}
+        left = set()
         for place, info in enumerate(() if before is None else before.servers):
             if place not in alive or alive[place].incarnation != info.incarnation:
                 links.remove(place)
+                left.add(place)
         links.clear()
         equal = not any(info.weight for info in alive.values())
         self._weights = {place: 1.0 if equal else info.weight for place, info in alive.items()}
@@ -40,6 +45,7 @@ class UsedServers:
                 link.lane.share = self._weights[place]
         self.add(plan.list_initial_servers(self._rank))
         links.resize(plan.message.slice_bytes, plan.message.window)
+        return left
 
     def add(self, servers: Iterable[int]) -> None:
         """Add the links to these servers that do not exist yet."""
