@@ -1,15 +1,17 @@
-"""Timeouts for replacing lost relays (L4)."""
+"""Timeouts for replacing lost relays (L4), and the heirs of a site's lost shards (L8)."""
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from gradsum.errors import PeerLost
 from gradsum.proto.control import Waiting
-from gradsum.proto.plans import PlanMessage
+from gradsum.proto.plans import Machine, PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.plan.levels import find_carriers, shards_of
 
 REPLACED: Final = "a new relay replaced it"
 """The eviction cause for a relay whose replacement has already connected."""
@@ -30,14 +32,38 @@ class LostRelays:
 
     def detect_losses(self, plan: PlanMessage, now: float) -> bool:
         """Start a timeout for each machine whose relay is gone. Return whether any is new."""
-        relays, before = self._members.relays.members, len(self._since)
-        here = self._members.ranks(*PARTICIPATING)
+        before, here = len(self._since), self._members.ranks(*PARTICIPATING)
         for machine in plan.machines:
-            relay = relays.get(machine.number)
-            lost = relay is None or relay.incarnation != machine.relays[-1].incarnation
-            if lost and not here.isdisjoint(machine.ranks):
+            is_needed = machine.heir is None and not here.isdisjoint(machine.ranks)
+            if is_needed and not self._is_running(machine):
                 self._since.setdefault(machine.number, now)
         return len(self._since) > before
+
+    def _is_running(self, shard: Machine) -> bool:
+        relay = self._members.relays.members.get(shard.number)
+        return relay is not None and relay.incarnation == shard.relays[-1].incarnation
+
+    def take_inheritance(self, plan: PlanMessage, now: float) -> tuple[Machine, Machine] | None:
+        """Return a site's lost shard that will not be replaced, and its heir, or None (L8).
+
+        A replacement is awaited until the timeout, but only while its machine has workers.
+        """
+        if not self._since:
+            return None
+        workers = self._members.workers
+        homes = {workers[rank].machine for rank in self._members.ranks(*PARTICIPATING)}
+        for lost in plan.machines:
+            if not lost.machine or lost.number not in self._since:
+                continue
+            if lost.machine in homes and now - self._since[lost.number] < self._limit:
+                continue
+            shards = shards_of(plan, lost.ranks[0])
+            running = [shard for shard in shards if self._is_running(shard)]
+            if running:
+                loads = Counter(find_carriers(shards).values())
+                del self._since[lost.number]
+                return lost, min(running, key=lambda s: (s.machine not in homes, loads[s.peer]))
+        return None
 
     def replaced(self, machine: int) -> None:
         """Cancel the relay replacement timeout of a machine."""

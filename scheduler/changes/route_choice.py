@@ -1,7 +1,8 @@
 """Chooses whether a job's workers push to their relays or straight to the servers (L6).
 
 - Relays stand by once the job sums shards or a rank has asked for that, unless its tensors need
-  them. This applies only to relays that ``local=auto`` has chosen, and not in deterministic mode.
+  them. This applies only to relays that ``local=auto`` has chosen, and neither to sites nor
+  in deterministic mode.
 - They return when they are needed or a rank asks for them, and then stay.
 - Any fence applies the choice. While a rank waits for it, the fence is an immediate one.
 """
@@ -107,7 +108,8 @@ class RouteChoice:
     def _are_optional(self, machines: Sequence[Machine]) -> bool:
         """Return whether ``local=auto`` has chosen the relay of every worker that has one."""
         served = {rank for machine in machines for rank in machine.ranks}
-        return all(w.hello.auto_relay for w in self._list_participants() if w.rank in served)
+        hellos = (worker.hello for worker in self._list_participants() if worker.rank in served)
+        return all(hello.auto_relay and not hello.site for hello in hellos)
 
     def bypasses_relays(self, plan: PlanMessage, fresh: Sequence[TensorSpec]) -> bool:
         """Return whether relays hold none of the job's tensors once ``fresh`` are registered."""

@@ -17,17 +17,19 @@ from typing import Final
 
 from gradsum.errors import Unreachable
 from gradsum.proto.control import Pulse, Waiting
+from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.leases import Leases
-from gradsum.scheduler.members.member import Member
+from gradsum.scheduler.members.member import SERVER, Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import find_hung_workers, find_stuck_newcomers
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import Partition, find_partitions
+from gradsum.scheduler.members.sites import REACH_HINT, find_site_partitions
 from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
 from gradsum.scheduler.members.waits import extend_timeout
 
@@ -197,21 +199,25 @@ class FailureDetector:
 
     def check_reachability(self, now: float) -> None:
         """Evict either the server or the workers when they cannot reach each other (E9)."""
-        members, job = self._members, self._phases.job
+        members, job, lease = self._members, self._phases.job, self._config.lease
         workers = [members.workers[rank] for rank in sorted(members.training_ranks)]
         if job is None or any(worker.closed is not None for worker in workers):
             return  # that worker cannot report: judging now would blame whichever reconnected first
         if self._leases.has_recent_outage(now):
             return
+        for shard, partition in find_site_partitions(job.plans.current, members, lease, now):
+            if not self._waits_for_link(shard, partition._replace(evict_server=False), workers):
+                self._split_site(shard, partition, job.plans.current, now)
+                return
         connected = members.relays.senders(job.plans.current, workers)
         for server, off, evict_server in (
-            *self.spares.find_unreachable(connected, self._config.lease, now),
-            *find_partitions(connected, members.servers, self._config.lease, now),
+            *self.spares.find_unreachable(connected, lease, now),
+            *find_partitions(connected, members.servers, lease, now),
         ):
             info = members.servers[server]
             if info.closed is not None:
                 continue  # the server is down for everyone: its reconnect timeout applies
-            if self._waits_for_link(Partition(server, off, evict_server), workers):
+            if self._waits_for_link(info, Partition(server, off, evict_server), workers):
                 continue
             cut = [
                 w
@@ -227,16 +233,49 @@ class FailureDetector:
             text = f"server {server} at {info.hello.data} cannot be reached from worker "
             for worker in cut if self._config.elastic else ():
                 self._departures.lose(worker, f"{text}{worker.rank}", now)
+            for relay in off if self._config.elastic else ():
+                if relay.is_relay and relay.hello.site:  # other machines' ranks wait for it
+                    self._departures.lose(relay, f"it cannot reach server {server}", now)
             if not self._config.elastic:
                 hint = "check that the server's --advertise address is reachable from there"
                 error = Unreachable(text + ranks, peer=f"server {server}", hint=hint)
                 self._phases.fail(failed(0, error), now)
                 return
 
-    def _waits_for_link(self, partition: Partition, workers: list[Member]) -> bool:
-        """Return whether the job waits for a link to a server, which has worked before."""
+    def _split_site(
+        self, shard: Member, partition: Partition, plan: PlanMessage, now: float
+    ) -> None:
+        """Handle ranks that cannot reach a relay shard of their site (L7).
+
+        An elastic job evicts the machines of those ranks or, if they are more or the shard's
+        machine has just joined, that one. If they have never met since the job began, it fails.
+        """
+        cut_off = partition.members
+        hosts = ", ".join(sorted({worker.hello.host for worker in cut_off})[:8])
+        ranks = format_ranges(worker.rank for worker in cut_off)
+        text = f"in site {shard.hello.site!r}, rank {ranks} on {hosts} cannot reach {shard.title}"
+        failure = failed(0, Unreachable(text, peer=shard.name, hint=REACH_HINT))
+        has_never_met = any(partition.server in worker.report.unreached for worker in cut_off)
+        if not self._config.elastic or (has_never_met and not plan.fence):
+            self._phases.fail(failure, now)
+            return
+        everyone = list(self._members.everyone())
+        is_new = any(
+            m.is_worker and m.rank in plan.joined and m.machine == shard.machine for m in everyone
+        )
+        machines = (
+            {shard.machine} if partition.evict_server or is_new else {m.machine for m in cut_off}
+        )
+        for member in everyone:
+            if member.machine in machines and member.hello.role != SERVER:
+                if member.is_worker:
+                    self._outbox.peer(member.peer, failure)
+                self._departures.lose(member, text, now)
+
+    def _waits_for_link(self, server: Member, partition: Partition, workers: list[Member]) -> bool:
+        """Return whether the job waits for a link to a server or relay, which has worked before."""
         number, patience = partition.server, self._members.patience
-        server, reports = self._members.servers[number], [m.report for m in partition.members]
+        reports = [member.report for member in partition.members]
         is_beside_workers = any(worker.machine == server.machine for worker in workers)
         if partition.evict_server and not is_beside_workers:
             return False

@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from gradsum.errors import PeerLost
+from gradsum.errors import ConfigError, PeerLost
 from gradsum.proto.control import Dump, Failed, JobEnd, Left, Restarting, Stopped
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
@@ -29,6 +29,7 @@ from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.preemption import DONE
 from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.members.sites import NAMES_HINT, find_name_conflict, list_site_members
 
 INTERRUPTED: Final = "its last workers were interrupted or preempted"
 RESTARTED: Final = "its launcher restarts the workers, since a machine has arrived"
@@ -165,6 +166,9 @@ class JobPhases:
     def advance(self, now: float) -> None:
         """Move to the next phase or plan if the state allows it; called after every event."""
         if self.phase is JobPhase.WAITING and (workers := self._rendezvous.choose_starters(now)):
+            if conflict := find_name_conflict(list_site_members(self._members)):
+                self.fail(failed(0, ConfigError(conflict, hint=NAMES_HINT)), now)
+                return
             self.phase = JobPhase.PLANNING
             for server in self._members.renumber_servers():
                 self._rendezvous.welcome(server)

@@ -40,6 +40,7 @@ from gradsum.scheduler.members.member import (
 )
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import find_node_size, find_place_in_node
+from gradsum.scheduler.members.sites import NAMES_HINT, find_name_conflict, list_site_members
 
 OWN_RANK: Final = "every process its own RANK"
 IN_ALL: Final = "processes in all"
@@ -178,6 +179,7 @@ def refuse_malformed(hello: Hello) -> Refusal | None:
         hello.pulse,
         hello.local,
         hello.run,
+        hello.site,
     )
     if max(map(len, texts)) > MAX_TEXT:
         return Refusal(f"a field of Hello is longer than {MAX_TEXT}", "use shorter names")
@@ -273,6 +275,8 @@ def _admit_during_job(members: Membership, hello: Hello) -> Decision:
     if _is_other_run(members, hello):
         return None if _has_left(members, hello) else _refuse_other_run(members)
     if members.places and hello.job == members.job:
+        if conflict := find_name_conflict([*list_site_members(members), hello]):
+            return DelayedRefusal(Refusal(conflict, NAMES_HINT))
         return _find_free_rank(members, hello)
     if _has_left(members, hello):
         return None  # the other members are about to leave, too

@@ -55,7 +55,7 @@ class Membership:
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}
-        self.relays = Relays()
+        self.relays = Relays(lambda: self.servers.values())
         self.departed: dict[bytes, int] = {}  # by routing ID: previous job's ranks that may exit
         self.evicted = dict.fromkeys(ROLES, 0)  # lost members of all jobs
         self.over: dict[str, bool] = {}  # launchers of the last job, and whether it failed

@@ -1,19 +1,22 @@
-"""Tracks each machine's relay and builds its plan entries (L1, L4).
+"""Tracks each machine's relay and builds its plan entries (L1, L4, L7).
 
 Each relay shard has a number, which its replacement inherits. Within a plan every relay process has
-its own index, since workers handle a lost relay like a lost server.
+its own index, since workers handle a lost relay like a lost server. The relays on the machines of a
+site are the shards of one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, count
+from operator import attrgetter
 
 from gradsum.proto.control import Hello
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import PARTICIPATING, RELAY, Member
 from gradsum.scheduler.plan.levels import after_fence
+from gradsum.scheduler.plan.stripes import MAX_STRIPES
 
 RELAYED = "relay"
 """The value of the setting ``local`` with which a worker waits for the relay of its machine."""
@@ -23,10 +26,12 @@ class Relays:
     """The coordinator's registry of relays, which sum a machine's tensors before the servers do.
 
     A relay runs as one or more processes (shards). ``members`` maps job-wide IDs to the current
-    ones. ``stand_by`` is set while the job's plan leaves them out (L6).
+    ones. ``stand_by`` is set while the job's plan leaves them out (L6). ``list_servers`` returns
+    the job's servers.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, list_servers: Callable[[], Iterable[Member]] = tuple) -> None:
+        self._list_servers = list_servers
         self.members: dict[int, Member] = {}
         self.stand_by = False
         self._numbers: dict[tuple[str, int], int] = {}  # by machine and shard
@@ -52,7 +57,7 @@ class Relays:
         for machine in plan.machines:
             for rank in machine.ranks:
                 if rank in workers and machine.number not in self.members:
-                    self._vacant[machine.number] = workers[rank].machine
+                    self._vacant[machine.number] = machine.machine or workers[rank].machine
 
     def reset(self) -> None:
         """Free the IDs of relay processes that are gone, in preparation for the next job."""
@@ -66,7 +71,7 @@ class Relays:
         for relay in self.members.values():
             if relay.closed is None:
                 there.setdefault(relay.machine, []).append(relay.hello)
-        hosts = {w.machine: w.hello.host for w in workers if w.hello.local == RELAYED}
+        hosts = {w.machine: w.hello.host for w in workers if _requires_relay(w.hello)}
         for machine, host in hosts.items():
             hellos = there.get(machine, [])
             shards = max((hello.world or 1 for hello in hellos), default=1)
@@ -94,7 +99,8 @@ class Relays:
             return list(workers)
         members = {rank for rank, _ in plan.members}
         relayed = {rank for machine in plan.machines for rank in machine.ranks}
-        here = [m.number for m in plan.machines if not members.isdisjoint(m.ranks)]
+        shards = (machine for machine in plan.machines if machine.heir is None)
+        here = [shard.number for shard in shards if not members.isdisjoint(shard.ranks)]
         relays = filter(None, map(self.members.get, here))
         return [*relays, *(worker for worker in workers if worker.rank not in relayed)]
 
@@ -108,19 +114,26 @@ class Relays:
         """
         known = {machine.number: machine for machine in before}
         there = [worker for worker in workers if worker.state in PARTICIPATING]
+        homes = {worker.machine for worker in there}
+        # If no traffic leaves the only site, its links are better used by a relay on each machine.
+        has_uplinks = len({member.site for member in (*there, *self._list_servers())}) > 1
+        locate = attrgetter("site" if has_uplinks else "machine")
         groups: dict[str, tuple[list[int], list[Member]]] = {}
-        for relay in sorted(self.members.values(), key=lambda relay: _shard_id(relay.hello)):
-            if relay.machine not in groups:
-                ranks = [worker.rank for worker in there if _serves(relay, worker)]
-                groups[relay.machine] = (ranks, [])
-            groups[relay.machine][1].append(relay)
+        for relay in sorted(self.members.values(), key=lambda m: (m.hello.rank or 0, m.machine)):
+            if relay.machine not in homes:  # it exits with its launcher
+                continue
+            if (place := locate(relay)) not in groups:
+                ranks = [w.rank for w in there if locate(w) == place and _serves(relay, w)]
+                groups[place] = (ranks, [])
+            groups[place][1].append(relay)
         all_relayed = sum(len(ranks) for ranks, _ in groups.values()) == len(there)
         found = []
         for ranks, relays in groups.values():
-            used = relays if all_relayed else relays[:1]
+            used = relays[: MAX_STRIPES if all_relayed else 1]
             for shard, relay in enumerate(used if ranks else ()):
                 entry = after_fence(relay.rank, ranks, relay_info(relay), known.get(relay.rank))
-                found.append(entry._replace(shard=shard, shards=len(used)))
+                machine = relay.machine if relay.hello.site and has_uplinks else ""
+                found.append(entry._replace(shard=shard, shards=len(used), machine=machine))
         return tuple(sorted(found))
 
 
@@ -129,14 +142,17 @@ def _shard_id(hello: Hello) -> tuple[str, int]:
     return hello.machine or hello.host, hello.rank or 0
 
 
+def _requires_relay(worker: Hello) -> bool:
+    return worker.local == RELAYED or bool(worker.site)
+
+
 def _serves(relay: Member, worker: Member) -> bool:
-    """Return whether ``worker`` sends its gradients through ``relay``.
+    """Return whether ``worker`` sends its gradients through ``relay``, which is in its place.
 
     A relay started by a launcher exits with it. It therefore serves only workers that requested a
     relay, because their own launchers keep a standby to replace it.
     """
-    asks = (RELAYED,) if relay.hello.launcher else ("", RELAYED)
-    return worker.machine == relay.machine and worker.hello.local in asks
+    return _requires_relay(worker.hello) or not (relay.hello.launcher or worker.hello.local)
 
 
 def relay_info(relay: Member) -> ServerInfo:
