@@ -68,6 +68,7 @@ class Service:
 
         Raises:
             Unreachable: If the service has stopped, or the relay of this machine fails to start.
+            ConfigError: If the setting ``site`` names a site.
         """
         import gradsum
         from gradsum.worker.session.global_session import default
@@ -109,7 +110,14 @@ class Service:
         """
         import ray
 
-        local = config.load({}, os.environ).local
+        settings = config.load({}, os.environ)
+        local = settings.local
+        if settings.site:
+            raise ConfigError(
+                f"ray_service does not support sites, but site is {settings.site!r} "
+                f"({settings.origin('site')})",
+                hint="set GRADSUM_SITE=off for Ray's workers, or start the job with gradsum run",
+            )
         if local not in ("auto", "relay"):
             yield
             return

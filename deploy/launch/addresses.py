@@ -10,7 +10,7 @@ from typing import Final
 import psutil
 
 from gradsum.errors import ConfigError, Unreachable
-from gradsum.proto.address import is_loopback
+from gradsum.proto.address import is_loopback, parse_addresses
 from gradsum.settings.table import Settings
 
 LOOPBACK: Final = "127.0.0.1"
@@ -77,9 +77,29 @@ def require_protection(settings: Settings, address: str) -> None:
 
     for role in "worker", "server":
         keys_of(settings, role)
+    _require_keys(settings, address, "the service")
+
+
+def choose_site_address(settings: Settings) -> str:
+    """Return where a relay of a site listens: on ``bind``, else on the route to the coordinator.
+
+    Raise ConfigError if that needs keys.
+    """
+    address = read_bind(settings)
+    if address is None:
+        host = parse_addresses(settings.coordinator or "", "--coordinator")[0].host
+        found = look_up(host)
+        if found and is_loopback(found) and not is_loopback(host):  # this machine's own name
+            found = None
+        address = find_source(found or ANY_REMOTE) or LOOPBACK
+    _require_keys(settings, address, f"the relay of site {settings.site!r}")
+    return address
+
+
+def _require_keys(settings: Settings, address: str, listener: str) -> None:
     if not (settings.keys or settings.insecure or is_loopback(address)):
         raise ConfigError(
-            f"the service would listen on {address} ({socket.gethostname()}) without keys",
+            f"{listener} would listen on {address} ({socket.gethostname()}) without keys",
             hint="run gradsum keygen keys once, copy that directory to every machine, and add "
             "--keys keys; or add --insecure if you trust every machine on the network",
         )

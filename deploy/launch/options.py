@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gradsum.deploy.launch import worker_environment
-from gradsum.deploy.launch.planning import wants_relay
+from gradsum.deploy.launch.planning import NO_SITE, wants_relay
 from gradsum.deploy.launch.service import (
     DAEMON,
 )
@@ -52,7 +52,16 @@ class Launch:
     serve: Settings | None = (
         None  # with --serve, the settings of this machine's part of the service
     )
-    site: str | None = None  # of this machine
+    site_settings: Settings | None = None  # if this machine is in a site, those of its relay
+
+    @property
+    def site(self) -> str | None:
+        """The name of this machine's site."""
+        return None if self.site_settings is None else self.site_settings.site
+
+    def without_site(self) -> Launch:
+        """Return the same launch for a job in which the site has no effect."""
+        return replace(self, site_settings=None, env={**self.env, **NO_SITE})
 
     def list_sizes(self, servers: int) -> tuple[str, ...]:
         """Return the options of a coordinator for this job that waits for ``servers``."""

@@ -5,9 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from types import MappingProxyType
+from typing import Final
 
 from gradsum.deploy.launch.service import ServicePlan, count_processes
 from gradsum.settings.table import Settings
+
+NO_SITE: Final = MappingProxyType({"GRADSUM_SITE": "off"})
+"""The variables that make child processes ignore the site, also one in gradsum.toml."""
 
 
 def wants_relay(
@@ -19,8 +24,13 @@ def wants_relay(
     return local == "relay" or (local == "auto" and workers > 1 and has_other_machines)
 
 
-def make_relay_variables(local: str) -> dict[str, str]:
-    """Return the variables with which workers wait for the relay that ``local`` has asked for."""
+def make_relay_variables(local: str, site: str | None = None) -> dict[str, str]:
+    """Return the variables with which workers wait for the relay that ``local`` has asked for.
+
+    Workers of a site wait for it anyway, and keep ``local`` for the sums within their machine.
+    """
+    if site:
+        return {}
     chosen = {"GRADSUM_AUTO_RELAY": "1"} if local == "auto" else {}
     return {"GRADSUM_LOCAL": "relay", **chosen}
 

@@ -15,7 +15,7 @@ Rules for failures:
 Rules for the end of a job:
 
 - Workers are terminated before daemons, which they may need to finish a step and save. With
-  --serve, the daemons also stay for the workers of other machines.
+  --serve or a site, the daemons also stay for the workers of other machines.
 - A worker is terminated before its own children: a clean exit may need them, for example to load
   data.
 - After ``grace`` seconds all remaining processes are killed, also those that a script has left in
@@ -34,11 +34,13 @@ import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import psutil
 
 from gradsum.deploy.commands.local_jobs import PREFIX
 from gradsum.deploy.launch import leftovers, spares, unmodified_scripts, worker_environment
+from gradsum.deploy.launch.addresses import choose_site_address
 from gradsum.deploy.launch.child_processes import (
     Child,
     become_reaper,
@@ -91,6 +93,8 @@ def run(launch: Launch) -> int:
         spares.validate_command(launch.command)
         if warning := spares.describe_late_setup(launch.command):
             console.note(warning)
+    if launch.site and (launch.servers or not (launch.serve or launch.coordinator)):
+        launch = launch.without_site()  # the whole job is on this machine
     shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
     plan = ServicePlan(
         launch.coordinator,
@@ -106,6 +110,8 @@ def run(launch: Launch) -> int:
         plan = replace(plan, coordinator="127.0.0.1:0", coordinator_options=options)
     elif launch.serve:
         launch, plan = plan_service(launch, launch.serve, plan, console.note)
+    elif launch.site_settings:
+        plan = replace(plan, bind=choose_site_address(launch.site_settings))
     require_ports(launch.port_range, count_listeners(plan))
     become_reaper()
     with scratch(PREFIX) as folder:
@@ -117,6 +123,12 @@ def _daemon_environment(launch: Launch) -> dict[str, str]:
     env = worker_environment.clean(launch.env) | launch.job_variables
     excluded = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
     return {name: value for name, value in env.items() if name not in excluded}
+
+
+def _runs_job(status: Mapping[str, Any] | None, name: str) -> bool:
+    """Return whether a coordinator runs the job ``name``, to which it may have added a suffix."""
+    jobs = [] if status is None else status.get("jobs", [status])
+    return any(job["state"] == "running" and job["job"].startswith(name) for job in jobs)
 
 
 class _Launcher:
@@ -162,7 +174,7 @@ class _Launcher:
         if address is not None:
             service.start_members(address, self._id)
             if service.plan.relays:
-                base |= make_relay_variables(self._launch.local)
+                base |= make_relay_variables(self._launch.local, self._launch.site)
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
             env = base | worker_environment.worker_variables(self._launch.layout, local)
@@ -421,7 +433,8 @@ class _Launcher:
             self._service.announce_stop()
         for spare in self._spares.values():
             spare.close()
-        is_needed = self._service.plan.is_shared and bool(self._workers)
+        plan = self._service.plan
+        is_needed = bool((plan.is_shared or plan.site) and self._workers)
         signaled: set[psutil.Process] = set()
         while (left := descendants()) or any(child.running for child in monitor.children):
             late = time.monotonic() - start - self._launch.grace
@@ -453,7 +466,8 @@ class _Launcher:
         launch, monitor, address = self._launch, self._monitor, self._service.read_address()
         is_host = bool(self._service.plan.coordinator_options)
         is_elastic = launch.min_workers or launch.join or self._node.is_elastic
-        if launch.serve is None or address is None or (is_elastic and not is_host):
+        settings = launch.serve or launch.site_settings
+        if settings is None or address is None or (is_elastic and not is_host):
             return
         start, has_said = time.monotonic(), False
         deadline = math.inf if is_host else start + EXIT_BARRIER  # the job has its own deadlines
@@ -463,12 +477,14 @@ class _Launcher:
                 self._service.announce_stop()
             if time.monotonic() >= (grace_deadline if monitor.signals else deadline):
                 return
-            status = fetch_status(launch.serve, address)
+            status = fetch_status(settings, address)
             is_here = any(child.label == COORDINATOR for child in monitor.running(daemons=True))
             is_running = is_here if status is None else status.get("state") == "running"
+            if launch.serve is None:  # only the relay is needed, and only by its own job
+                is_running = bool(monitor.running(daemons=True)) and _runs_job(status, launch.job)
             if not is_running or len(monitor.signals) > self._answered:
                 return
-            if not has_said and time.monotonic() - start > launch.serve.stall_warning:
+            if not has_said and time.monotonic() - start > settings.stall_warning:
                 self._console.note("the workers here have exited; serving the rest of the job")
                 has_said = True
             monitor.tick(1.0 if has_said else 0.1)

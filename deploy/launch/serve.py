@@ -56,6 +56,9 @@ def plan_service(
     launch = replace(launch, env=env, master_addr=master or (found if is_on_node_0 else None))
     is_whole_job = layout.launchers == 1 and bool(plan.coordinator_options)
     is_local = is_loopback(bind) or (is_whole_job and not launch.min_workers)
+    if launch.site and is_whole_job and not launch.min_workers:
+        launch = launch.without_site()
+        plan = replace(plan, site=None, relays=plan.relays if launch.relayed else 0)
     choice = _choose_addresses(settings, selections, bind, is_local)
     if choice.addresses != (bind,) or not is_loopback(bind):
         for line in choice.describe():

@@ -37,10 +37,14 @@ class Machine(NamedTuple):
     servers: int
     terms: dict[str, str]  # what must be equal on all machines, in words
     launcher: str = ""  # a random ID of that process
+    site: str | None = None
 
 
 def require_agreement(machines: Sequence[Machine]) -> None:
-    """Raise ConfigError naming the first machine whose terms are not those of node 0."""
+    """Raise ConfigError naming the first machine whose terms are not those of node 0.
+
+    Also raise it if only some machines name a site.
+    """
     first = machines[0]
     for name, remedy in _REMEDIES.items():
         for rank, other in enumerate(machines):
@@ -51,6 +55,16 @@ def require_agreement(machines: Sequence[Machine]) -> None:
                     peer=other.host,
                     hint=remedy,
                 )
+    named = [rank for rank, each in enumerate(machines) if each.site]
+    if 0 < len(named) < len(machines):
+        rank, other = next((rank, each) for rank, each in enumerate(machines) if not each.site)
+        first = machines[named[0]]
+        raise ConfigError(
+            f"node {rank} ({other.host}, {other.address}) names no site, but node {named[0]} "
+            f"({first.host}, {first.address}) is in site {first.site!r}",
+            peer=other.host,
+            hint="pass --site NAME or set GRADSUM_SITE on all machines, or on none",
+        )
 
 
 class Round:

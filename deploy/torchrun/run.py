@@ -33,7 +33,7 @@ from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_st
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
-from gradsum.deploy.torchrun import agent, job_name
+from gradsum.deploy.torchrun import agent, job_name, sites
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.deploy.torchrun.waiting import choose_waiting
@@ -149,7 +149,9 @@ class _LocalMachine:
         }
         sizes = self._workers, count_processes(self._workers)
         host = socket.gethostname()
-        return Machine(host, address, addresses.is_own(endpoint), *sizes, terms, self._id)
+        return Machine(
+            host, address, addresses.is_own(endpoint), *sizes, terms, self._id, settings.site
+        )
 
     def begin_round(self, meeting: Round) -> None:
         """Agree on the service with the other machines, and start this one's part."""
@@ -162,13 +164,16 @@ class _LocalMachine:
         remote = next((each.address for each in machines if not is_loopback(each.address)), None)
         bind = addresses.leave_loopback(own.address, remote) if remote else own.address
         addresses.require_protection(settings, bind)
-        is_spread = len(machines) > 1
+        is_spread, site = len(machines) > 1, self._choose_site(machines)
         relays = planning.wants_relay(
-            settings.local, own.workers, has_other_machines=is_spread, site=settings.site
+            settings.local, own.workers, has_other_machines=is_spread, site=site
         )
-        plan = ServicePlan(relays=int(relays), verbose=self._verbose, site=settings.site)
+        plan = ServicePlan(relays=int(relays), verbose=self._verbose, site=site)
+        is_new = self._launchers != {each.launcher for each in machines}
         plan = planning.plan_machine(plan, own.workers, self._choose_addresses(meeting, bind))
         require_ports(settings.port_range, planning.count_listeners(plan))
+        if site:
+            self._check_site(meeting, plan, is_new)
         servers = sum(meeting.gather("servers", plan.servers))
         workers = sum(each.workers for each in machines)
         options = ("--workers", str(workers), "--servers", str(servers))
@@ -192,10 +197,29 @@ class _LocalMachine:
             GRADSUM_COORDINATOR=address,
             GRADSUM_NODE=self._node.renew(),
         )
-        if relays:
+        if relays and not site:
             os.environ.update(planning.make_relay_variables(settings.local))
         elif settings.local == "auto":
             os.environ.pop("GRADSUM_LOCAL", None)
+
+    def _choose_site(self, machines: Sequence[Machine]) -> str | None:
+        """Return this machine's site if the job has several, and tell workers and daemons."""
+        site = self._settings.site
+        if site is None:
+            return None
+        has_several = sites.has_several_sites(machines)
+        for env in os.environ, self._env:
+            env.update({"GRADSUM_SITE": site} if has_several else planning.NO_SITE)
+        if not has_several and len(machines) > 1 and machines[0].launcher == self._id:
+            _note(f"all machines are in site {site!r}, so the job runs as without --site")
+        return site if has_several else None
+
+    def _check_site(self, meeting: Round, plan: ServicePlan, is_new: bool) -> None:
+        """Probe the other machines of this site, unless an earlier round has done so."""
+        if any(meeting.gather("news", is_new)) and not sites.has_probed(meeting):
+            if self._keeper and self._settings.port_range:
+                self._keeper.close()  # the probes need its ports
+            sites.require_reachable(meeting, self._settings, plan.spread)
 
     def _name_job(self, meeting: Round) -> None:
         """Give the workers and relays of all machines the same job."""

@@ -32,7 +32,10 @@ TOPOLOGIES = {
     "direct": Topology(2, 1, "keys"),
     "group": Topology(4, 2, "keys group"),
     "relay": Topology(2, 2, "keys relay"),
+    "site": Topology(2, 2, "keys site"),
 }
+SITE_PRACTICE = "scaler+accumulation+added"
+"""A site is a relay to its ranks, so one practice is enough. tests/nodes has several machines."""
 
 REFUSALS = {  # pattern of a case's id: part of the UsageError at set-up
     "attach-*-elastic*": "has fixed members",
@@ -47,6 +50,7 @@ REFUSALS = {  # pattern of a case's id: part of the UsageError at set-up
     "diloco-*auto_freeze-*": "AutoFreeze does not support local steps",
     "slack-*auto_freeze-*": "AutoFreeze does not support local steps",
     "*+ef*-relay": "relays sum the ranks of each machine first",
+    "*+ef*-site": "but sites (this rank's is 'east') sum their ranks first",
 }
 
 
@@ -94,7 +98,9 @@ class Case(NamedTuple):
 CASES = [
     Case(*rest, topology)
     for topology in TOPOLOGIES
-    for rest in itertools.product(WAYS, COMPRESSIONS, SCRIPTS)
+    for rest in itertools.product(
+        WAYS, COMPRESSIONS, [SITE_PRACTICE] if topology == "site" else SCRIPTS
+    )
 ]
 
 

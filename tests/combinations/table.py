@@ -13,7 +13,7 @@ COLUMNS = WAYS | {"pipeline": pipelines.Pipelined}
 ROWS = {
     "practice": {name: practice.__doc__ for name, practice in PRACTICES.items()},
     "compression": {name: f"compression `{name}`" for name in COMPRESSIONS if name != "none"},
-    "topology": {"group": "`GRADSUM_LOCAL=group`", "relay": "relays"},
+    "topology": {"group": "`GRADSUM_LOCAL=group`", "relay": "relays", "site": "sites"},
 }
 
 

@@ -54,7 +54,7 @@ def run_scenario(tmp_path_factory):
 def compute_reference(case, history):
     ranks, per_machine, _ = TOPOLOGIES[case.topology]
     scripts = [SCRIPTS[case.practice](case.problem, rank, 0) for rank in range(ranks)]
-    network = case.effective_compression, per_machine, case.topology == "relay"
+    network = case.effective_compression, per_machine, case.topology in ("relay", "site")
     with np.errstate(all="ignore"):
         return WAYS[case.way].reference(scripts, *network).run(history)
 

@@ -19,6 +19,7 @@ import torch
 from gradsum.errors import GradsumError
 from gradsum.proto.address import is_loopback, parse_address
 from gradsum.proto.plans import ServerInfo
+from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import parse_shard_route
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.system import machine_limits
@@ -39,12 +40,14 @@ class Layout(NamedTuple):
         server_share: The fraction of each tensor that its servers sum.
         has_relay: Whether a relay sums the workers' tensors. One that stands by holds nothing.
         shares_memory: Whether the workers copy their pushes to shared memory for that relay.
+        site_share: In a site, the fraction of each tensor that this machine's relay shards sum.
     """
 
     workers: int
     server_share: float
     has_relay: bool
     shares_memory: bool
+    site_share: float | None = None
 
 
 class Needs(NamedTuple):
@@ -72,11 +75,12 @@ def estimate_needs(
         own = sum(block_size(nbytes) if nbytes >= _LEAST_ROUNDED else nbytes for nbytes in pushes)
     else:
         own = sum(math.prod(spec.shape) * getattr(torch, spec.dtype).itemsize for spec in specs)
+    relay_share = 1.0 if layout.site_share is None else layout.site_share
     if layout.has_relay and layout.shares_memory:
-        own += pushed
+        own += int(relay_share * pushed)
     if parse_shard_route(specs[0].policy.route):  # each worker sends other values
         held *= layout.workers
-    relays = 2 * held if layout.has_relay else 0
+    relays = int(2 * relay_share * held) if layout.has_relay else 0
     return Needs(layout.workers * own, relays, int(layout.server_share * held))
 
 
@@ -110,7 +114,7 @@ def check_host_memory(
                 _format_size(sum(needs)),
                 _describe_needs(needs, layout.workers),
                 f"{'its cgroup allows' if is_cgroup else 'it has'} {_format_size(limit)}",
-                _list_remedies(needs, is_on_device, bound is not None, is_cgroup),
+                _list_remedies(needs, layout, is_on_device, bound is not None, is_cgroup),
             )
 
 
@@ -124,13 +128,26 @@ def _read_layout(session: Session, specs: Sequence[TensorSpec], is_cgroup: bool)
     share = _find_local_share(servers) if is_charged else 0.0
     is_coded = any(spec.held != spec.nbytes for spec in specs)  # this brings relays back
     has_relay = session.relayed and (is_coded or not _is_direct(session))
-    return Layout(workers, share, has_relay, session.sharing)
+    return Layout(workers, share, has_relay, session.sharing, _find_site_share(session))
+
+
+def _read_plan(session: Session) -> Plan | None:
+    core = getattr(getattr(session, "io_thread", None), "core", None)
+    return None if core is None else core.plan
+
+
+def _find_site_share(session: Session) -> float | None:
+    """Return the fraction of a site's relay shards that run on this machine, or None."""
+    plan = _read_plan(session)
+    if not session.settings.site or plan is None or not plan.relayed:
+        return None
+    return _find_local_share([plan.servers[place]._replace(weight=1.0) for place in plan.alive])
 
 
 def _is_direct(session: Session) -> bool:
     """Return whether the current plan has this worker send to the servers."""
-    core = getattr(getattr(session, "io_thread", None), "core", None)
-    return core is not None and core.plan is not None and not core.plan.relayed
+    plan = _read_plan(session)
+    return plan is not None and not plan.relayed
 
 
 def _find_local_share(servers: Sequence[ServerInfo]) -> float:
@@ -150,13 +167,17 @@ def _describe_needs(needs: Needs, workers: int) -> str:
     return ", ".join(f"{_format_size(nbytes)} for {name}" for nbytes, name in parts if nbytes)
 
 
-def _list_remedies(needs: Needs, is_on_device: bool, is_bounded: bool, is_cgroup: bool) -> str:
+def _list_remedies(
+    needs: Needs, layout: Layout, is_on_device: bool, is_bounded: bool, is_cgroup: bool
+) -> str:
     remedies = ["raise the memory limit of the container or job" if is_cgroup else "add memory"]
     if is_bounded:
         remedies.append("lower GRADSUM_STAGING_BYTES on all machines")
     elif is_on_device:
         remedies.append("use uncompressed DDP or FSDP2 with NCCL, whose memory has a bound")
-    if needs.relays:
+    if needs.relays and layout.site_share is not None:
+        remedies.append("add machines to this site")
+    elif needs.relays:
         remedies.append("set GRADSUM_LOCAL=off")
     if needs.servers:
         remedies.append("run the servers on other machines")

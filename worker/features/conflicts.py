@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, NamedTuple, NoReturn, Protocol
-
-import torch
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol
 
 from gradsum.errors import GradsumError, UsageError
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Use(NamedTuple):
@@ -23,7 +24,7 @@ class Use(NamedTuple):
     tensor: str | None = None
 
 
-Detector = Callable[[Iterable[torch.Tensor]], Use | None]
+Detector = Callable[[Iterable["torch.Tensor"]], Use | None]
 
 
 @dataclass(eq=False)
@@ -81,9 +82,12 @@ OVERRIDE: Final = Feature("--override-backend")
 PIPELINE: Final = Feature("Pipeline")
 PROCESS_GROUPS: Final = Feature("torch.distributed")
 PROCESS_SETS: Final = Feature("a process set")
+RUNNING_VALUES: Final = Feature("running values (slack=None)")
+SITES: Final = Feature("sites")
 SKIPPED_BUCKETS: Final = Feature("skip_all_reduce_unused_params=True")
 SPARSE: Final = Feature("sparse_gradients=True")
 SPLIT: Final = Feature("a model that is split over the ranks")
+STATEFUL_COMPRESSION: Final = Feature("+ef, +nesterov")
 SUMS_AFTER_JOIN: Final = Feature("a sum after join()")
 SUSPEND: Final = Feature("suspend()")
 TABLES: Final = Feature("hosted tables")
@@ -106,6 +110,7 @@ _LOCK_STEP: Final = "use gradsum.DistributedOptimizer without slack and window, 
 _DENSE: Final = "omit one of them; without sparse_gradients, gradients are made dense"
 _CLIP: Final = "call gradsum.clip_grad_norm_ on all ranks"
 _SUM_FIRST: Final = f"sum before join(), or {_SAME_BATCHES} and omit it"
+_NO_SITES: Final = "set GRADSUM_SITE=off in place of --site, and"
 
 # fmt: off
 CONFLICTS: Final = (
@@ -153,6 +158,10 @@ CONFLICTS: Final = (
     Conflict(PROCESS_GROUPS, ELASTIC, _JOB, f"{_NODES}, use DistributedOptimizer, {_OR_FIXED}",
              _FIXED),
     Conflict(PROCESS_SETS, ELASTIC, _JOB, f"omit process_set=, {_OR_FIXED}", _FIXED),
+    Conflict(RUNNING_VALUES, SITES, _CALL,
+             f"pass a number as slack, or omit op to sum synchronously; or {_NO_SITES} "
+             "GRADSUM_LOCAL=off, on all machines",
+             "{feature} is not supported with {other}, which sum their ranks' pushes first"),
     Conflict(SKIPPED_BUCKETS, NODES, _CALL, "omit it: other nodes may have used the parameters"),
     Conflict(SPARSE, CROSS_BARRIER, _CALL, _DENSE),
     Conflict(SPARSE, FSDP, _CALL, _DENSE, "{feature} does not support fully_shard()"),
@@ -160,6 +169,9 @@ CONFLICTS: Final = (
     Conflict(SPARSE, MACHINE_GROUPS, _CALL, _DENSE),
     Conflict(SPARSE, SPLIT, _JOB, _DENSE),
     Conflict(SPLIT, ELASTIC, _JOB, _RESTART, _NEEDS_FIXED),
+    Conflict(STATEFUL_COMPRESSION, SITES, _CALL,
+             f"leave out +ef and +nesterov; or {_NO_SITES} GRADSUM_LOCAL=group or off, on all "
+             "machines", "{feature} keeps state on each rank, but {other} sum their ranks first"),
     *(Conflict(SUMS_AFTER_JOIN, other, _JOB, _SUM_FIRST)
       for other in (ELASTIC, LOCAL_STEPS, DDP, ALL_REDUCES, SPARSE, BALANCER, FREEZING)),
     Conflict(SUSPEND, TABLES, _JOB,

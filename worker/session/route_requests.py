@@ -33,7 +33,8 @@ class RouteRequests:
         self._job = job
         self._send, self._wait = send, wait
         self._io_thread = io_thread
-        self._is_fixed = not settings.has_auto_relay  # this rank's route cannot change any more
+        may_stand_by = settings.has_auto_relay and not settings.site
+        self._is_fixed = not may_stand_by  # this rank's route cannot change any more
         self._has_asked = False  # for the direct route
 
     def request_direct(self) -> None:

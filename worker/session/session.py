@@ -30,6 +30,7 @@ from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
+from gradsum.worker.features.site_limits import require_site_support
 from gradsum.worker.interfaces import JobRanks, Wait
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import DriftError, JobState
@@ -98,12 +99,12 @@ class Session:
             launcher=settings.launcher or "",
             machine=machine(),
             pulse=new_name(),
-            local="" if settings.local == "auto" else settings.local,
+            local=_describe_local(settings),
             run=run,
             unnamed=settings.unnamed,
             node_rank=settings.local_rank % settings.ranks_per_node,
             node_size=settings.ranks_per_node,
-            auto_relay=settings.has_auto_relay,
+            auto_relay=settings.has_auto_relay and not settings.site,
             site=settings.site or "",
         )
         require_sendable(hello, "this worker's job name, rank or world size")
@@ -379,7 +380,7 @@ class Session:
         self.check()
         relayed = self.relayed
         for spec in specs:
-            require_valid(spec, relayed)
+            require_valid(spec, relayed, self.settings.site)
         keys: list[int] = []
         for start in range(0, max(len(specs), 1), REGISTER_BATCH):
             part = tuple(specs[start : start + REGISTER_BATCH])
@@ -686,16 +687,25 @@ def require_sendable(message: Any, what: str) -> None:
         raise UsageError(f"{what} cannot be sent: {error}", hint="pass plain numbers") from None
 
 
-def require_valid(spec: TensorSpec, relayed: bool) -> None:
+def _describe_local(settings: Settings) -> str:
+    """Return ``local`` for a Hello. In a site, ``auto`` waits for the relay too."""
+    if settings.local != "auto":
+        return settings.local
+    return "relay" if settings.site else ""
+
+
+def require_valid(spec: TensorSpec, relayed: bool, site: str | None = None) -> None:
     """Validate a tensor before registration.
 
-    Raise NotBuilt for an unsupported policy, and UsageError for an invalid name or for compression
-    that cannot be used with relays.
+    Raise NotBuilt for an unsupported policy, and UsageError for an invalid name or for a tensor
+    that cannot be used with relays or in a site.
     """
     validate_policy(spec.policy, spec.name)
     wrong = name_error(spec.name)
     if wrong:
         raise UsageError(wrong, hint=NAME_HINT)
+    if site:
+        require_site_support(spec, site)
     form = form_of(spec.wire)
     if form is None or not relayed:
         return

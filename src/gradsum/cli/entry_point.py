@@ -196,7 +196,13 @@ def _server(args: argparse.Namespace) -> int:
     _start_log(settings, "[relay]" if args.relay else "[server]")
     if args.jobs:  # processes are forked, which needs a process without threads of numpy's
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    settings, spread = (settings, ()) if args.relay else _follow_selection(settings, args.shards)
+    spread: tuple[str, ...] = ()
+    if not args.relay:
+        settings, spread = _follow_selection(settings, args.shards)
+    elif settings.site:
+        from gradsum.deploy.launch.addresses import choose_site_address
+
+        settings = dataclasses.replace(settings, bind=choose_site_address(settings))
     from gradsum.server.daemon import run
 
     return run(
@@ -278,7 +284,7 @@ def _launch(args: argparse.Namespace) -> int:
             start_timeout=settings.connect_timeout,
             unknown=settings.unknown,
             local=settings.local,
-            site=settings.site,
+            site_settings=settings if settings.site else None,
             relay_shards=args.relay_shards,
             port_range=settings.port_range,
             verbose=args.verbose,

@@ -322,7 +322,7 @@ class Settings:
         None,
         SITE,
         "name of the machines that share a slow uplink, such as a rack or zone; they sum their "
-        "gradients first, so that one copy leaves them",
+        "gradients first, so that one copy leaves them; off: none",
     )
 
     @property

@@ -162,11 +162,11 @@ def _secret(raw: Any) -> str:
     return text
 
 
-def _site(raw: Any) -> str:
+def _site(raw: Any) -> str | None:
     name = _text(str(raw) if type(raw) is int else raw)  # such as a rack's number in TOML
     if len(name) > MAX_SITE_NAME or name != name.strip():
         raise ValueError(raw)
-    return name
+    return None if name.lower() == "off" else name
 
 
 def port_numbers(text: str) -> range:
@@ -185,7 +185,9 @@ def _ports(raw: Any) -> str:
 PORTS = Kind("FIRST-LAST", "a range of two or more TCP ports, such as 7710-7725", _ports)
 FLAG = Kind("BOOL", "1 or 0, true or false, yes or no, on or off", _flag)
 TEXT = Kind("TEXT", "a non-empty printable string", _text)
-SITE = Kind("NAME", f"1 to {MAX_SITE_NAME} printable characters, without spaces at the ends", _site)
+SITE = Kind(
+    "NAME", f"off, or 1 to {MAX_SITE_NAME} printable characters without spaces at the ends", _site
+)
 # config.load makes paths absolute, since it knows the directory that they refer to
 DIRECTORY = Kind("DIR", "a directory path", _path)
 FILE = Kind("FILE", "the path of a file", _path)

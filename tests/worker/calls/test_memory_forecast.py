@@ -48,18 +48,19 @@ def test_the_needs_of_each_path():
     assert estimate_needs(shard, direct, is_on_device=True, bound=9 * GIB) == (16 * GIB, 0, 4 * GIB)
 
 
-def run_machine(specs, device=GPU, bound=None, *, stands_by=False, launcher="one"):
+def run_machine(specs, device=GPU, bound=None, *, stands_by=False, launcher="one", site=None):
     """Check on four workers behind a relay, whose machine has one of four servers."""
     hosts = [f"192.0.2.{n}" for n in range(1, 5)]  # never contacted
 
     def work(client):
         session = client.session
         session.relayed = session.sharing = True
-        session.settings = SimpleNamespace(launcher=launcher, node=None)
+        session.settings = SimpleNamespace(launcher=launcher, node=None, site=site)
         plan = SimpleNamespace(relayed=not stands_by)
         session.io_thread = SimpleNamespace(core=SimpleNamespace(plan=plan))
         servers = [ServerInfo(n, 1, f"tcp://{host}:1", "", 2.0) for n, host in enumerate(hosts)]
         session.job = SimpleNamespace(servers=servers)
+        plan.servers, plan.alive = servers, (0, 1)  # the shards of a site of two machines
         for _ in range(2):
             check_host_memory(client, specs, device, bound)
 
@@ -79,6 +80,13 @@ def test_one_warning_has_the_amounts_and_the_remedies(set_limit, caplog):
         "container or job, or use uncompressed DDP or FSDP2 with NCCL, whose memory has a bound, "
         "or set GRADSUM_LOCAL=off, or run the servers on other machines"
     )
+
+
+def test_a_machine_of_a_site_holds_only_its_part_of_the_relay(set_limit, caplog):
+    set_limit(28 * GIB)
+    run_machine([make_spec(4 * GIB)], site="east")
+    assert "(24.0 GiB for 4 workers, 4.0 GiB for the relay, 1.0 GiB for the" in caplog.text
+    assert "or add machines to this site, or" in caplog.text and "LOCAL" not in caplog.text
 
 
 def test_only_what_the_machine_holds_is_counted(set_limit, caplog):
