@@ -59,7 +59,7 @@ from gradsum.scheduler.members.nodes import (
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.relays import relay_info
 from gradsum.scheduler.members.reopening import Reopening
-from gradsum.scheduler.plan.levels import replace_relay
+from gradsum.scheduler.plan.levels import pass_on_stripes, replace_relay
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.link_report import LinkReport
 
@@ -377,12 +377,23 @@ class Reconfiguration:
         """Put a new relay to use: immediately if it replaces one, else at the next fence (L4)."""
         self.lost_relays.replaced(relay.rank)
         plan = self.proposal or self.current
-        if all(machine.number != relay.rank for machine in plan.machines):
+        if all(m.number != relay.rank or m.heir is not None for m in plan.machines):
             if not plan.direct or self.route.choose(plan).machines:  # else it stands by
                 self._request_rebalance()
             return
         self._begin_forced_epoch()
         self.proposal = replace_relay(plan, relay.rank, relay_info(relay), len(self._table))
+
+    def reassign_lost_shards(self, now: float) -> bool:
+        """Propose a plan in which the lost shards of sites have heirs, if any needs one (L8)."""
+        plan = before = self.proposal or self.current
+        while (found := self.lost_relays.take_inheritance(plan, now)) is not None:
+            lost, heir = found
+            text = f"relay {heir.number} takes over the stripes of relay {lost.number}"
+            self._outbox.log("info", text)
+            self._begin_forced_epoch()
+            self.proposal = plan = pass_on_stripes(plan, lost.number, heir.shard, len(self._table))
+        return plan is not before
 
     def _begin_forced_epoch(self) -> None:
         """Prepare an immediate plan change by canceling any uncommitted one in progress."""
