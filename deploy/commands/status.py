@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
+from gradsum.deploy.commands.shares import describe_slow_link, format_share_row, list_shares
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import format_count, join_printable
 from gradsum.errors import GradsumError, ProtocolError, UsageError
@@ -170,6 +171,8 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
         )
     if found := status.get("bottleneck"):
         yield f"limit    {found['kind']}: {found['text']}"
+    for label, text in describe_slow_link(status):
+        yield f"{label:8} {text}"
     chosen = (members[0].get("info") or {}).get("compression") if members else None
     if isinstance(chosen, str):
         yield f"auto     compression {chosen[:200]}"
@@ -182,7 +185,7 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
     yield from _describe_nodes(members)
     if members:
         yield ""
-        yield from columns(
+        yield from _member_columns(
             (
                 "worker",
                 "host",
@@ -195,22 +198,41 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
                 "links",
                 "uplink",
             ),
-            [_worker(member) for member in members],
+            members,
+            _worker,
         )
         for member in members:
             yield from _staleness(member)
     if status.get("relays"):
         yield ""
-        yield from columns(
+        yield from _member_columns(
             ("relay", "host", "pid", "state", "for ranks", "plan", "heard s", "links", "uplink"),
-            [_relay(relay) for relay in status["relays"]],
+            status["relays"],
+            _relay,
         )
     if servers:
         yield ""
-        yield from columns(
+        yield from _member_columns(
             ("server", "host", "pid", "state", "address", "weight", "plan", "heard s"),
-            [_server(server) for server in servers],
+            servers,
+            _server,
         )
+    if len(shares := list_shares(status)) > 1:
+        yield ""
+        yield from _member_columns(("machine", "share", "rate", "reason"), shares, format_share_row)
+
+
+def _member_columns(
+    head: Sequence[str],
+    members: Sequence[Mapping[str, Any]],
+    describe_member: Callable[[Mapping[str, Any]], Row],
+) -> Iterator[str]:
+    """Yield a table of members or machines, whose last column is their site if any has one."""
+    rows = [describe_member(member) for member in members]
+    if any(member.get("site") for member in members):
+        head = (*head, "site")
+        rows = [(*row, each.get("site") or "-") for row, each in zip(rows, members, strict=True)]
+    yield from columns(head, rows)
 
 
 def _describe_nodes(members: Sequence[Mapping[str, Any]]) -> Iterator[str]:

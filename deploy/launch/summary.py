@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines, list_shares
 from gradsum.deploy.commands.status import format_bytes
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
@@ -14,7 +15,7 @@ from gradsum.system.verdict_file import Verdict, read_verdict
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
-    """Return at most five lines about the job, or none if no worker of this machine has joined.
+    """Return a few lines about the job, or none if no worker of this machine has joined.
 
     Args:
         folder: The workers' ``GRADSUM_NODE``.
@@ -31,7 +32,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
     if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
         lines.append(_describe_network(network))
-    return [*lines, _describe_bottleneck(job, verdict)]
+    return [*lines, _describe_bottleneck(job, verdict), *map(printable, _describe_slow(job or {}))]
 
 
 def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -84,6 +85,13 @@ def _describe_network(network: Mapping[str, float]) -> str:
         f"the network ({pushed / gradients:.0%}), and {format_bytes(sums)} of sums took "
         f"{format_bytes(pulled)} ({pulled / sums:.0%})"
     )
+
+
+def _describe_slow(job: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the slow link, the remedy, and the shares of the slowest machines."""
+    for label, text in describe_slow_link(job):
+        yield f"{label}: {text}"
+    yield from describe_slow_machines(list_shares(job))
 
 
 def _describe_bottleneck(job: Mapping[str, Any] | None, verdict: Verdict | None) -> str:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import statistics
+import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict
 from typing import Any, Final, NamedTuple
 
+from gradsum.deploy.commands.shares import describe_slow_machines
 from gradsum.deploy.commands.status import summarize_pool
 from gradsum.deploy.terminal_text import Line, Span, columns, format_count, pad, printable
 from gradsum.deploy.top.member_status import daemons, jobs, notes, pool, table_servers
@@ -25,6 +28,9 @@ PLAIN_BARS: Final = "_.-=+*%#"  # for terminals without Unicode
 
 WAITS: Final = 3
 """Maximum number of waits to list."""
+
+HINT_LINES: Final = 3
+"""Maximum number of lines of a hint."""
 
 STUCK: Final = 5.0
 """Seconds without a completed step before a stall is shown; raised if steps are slow."""
@@ -65,7 +71,7 @@ class Viewport(NamedTuple):
 
 def render(view: View, steps: Sequence[float], frame: Viewport) -> list[Line]:
     """Render the job summary, waits, workers and servers, truncating tables to fit the terminal."""
-    head = [*_head(view, steps, frame), *_waits(view.waits)]
+    head = [*_head(view, steps, frame), *_slow(view, frame.width), *_waits(view.waits)]
     services = daemons(view)
     room = max(frame.height - len(head) - 4, 0)  # two blank lines and two lines of titles
     hosts, spare = table_servers(view), 0
@@ -140,6 +146,18 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
         yield (Span(f"network: {pushes}/s, {sums}/s"),)
     if view.bottleneck is not None:
         yield (Span(printable(f"limit: {view.bottleneck.kind}; {view.bottleneck.text}")),)
+
+
+def _slow(view: View, width: int) -> Iterator[Line]:
+    """Yield the slow link, the remedy, and the shares of slow machines."""
+    if (link := view.slow_link) is not None:
+        if view.bottleneck is None or link.text not in view.bottleneck.text:
+            yield (Span(printable(f"slow: {link.text}")),)
+        hint = printable(f"hint: {link.hint}") if link.hint else ""
+        for text in textwrap.wrap(hint, max(width, 1), break_on_hyphens=False)[:HINT_LINES]:
+            yield (Span(text, "yellow"),)
+    for text in describe_slow_machines([asdict(each) for each in view.shares]):
+        yield (Span(printable(text)),)
 
 
 def _waits(waits: Sequence[WaitView]) -> Iterator[Line]:
@@ -240,9 +258,14 @@ def _host(member: WorkerView | ServerView | TableServerView) -> str:
     return printable(member.host)[:24]
 
 
+def _site(member: WorkerView | ServerView) -> str:
+    return printable(member.site)[:16] if member.site else "-"
+
+
 WORKER: Final = (
     Column("RANK", lambda row: str(row[0].rank)),
     Column("HOST", lambda row: _host(row[0]), 50, right=False),
+    Column("SITE", lambda row: _site(row[0]), 80, right=False, hide_if_empty=True),
     Column("PID", lambda row: str(row[0].pid), 100),
     Column("STEP", lambda row: str(row[0].step), 30),
     Column("STEP TIME", lambda row: duration(row[0].step_seconds), 40),
@@ -256,6 +279,7 @@ WORKER: Final = (
 SERVER: Final = (
     Column("SERVER", lambda row: f"{'relay ' if row[0] == 'relay' else ''}{row[1].index}"),
     Column("HOST", lambda row: _host(row[1]), 50, right=False),
+    Column("SITE", lambda row: _site(row[1]), 70, right=False, hide_if_empty=True),
     Column("PID", lambda row: str(row[1].pid), 100),
     Column("IN/s", lambda row: rate(row[1].received_per_second), 30),
     Column("OUT/s", lambda row: rate(row[1].sent_per_second), 30),

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from gradsum.deploy.commands.shares import list_shares
 from gradsum.deploy.top.view import (
     BottleneckView,
     JobView,
@@ -16,6 +17,8 @@ from gradsum.deploy.top.view import (
     PoolServerView,
     ServerView,
     ServiceView,
+    ShareView,
+    SlowLinkView,
     TableServerView,
     View,
     WaitView,
@@ -150,6 +153,8 @@ class JobTracker:
             bottleneck=_bottleneck(status),
             service=_service(status["service"]) if "service" in status else None,
             network=self._network(everyone),
+            shares=tuple(map(_share, list_shares(status))),
+            slow_link=_slow_link(status),
         )
 
     def _network(self, everyone: Mapping[str, list[Status]]) -> NetworkView | None:
@@ -227,6 +232,7 @@ class JobTracker:
             called=entry["idle"],
             heard=entry["age"],
             unreachable=tuple(map(int, (entry.get("info") or {}).get("silent") or ())),
+            site=entry.get("site", ""),
         )
 
     def _server(self, kind: str, entry: Status) -> ServerView:
@@ -240,12 +246,25 @@ class JobTracker:
             sent_per_second=rates.per_second("bytes_out"),
             load=load if isinstance(load, float) else None,
             heard=entry["age"],
+            site=entry.get("site", ""),
         )
 
 
 def _bottleneck(job: Status) -> BottleneckView | None:
     found = job.get("bottleneck")
     return BottleneckView(found["kind"], found["member"], found["text"]) if found else None
+
+
+def _share(row: Status) -> ShareView:
+    measured = row["rate"] or None, row["limit"]
+    return ShareView(row["host"], row["site"], row["share"], *measured, row["reason"])
+
+
+def _slow_link(job: Status) -> SlowLinkView | None:
+    if not (found := job.get("slow_link")):
+        return None
+    groups = tuple(map(tuple, found["groups"]))
+    return SlowLinkView(found["text"], found["rate"], groups, found["hint"])
 
 
 def _service(service: Status) -> ServiceView:

@@ -49,6 +49,7 @@ class WorkerView:
     called: float
     heard: float
     unreachable: tuple[int, ...]
+    site: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,7 @@ class ServerView:
     sent_per_second: float | None
     load: float | None
     heard: float
+    site: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,38 @@ class BottleneckView:
     kind: str
     member: str
     text: str
+
+
+@dataclass(frozen=True, slots=True)
+class ShareView:
+    """The fraction of all bytes that a machine sums, and the reason if that is not the usual one.
+
+    Attributes:
+        rate: its measured bytes per second; a lower bound unless it has a ``limit``.
+        limit: "link" or "processor" if that makes it slower than others, else "".
+    """
+
+    host: str
+    site: str
+    share: float
+    rate: float | None
+    limit: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class SlowLinkView:
+    """The slowest link in use, where links are unequal.
+
+    Attributes:
+        rate: its bytes per second.
+        groups: the hosts of each group that should be a site, as ``hint`` says.
+    """
+
+    text: str
+    rate: float
+    groups: tuple[tuple[str, ...], ...]
+    hint: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,3 +210,5 @@ class View:
     bottleneck: BottleneckView | None = None
     service: ServiceView | None = None
     network: NetworkView | None = None
+    shares: tuple[ShareView, ...] = ()
+    slow_link: SlowLinkView | None = None

@@ -9,7 +9,9 @@ from typing import Final, NamedTuple
 from gradsum.scheduler.members.member import SERVER, Member, MemberState
 from gradsum.scheduler.monitoring.bottleneck import Bottleneck, Usage, classify
 from gradsum.scheduler.monitoring.progress import BYPASSED
+from gradsum.scheduler.monitoring.slow_link import SlowLink, describe_equal_links, find_slow_link
 from gradsum.scheduler.monitoring.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
+from gradsum.scheduler.transfer.link_report import LinkReport
 from gradsum.scheduler.transfer.savings import read_ratio
 
 WINDOW: Final = 10.0  # seconds that are measured; longer where MIN_STEPS take longer
@@ -19,6 +21,7 @@ STALENESS: Final = "missing_steps"  # only workers with local steps or slack rep
 NO_CREDIT: Final = 0.25  # unused credit of at most this fraction of the bytes in flight is none
 NO_QUEUE: Final = 1.5  # bytes in flight for up to this many round trips have met no queue
 MIN_HELD: Final = 3  # samples that must show a sender without credit
+UNMEASURED: Final = LinkReport()
 
 
 class _Counters(NamedTuple):
@@ -44,11 +47,16 @@ class _Sample(NamedTuple):
 class BottleneckFinder:
     """Keeps the counters of a job's recent steps.
 
-    ``last`` is the latest finding, which remains after the job has stopped making steps.
+    Attributes:
+        last: The latest finding, which remains after the job has stopped making steps.
+        links: The latest measurement of the links from before workers began to leave.
+        slow_link: The slowest of those links, if they are unequal.
     """
 
     def __init__(self) -> None:
         self.last: Bottleneck | None = None
+        self.links = UNMEASURED
+        self.slow_link: SlowLink | None = None
         self._samples: deque[_Sample] = deque()
         self._valid_until = 0.0
 
@@ -56,11 +64,16 @@ class BottleneckFinder:
         """Return what limits the job, or None if it has made too few steps recently."""
         return self.last if now < self._valid_until else None
 
-    def add_sample(self, everyone: Iterable[Member], now: float) -> None:
+    def add_sample(
+        self, everyone: Iterable[Member], now: float, links: LinkReport = UNMEASURED
+    ) -> None:
         """Record the counters of a job's members; call it about once per second."""
         members = [m for m in everyone if m.state is MemberState.ACTIVE and m.info]
         step = min((m.trained or m.step for m in members if m.is_worker), default=0)
         samples = self._samples
+        is_starting = not step and any(member.is_worker for member in members)
+        if is_starting or not self.links.machines:
+            self._keep(links)
         if any(member.info.get(BYPASSED) for member in members):
             samples.clear()  # waits for Gloo or NCCL would pass for computation
             self.last = None
@@ -72,6 +85,8 @@ class BottleneckFinder:
         if samples and (step < samples[-1].step or counters.keys() != samples[-1].counters.keys()):
             samples.clear()
             self._valid_until = 0.0
+        if samples:
+            self._keep(links)
         samples.append(_Sample(now, step, counters))
         while (
             len(samples) > 2
@@ -83,8 +98,26 @@ class BottleneckFinder:
         seconds, steps = now - start.time, step - start.step
         if seconds < MIN_SECONDS or steps < MIN_STEPS:
             return
-        self.last = classify(_measure_members(members, samples, steps / seconds))
+        self.last = self._classify(members, _measure_members(members, samples, steps / seconds))
         self._valid_until = now + max(WINDOW, MIN_STEPS * seconds / steps)
+
+    def _keep(self, links: LinkReport) -> None:
+        if links != self.links:
+            self.links, self.slow_link = links, find_slow_link(links)
+
+    def _classify(self, members: Sequence[Member], usages: Sequence[Usage]) -> Bottleneck:
+        """Return what limits the job, with the name of the link or the machine."""
+        slow = None
+        if (link := self.slow_link) is not None:
+            owner = next((m.name for m in members if m.machine == link.machine), "")
+            slow = Bottleneck("link", owner, link.text)
+        found, remark = classify(usages, slow), ""
+        if found.kind == "link" and slow is None:
+            remark = describe_equal_links(self.links)
+        elif found.kind in ("straggler", "server", "processor") and len(self.links.machines) > 1:
+            host = next(member.hello.host for member in members if member.name == found.member)
+            remark = f"{found.member} runs on {host}"
+        return found._replace(text=f"{found.text}; {remark}") if remark else found
 
 
 def _read(member: Member) -> _Counters:

@@ -16,6 +16,9 @@ MAX_EVENTS: Final = 200  # latest events that are kept, for the service and for 
 MAX_EVENT_LENGTH: Final = 500  # characters
 MAX_FINISHED: Final = 20  # latest finished jobs that are kept
 MAX_FINISHED_EVENTS: Final = 30  # latest events that are kept for each of them
+MAX_FINISHED_MACHINES: Final = (
+    8  # slow machines that are kept for each, since a status has them all
+)
 
 
 class PageEvent(NamedTuple):
@@ -70,12 +73,17 @@ class JobHistory:
         """Move a job to the finished ones. The next job of that name gets a new record."""
         record = self._running.pop(outcome.job, None) or JobRecord()
         self.totals[outcome.state] += 1
-        found = record.finder.last
+        found, link = record.finder.last, record.finder.slow_link
+        slow = [each._asdict() for each in record.finder.links.machines if each.limit]
         row = outcome._asdict() | {
             "number": sum(self.totals.values()),
             "failure": outcome.failure[:MAX_EVENT_LENGTH],
             "ended": time,
             "bottleneck": None if found is None else found._asdict(),
+            "slow_link": None
+            if link is None
+            else {"text": link.text, "rate": link.rate, "hint": link.hint},
+            "shares": {"machines": slow[:MAX_FINISHED_MACHINES]},
         }
         self._finished.appendleft((row, list(record.events)[-MAX_FINISHED_EVENTS:]))
 

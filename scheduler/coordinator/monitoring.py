@@ -112,15 +112,21 @@ class CoordinatorMonitoring:
                 for w in workers
             ]
             record.steps.add_sample(paces, time.time())
-            if core.phase is JobPhase.RUNNING:
-                record.finder.add_sample(core.members.list_working(), time.monotonic())
+            if core.phase is JobPhase.RUNNING and core.job is not None:
+                links = core.job.plans.report_links()
+                record.finder.add_sample(core.members.list_working(), time.monotonic(), links)
 
     def _with_bottleneck(self, status: Mapping[str, Any]) -> dict[str, Any]:
         """Add what limits the job to its status or summary."""
-        found = None
+        found = link = None
         if status["job"] and status["state"] == JobPhase.RUNNING.value:
-            found = self._history.record(status["job"]).finder.current(time.monotonic())
-        return {**status, "bottleneck": None if found is None else found._asdict()}
+            finder = self._history.record(status["job"]).finder
+            found, link = finder.current(time.monotonic()), finder.slow_link
+        return {
+            **status,
+            "bottleneck": None if found is None else found._asdict(),
+            "slow_link": None if link is None else link._asdict(),
+        }
 
     def _service(self, *, with_events: bool = False) -> dict[str, Any]:
         """Return the server pool and all jobs, whichever job the rest of a status describes."""

@@ -62,8 +62,12 @@ class Usage(NamedTuple):
         return min(self.waiting + self.deferred, 1.0)
 
 
-def classify(members: Sequence[Usage]) -> Bottleneck:
-    """Return what limits a job. ``members`` has at least one worker."""
+def classify(members: Sequence[Usage], slow_link: Bottleneck | None = None) -> Bottleneck:
+    """Return what limits a job. ``members`` has at least one worker.
+
+    ``slow_link`` describes a link that was measured to be slow. All senders move at its pace, so
+    it is named instead of the busiest of them.
+    """
     workers = [member for member in members if member.is_worker]
     slowest = min(workers, key=lambda worker: worker.pending)
     usual = median_high(worker.pending for worker in workers)
@@ -81,16 +85,19 @@ def classify(members: Sequence[Usage]) -> Bottleneck:
     # A processor that cannot keep up also keeps data in flight, so it is tested before the links.
     kind, member, text = (
         _blame_processor(members, cost)
-        or _blame_transfer(members, cost)
+        or _blame_transfer(members, cost, slow_link)
         or _blame_round_trips(members, cost)
         or _list_suspects(members)
     )
+    if kind == "link" and slow_link is not None:
+        return Bottleneck(kind, slow_link.member or member, f"{slow_link.text}; {waits}")
     return Bottleneck(kind, member, f"{waits}; {text}")
 
 
 def format_rate(rate: float) -> str:
     """Format bytes per second, such as ``1,000 Mbit/s``."""
-    return f"{rate * 8 / 1e6:,.0f} Mbit/s"
+    megabits = rate * 8 / 1e6
+    return f"{megabits:,.{2 if 0 < megabits < 1 else 0}f} Mbit/s"
 
 
 def format_trip(seconds: float) -> str:
@@ -139,7 +146,9 @@ def _may_hold_data(member: Usage, sending: float) -> bool:
     return member.busy >= SATURATED * sending or _is_crowded(member, sending)
 
 
-def _blame_transfer(members: Sequence[Usage], cost: float) -> Bottleneck | None:
+def _blame_transfer(
+    members: Sequence[Usage], cost: float, slow_link: Bottleneck | None
+) -> Bottleneck | None:
     """Name the link, or the window over a distance, that keeps data in flight for that long."""
     senders = [
         member
@@ -148,7 +157,8 @@ def _blame_transfer(members: Sequence[Usage], cost: float) -> Bottleneck | None:
         and member.sending > 2 * member.traveling  # otherwise the data mostly travels
     ]
     for sender in sorted(senders, key=lambda member: -member.sending):
-        if not sender.window and sender.uplink < FULL_RATE * sender.capacity:
+        is_below_peak = sender.uplink < FULL_RATE * sender.capacity
+        if is_below_peak and not sender.window and slow_link is None:
             continue
         if any(_may_hold_data(member, sender.sending) for member in members):
             return None

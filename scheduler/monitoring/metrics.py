@@ -4,6 +4,7 @@
   number continues the series, and Prometheus sees an ordinary counter reset.
 - A member's counters come from its heartbeats and are omitted until the first one. Reporting 0
   would look like a reset, and Prometheus would count everything twice.
+- Machines are labeled by host, and by their ID, since several may have one host name.
 - Table servers belong to no job and have no number, so they are labeled by address.
 - Values come from other processes, so anything that is not a valid number is omitted.
 """
@@ -342,6 +343,38 @@ BOTTLENECK: Final = Metric(
     "1 for the kind of limit on the job's speed, 0 for the others; absent until it is measured.",
     lambda job: job.get("bottleneck"),
 )
+SLOW_LINK: Final = Metric(
+    "gradsum_slow_link_bytes_per_second",
+    "gauge",
+    "Measured rate of the slowest link in use; absent if the links are equal.",
+    lambda link: link["rate"],
+)
+SUGGESTED_SITES: Final = Metric(
+    "gradsum_suggested_sites",
+    "gauge",
+    "Groups of machines that should each be a site; 0 if there are none.",
+    lambda link: len(link["groups"]),
+)
+MACHINE_METRICS: Final = (
+    Metric(
+        "gradsum_machine_share_ratio",
+        "gauge",
+        "Fraction of the job's bytes that the machine sums.",
+        lambda machine: machine["share"],
+    ),
+    Metric(
+        "gradsum_machine_rate_bytes_per_second",
+        "gauge",
+        "Measured rate of the machine; a lower bound unless it is slow.",
+        lambda machine: machine["rate"] or None,
+    ),
+    Metric(
+        "gradsum_machine_slow",
+        "gauge",
+        "1 if the machine's link or processor is slower than those of the others.",
+        lambda machine: int(bool(machine["limit"])),
+    ),
+)
 POOL: Final = Metric(
     "gradsum_pool_servers",
     "gauge",
@@ -419,6 +452,9 @@ ALL: Final = (
     EXPERT_TOKENS,
     EXPERT_DROPS,
     BOTTLENECK,
+    SLOW_LINK,
+    SUGGESTED_SITES,
+    *MACHINE_METRICS,
     POOL,
     JOBS,
     FINISHED,
@@ -466,9 +502,24 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
     yield from _expert_families(job, snapshot.get(EXPERTS, {}))
     if found := BOTTLENECK.read(snapshot):
         yield _family(BOTTLENECK, [({**job, "kind": k}, int(k == found["kind"])) for k in KINDS])
+    yield from _link_families(job, snapshot)
     if "service" in snapshot:
         yield from _service_families(snapshot["service"])
     yield from _table_families(snapshot.get("table_servers", ()))
+
+
+def _link_families(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[Family]:
+    """Yield the slow link and the machines' shares, or nothing before a job runs."""
+    if not (machines := (snapshot.get("shares") or {}).get("machines")):
+        return
+    link = snapshot.get("slow_link") or {"rate": None, "groups": ()}
+    for metric in SLOW_LINK, SUGGESTED_SITES:
+        yield _family(metric, [(job, metric.read(link))])
+    labeled = [
+        ({**job, **{key: m[key] for key in ("host", "site", "machine")}}, m) for m in machines
+    ]
+    for metric in MACHINE_METRICS:
+        yield _family(metric, [(labels, metric.read(machine)) for labels, machine in labeled])
 
 
 def _service_families(service: Snapshot) -> Iterator[Family]:

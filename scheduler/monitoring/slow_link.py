@@ -1,0 +1,133 @@
+"""Names the slowest link that a job uses, from the coordinator's measurement of its links."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from gradsum.scheduler.monitoring.bottleneck import format_rate
+from gradsum.scheduler.monitoring.host_names import format_hosts
+from gradsum.scheduler.monitoring.machine_groups import find_groups
+from gradsum.scheduler.transfer.link_report import LINK, LinkReport, MachineShare, PairRate
+
+MAX_GROUPS: Final = 4  # groups that a sentence lists
+
+
+class SlowLink(NamedTuple):
+    """A link that is slower than others, or that lies between sites.
+
+    Attributes:
+        text: A sentence with its ends and its rate.
+        rate: Its bytes per second in each direction.
+        machine: The ID of the machine that has the link to itself, or "".
+        groups: The hosts of each group of machines that should be a site.
+        hint: A sentence that says so, or "".
+    """
+
+    text: str
+    rate: float
+    machine: str = ""
+    groups: tuple[tuple[str, ...], ...] = ()
+    hint: str = ""
+
+
+def find_slow_link(report: LinkReport) -> SlowLink | None:
+    """Return the slowest link that carries gradients, or None if the links are equal."""
+    used = _list_used(report)
+    # A machine's own limit explains all of its slow pairs.
+    others = {each.machine: each for each in used if not each.limit}
+    pairs = [pair for pair in report.pairs if pair.sender in others and pair.server in others]
+    if any(each.site for each in used):
+        between = _name_sites(used, report.pairs)
+    elif groups := _name_groups(others, pairs):
+        return groups  # many copies of the gradients cross this link, so it outweighs a machine's
+    else:
+        between = None
+    found = [link for link in (between, _name_machine(used, report.usual_rate)) if link]
+    return min(found, key=lambda link: link.rate) if found else _name_pair(others, pairs)
+
+
+def describe_equal_links(report: LinkReport) -> str:
+    """Return a sentence with the rate of links of which none is slow, or "" if it is unknown."""
+    measured = [each for each in _list_used(report) if each.rate and not each.limit]
+    if len(measured) < 2:
+        return ""
+    rate = format_rate(min(each.rate for each in measured))
+    if len(measured) == 2:
+        first, second = sorted(each.host for each in measured)
+        return f"the link between {first} and {second} carries at least {rate}"
+    return f"each machine's link carries at least {rate}"
+
+
+def _list_used(report: LinkReport) -> list[MachineShare]:
+    return [each for each in report.machines if each.share > 0 or not each.is_spare]
+
+
+def _name_machine(used: Iterable[MachineShare], usual_rate: float) -> SlowLink | None:
+    slow = [each for each in used if each.limit == LINK and each.rate]
+    if not slow:
+        return None
+    slowest = min(slow, key=lambda each: each.rate)
+    text = f"the link of {slowest.host} carries {format_rate(slowest.rate)}"
+    if usual_rate > slowest.rate:
+        text += f", and others {format_rate(usual_rate)}"
+    return SlowLink(text, slowest.rate, slowest.machine)
+
+
+def _name_sites(used: Sequence[MachineShare], pairs: Iterable[PairRate]) -> SlowLink | None:
+    """Name the slowest link of a site, unless it is as fast as the links within the sites."""
+    sites = {each.machine: each.site for each in used if each.site}
+    names = sorted(set(sites.values()))
+    measured = [each for each in used if each.site and each.site_rate]
+    if len(names) < 2 or not measured:
+        return None
+    inside, across = list[PairRate](), list[PairRate]()
+    for pair in pairs:
+        if pair.sender in sites and pair.server in sites:
+            (inside if sites[pair.sender] == sites[pair.server] else across).append(pair)
+    if inside and across and not any(pair.is_slow for pair in across):
+        return None
+    slowest = min(measured, key=lambda each: each.site_rate)
+    ends = f"site {slowest.site} and the others"
+    if len(names) == 2:
+        ends = f"sites {names[0]} and {names[1]}"
+    text = f"the link between {ends} carries {format_rate(slowest.site_rate)}"
+    return SlowLink(text, slowest.site_rate)
+
+
+def _name_groups(machines: dict[str, MachineShare], pairs: Sequence[PairRate]) -> SlowLink | None:
+    """Name the link between groups of machines, and suggest that they be sites."""
+    slow = [pair for pair in pairs if pair.is_slow]
+    groups = find_groups(
+        [(pair.sender, pair.server) for pair in slow],
+        [(pair.sender, pair.server) for pair in pairs if not pair.is_slow],
+    )
+    # A site saves bytes only if it has several machines that train.
+    if not any(sum(not machines[each].is_spare for each in group) > 1 for group in groups):
+        return None
+    numbers = {machine: number for number, group in enumerate(groups) for machine in group}
+    across = [pair for pair in slow if numbers.get(pair.sender) != numbers.get(pair.server)]
+    rate = max(pair.rate for pair in across)  # the others have shared the link while measured
+    hosts = tuple(sorted(tuple(sorted(machines[m].host for m in group)) for group in groups))
+    names = [format_hosts(group) for group in hosts[:MAX_GROUPS]]
+    if len(hosts) > MAX_GROUPS:
+        names.append(f"{len(hosts) - MAX_GROUPS} more")
+    if len(hosts) == 2:
+        text = f"the link between {names[0]} and {names[1]} carries {format_rate(rate)}"
+        how = f"pass --site a on {names[0]} and --site b on {names[1]}"
+    else:
+        text = f"the links between {len(hosts)} groups of machines carry up to {format_rate(rate)}"
+        how = f"pass a different --site NAME on each of {'; '.join(names)}"
+    hint = f"{how}, so that only one copy of the gradients leaves each group"
+    return SlowLink(text, rate, groups=hosts, hint=hint)
+
+
+def _name_pair(machines: dict[str, MachineShare], pairs: Iterable[PairRate]) -> SlowLink | None:
+    """Name the slowest of the pairs that neither a machine nor a group explains."""
+    slow = [pair for pair in pairs if pair.is_slow and pair.rate]
+    if not slow:
+        return None
+    slowest = min(slow, key=lambda pair: pair.rate)
+    first, second = sorted(machines[each].host for each in (slowest.sender, slowest.server))
+    text = f"the link between {first} and {second} carries {format_rate(slowest.rate)}"
+    return SlowLink(text, slowest.rate)
