@@ -14,6 +14,7 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +36,7 @@ from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.torchrun import agent, job_name, sites
 from gradsum.deploy.torchrun.keeper import Keeper
+from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.deploy.torchrun.waiting import choose_waiting
 from gradsum.errors import GradsumError
@@ -115,6 +117,7 @@ class _LocalMachine:
         self._choice: network.Choice | None = None
         self._launchers: set[str] = set()  # of the round that has made that choice
         self._other_ranks: set[int] = set()  # for which this machine keeps its daemons
+        self._readers: set[str] = set()  # other hosts that ask this machine's coordinator
 
     @property
     def keeper(self) -> Keeper | None:
@@ -189,6 +192,7 @@ class _LocalMachine:
         first = sum(each.workers for each in machines[: meeting.rank])
         others = {*range(first), *range(first + own.workers, workers)}
         self._other_ranks = set() if host is None else others  # None: it serves other jobs too
+        self._readers = {each.host for each in machines if host == meeting.rank} - {own.host}
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
         self._coordinator = address
@@ -303,6 +307,9 @@ class _LocalMachine:
             return
         try:
             status = self._wait_for_others(has_finished)
+            if has_finished and status is not None and self._readers:
+                fetch = partial(fetch_status, self._settings, self._coordinator)
+                wait_for_readers(fetch, self._readers)
         finally:
             self._keeper.close()
         self._keeper.check()
