@@ -10,6 +10,7 @@ Pair = tuple[str, str]
 Votes = Mapping[str, Mapping[str, int]]  # for two machines, 1 if they are fast and -1 if slow
 
 AGREEMENT: Final = 0.75  # fraction of the measured pairs that must fit, in and between groups
+MIN_PAIRS: Final = 2  # that must be slow between a group and the rest
 MAX_PASSES: Final = 10
 
 
@@ -84,4 +85,6 @@ def _stands_apart(group: Collection[str], votes: Votes) -> bool:
                 inside.append(vote > 0)
             else:
                 outside.append(vote < 0)
+    if sum(outside) < MIN_PAIRS:
+        return False
     return all(fits and sum(fits) >= AGREEMENT * len(fits) for fits in (inside, outside))

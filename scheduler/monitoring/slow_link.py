@@ -11,6 +11,9 @@ from gradsum.scheduler.monitoring.machine_groups import find_groups
 from gradsum.scheduler.transfer.link_report import LINK, LinkReport, MachineShare, PairRate
 
 MAX_GROUPS: Final = 4  # groups that a sentence lists
+# A busy machine lowers a probe too. These are the fractions of the usual rate that count as slow:
+SLOW_BETWEEN_GROUPS: Final = 0.6
+SLOW_ALONE: Final = 0.4
 
 
 class SlowLink(NamedTuple):
@@ -39,12 +42,14 @@ def find_slow_link(report: LinkReport) -> SlowLink | None:
     pairs = [pair for pair in report.pairs if pair.sender in others and pair.server in others]
     if any(each.site for each in used):
         between = _name_sites(used, report.pairs)
-    elif groups := _name_groups(others, pairs):
+    elif groups := _name_groups(others, pairs, report.usual_rate):
         return groups  # many copies of the gradients cross this link, so it outweighs a machine's
     else:
         between = None
     found = [link for link in (between, _name_machine(used, report.usual_rate)) if link]
-    return min(found, key=lambda link: link.rate) if found else _name_pair(others, pairs)
+    if found:
+        return min(found, key=lambda link: link.rate)
+    return _name_pair(others, pairs, report.usual_rate)
 
 
 def describe_equal_links(report: LinkReport) -> str:
@@ -95,12 +100,14 @@ def _name_sites(used: Sequence[MachineShare], pairs: Iterable[PairRate]) -> Slow
     return SlowLink(text, slowest.site_rate)
 
 
-def _name_groups(machines: dict[str, MachineShare], pairs: Sequence[PairRate]) -> SlowLink | None:
+def _name_groups(
+    machines: dict[str, MachineShare], pairs: Sequence[PairRate], usual_rate: float
+) -> SlowLink | None:
     """Name the link between groups of machines, and suggest that they be sites."""
-    slow = [pair for pair in pairs if pair.is_slow]
+    slow = {pair for pair in pairs if pair.rate < SLOW_BETWEEN_GROUPS * usual_rate}
     groups = find_groups(
         [(pair.sender, pair.server) for pair in slow],
-        [(pair.sender, pair.server) for pair in pairs if not pair.is_slow],
+        [(pair.sender, pair.server) for pair in pairs if pair not in slow],
     )
     # A site saves bytes only if it has several machines that train.
     if not any(sum(not machines[each].is_spare for each in group) > 1 for group in groups):
@@ -122,9 +129,11 @@ def _name_groups(machines: dict[str, MachineShare], pairs: Sequence[PairRate]) -
     return SlowLink(text, rate, groups=hosts, hint=hint)
 
 
-def _name_pair(machines: dict[str, MachineShare], pairs: Iterable[PairRate]) -> SlowLink | None:
+def _name_pair(
+    machines: dict[str, MachineShare], pairs: Iterable[PairRate], usual_rate: float
+) -> SlowLink | None:
     """Name the slowest of the pairs that neither a machine nor a group explains."""
-    slow = [pair for pair in pairs if pair.is_slow and pair.rate]
+    slow = [pair for pair in pairs if 0 < pair.rate < SLOW_ALONE * usual_rate]
     if not slow:
         return None
     slowest = min(slow, key=lambda pair: pair.rate)

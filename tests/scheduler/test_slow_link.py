@@ -117,6 +117,13 @@ def test_two_groups_get_a_hint_whatever_a_slow_spare_does() -> None:
     assert found.hint.startswith("pass --site a on host[1-3] and --site b on host[4-6], so that")
 
 
+def test_probes_that_load_has_lowered_name_no_link() -> None:
+    links = report(equal(6), is_across)
+    lowered = tuple(pair._replace(rate=max(pair.rate, 500 * MBIT)) for pair in links.pairs)
+    assert find_slow_link(links._replace(pairs=lowered)) is None
+    assert find_groups([("b", "c")], [("a", "b"), ("c", "d")]) == []
+
+
 def test_three_groups_get_a_hint() -> None:
     found = find_slow_link(report(equal(6), lambda a, b: int(a[-1]) % 3 != int(b[-1]) % 3))
     assert found is not None and "each of host[1,4]; host[2,5]; host[3,6]," in found.hint
