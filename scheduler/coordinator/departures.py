@@ -7,6 +7,7 @@
 - A draining server is released once no plan gives it slices, which is not an eviction. If no fence
   can relieve it, it counts as lost at once, unless the service is about to assign a successor.
 - If a relay is lost, its workers wait for a replacement until a timeout (L4), unless it stood by.
+  In a site, another shard takes over if the relay's machine is lost too, or after the timeout (L8).
 - The ranks of a node are lost together (E11).
 - Before the job starts, losing a member only frees its rank or index.
 """
@@ -57,6 +58,8 @@ class Departures:
         job = phases.job
         if job is None or phases.phase is not JobPhase.RUNNING:
             return
+        if job.plans.reassign_lost_shards(now):
+            phases.propose(job, now)
         if phases.plan_acknowledged or job.plans.awaiting_server:
             self._evict_workers_without_relay(job, now)
 
@@ -177,6 +180,7 @@ class Departures:
                 for worker in list_node(members, members.workers[rank])
             )
             for rank in ranks & members.ranks(*PARTICIPATING)
+            if members.workers[rank].machine == relay.machine
         )
 
     def _lose_relay(self, job: RunningJob, text: str, now: float, *, awaited: bool) -> None:
@@ -184,6 +188,8 @@ class Departures:
         lost = job.plans.lost_relays
         if lost.detect_losses(job.plans.proposal or job.plans.current, now) and awaited:
             self._outbox.workers(lost.waiting(text))
+        if job.plans.reassign_lost_shards(now):
+            self._phases.propose(job, now)
         self._phases.activate_plan(self._phases.rollout.complete())
 
     def _evict_workers_without_relay(self, job: RunningJob, now: float) -> None:
@@ -227,4 +233,5 @@ class Departures:
         for worker in workers:
             self._outbox.log("info", f"the job {verb} without {worker.name}, with {left} left")
             job.evict(worker.rank)
+        job.plans.reassign_lost_shards(now)
         self._phases.propose(job, now)
