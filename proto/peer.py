@@ -51,6 +51,8 @@ class Reset(NamedTuple):
 class Ping(NamedTuple):
     """A keepalive that a worker sends once per heartbeat interval and the server echoes."""
 
+    onward: float = 0.0  # in a relay's echo, the round trip to its farthest server in seconds
+
 
 class Credit(NamedTuple):
     """Flow-control credit, sent in either direction when no data frame can carry it (F1, F2)."""

@@ -88,8 +88,11 @@ class AutoReplan:
             return
         slices, known = self._slices, self._members.servers
         servers = [known[it.number] for it in plan.servers if it.weight and it.number in known]
-        nbytes, machines = self._table.nbytes, [sender.machine for sender in senders]
-        size = slices.propose_size(senders, servers, plan.slice_bytes, nbytes, now, machines)
+        nbytes, has_sites = self._table.nbytes, any(shard.machine for shard in plan.machines)
+        places = [sender.site if has_sites else sender.machine for sender in senders]
+        size = slices.propose_size(
+            senders, servers, plan.slice_bytes, nbytes, now, places, has_sites
+        )
         if size is not None:
             self._outbox.log(
                 "info",

@@ -22,6 +22,7 @@ from gradsum.scheduler.transfer.slice_size import (
     HYSTERESIS,
     LARGEST,
     START,
+    compute_site_slice_size,
     compute_slice_size,
     is_similar,
     round_slice_size,
@@ -88,10 +89,12 @@ class SliceController:
         nbytes: int,
         now: float,
         machines: Sequence[str] = (),
+        has_sites: bool = False,
     ) -> int | None:
         """Return a better slice size than ``current``, or None. The tensors have ``nbytes``.
 
-        ``machines`` has the machine of each sender. By default, no two of them share one.
+        ``machines`` has the machine of each sender. By default, no two of them share one. With
+        ``has_sites``, it has their sites.
         """
         is_sustained = any(sender.uplink for sender in senders)
         rates = [sender.uplink if is_sustained else sender.send_rate for sender in senders]
@@ -114,6 +117,12 @@ class SliceController:
             bursts=not is_sustained,
             ratio=ratio,
         )
+        if has_sites:
+            count, busy = len(set(machines)), self._was_busy
+            between_sites = compute_site_slice_size(
+                self.rate, count, nbytes, busy=busy, bursts=not is_sustained, ratio=ratio
+            )
+            size = max(size, between_sites)
         if is_sustained:  # the rate of short bursts counts only until then
             size = self._remember_size(size, now)
             size = self._limit_size(size, current, size * ratio / rate, now)

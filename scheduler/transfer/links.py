@@ -15,7 +15,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.condensing import NOTHING, condense
 from gradsum.proto.data import GIVEN, Frame, Grant
-from gradsum.scheduler.transfer.bandwidth import Uplink
+from gradsum.scheduler.transfer.bandwidth import MAX_TIMEOUT, Uplink
 from gradsum.scheduler.transfer.batching import (
     BATCH_FRAMES,
     BATCH_SECONDS,
@@ -93,6 +93,8 @@ class Links(Generic[T]):
         """Whether any peer is reached over TCP. Shared memory alone needs no window."""
         self.is_clocked = False
         """Whether this process keeps a window of unanswered pushes (F7)."""
+        self.onward_trip: float | None = None
+        """If the peers are relays, the round trip to their servers, which a sum takes as well."""
         self.due = math.inf
         """When ``transmit`` and ``drain`` are due, as of the last ``drain``."""
         self.batch = NO_BATCH
@@ -147,6 +149,8 @@ class Links(Generic[T]):
         uplink.cycle = DEPTH * slice_bytes * len(shares)
         delay = uplink.latency + batcher.gil_wait
         window = compute_window(slice_bytes, len(shares), rate, delay)
+        if self.onward_trip is not None:
+            window += compute_window(slice_bytes, len(shares), rate, self.onward_trip)
         self.queue.patience = OVERDUE + window / rate
         self.queue.bound = self._schedule.bound(window if self.is_clocked else None, slice_bytes)
         part = window / ratio / (sum(shares) or 1)  # credit counts memory
@@ -235,6 +239,12 @@ class Links(Generic[T]):
         if seconds < link.latency:
             link.latency = seconds
             self._update_latency()
+
+    def record_onward_trip(self, seconds: float) -> None:
+        """Record a relay's round trip to its farthest server. Only the longest counts."""
+        if self.onward_trip is not None and self.onward_trip < seconds < MAX_TIMEOUT:
+            self.onward_trip = seconds
+            self._fit_windows()
 
     def _update_latency(self) -> None:
         known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)

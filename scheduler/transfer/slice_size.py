@@ -18,6 +18,7 @@ BUSY: Final = 0.95  # load from which processors, and not links, limit a machine
 SATURATED: Final = 0.85  # fraction of the transfers' time from which a thread is busy
 BUSY_FACTOR: Final = 4  # by which a slice may then take longer
 BURST_FACTOR: Final = 2  # the same if the rate is that of short bursts, which understates a link
+SITE_FACTOR: Final = 2  # the same in a site, where a slice costs CPU time on two networks
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
 
 SMALLEST: Final = 16 << 10
@@ -61,6 +62,14 @@ def compute_slice_size(
     # At this size, the time for one slice's copies equals the CPU time for all slices of a step.
     balanced = factor * math.sqrt(SLICE_SECONDS * nbytes * ratio * link / copies)
     return max(min(min(size, balanced) / ratio, LARGEST), SMALLEST)
+
+
+def compute_site_slice_size(
+    uplink: float, sites: int, nbytes: float, *, busy: bool, bursts: bool, ratio: float
+) -> float:
+    """Return the same for a job with sites, from each of which one copy leaves at ``uplink``."""
+    size = compute_slice_size(uplink, sites, nbytes, busy=busy, bursts=bursts, ratio=ratio)
+    return min(SITE_FACTOR * size, LARGEST)
 
 
 def round_slice_size(nbytes: float) -> int:
