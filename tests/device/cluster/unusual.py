@@ -13,7 +13,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
@@ -21,42 +20,11 @@ import gradsum
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.compat.autograd import call_after_backward
 from tests.device import simulator
+from tests.device.cluster.blocks import WIDTH, Blocks, compare_step, compute_loss, draw, shard
+from tests.device.cluster.hooks import hooks
 from tests.device.simulator import nccl
 
-WIDTH = 37  # no number of GPUs divides a bucket
 DDP = partial(DistributedDataParallel, bucket_cap_mb=0.004)
-
-
-class Blocks(nn.Module):
-    def __init__(self, call=lambda blocks, x: blocks(x), dtype=torch.float32):
-        super().__init__()
-        torch.manual_seed(0)
-        self.blocks = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, dtype=dtype) for _ in range(4)))
-        self.call = call
-
-    def forward(self, x):
-        return self.call(self.blocks, x.to(self.blocks[0].weight.dtype))
-
-
-def draw(step, rank):
-    return torch.randn(3, WIDTH, generator=torch.Generator().manual_seed(100 * step + rank))
-
-
-def compute_loss(output):
-    return output.abs().square().mean()
-
-
-def compare_step(reference, wrapped, step, ranks=None):
-    """Run one backward pass, and compare its gradients with the mean over ``ranks``."""
-    reference.zero_grad(), wrapped.zero_grad()
-    for rank in range(dist.get_world_size()) if ranks is None else ranks:
-        (compute_loss(reference(draw(step, rank))) / dist.get_world_size()).backward()
-    compute_loss(wrapped(draw(step, dist.get_rank()).cuda())).backward()
-    for found, wanted in zip(wrapped.parameters(), reference.parameters(), strict=True):
-        assert (found.grad is None) == (wanted.grad is None)
-        if found.grad is not None:
-            grad = found.grad.full_tensor() if hasattr(found.grad, "placements") else found.grad
-            torch.testing.assert_close(grad.to_dense().cpu(), wanted.grad.to_dense())
 
 
 def count_scatters():
@@ -222,15 +190,6 @@ def models_that_come_and_go():
     assert len(used) == 1, used
 
 
-def shard(model):
-    size = torch.cuda.device_count()
-    shape, names = (dist.get_world_size() // size, size), ("copies", "shards")
-    mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
-    for module in *model.blocks, model:
-        fully_shard(module, mesh=mesh)
-    return model
-
-
 def hsdp_that_changes_its_habits():
     """Each change comes after passes whose waits were deferred."""
     is_repeated = []
@@ -268,6 +227,17 @@ def hsdp_with_a_callback_that_scales_the_gradients():
     compare_step(reference, model, 2)
 
 
+def a_few_trained_parameters():
+    """Adapters beside frozen weights, as with LoRA, under each front end."""
+    reference = Blocks()
+    reference.requires_grad_(False)
+    for block in reference.blocks[1:]:
+        block.adapter = nn.Sequential(nn.Linear(WIDTH, 2, False), nn.Linear(2, WIDTH, False))
+        block.register_forward_hook(lambda block, inputs, output: output + block.adapter(*inputs))
+    for wrap in DDP, attached, shard:
+        check(reference, wrap)
+
+
 def the_join_of_gradsum(wrap):
     """Ranks join in the order 1, 0, 3, 2, so machines lack one rank, or all. Ends the job."""
     reference, size = Blocks(), dist.get_world_size()
@@ -284,6 +254,7 @@ def unusual(place, last):
     cases = [partial(case, wrap) for case in WRAPPED for wrap in wrappers.values()]
     cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
     cases += [hsdp_that_changes_its_habits, hsdp_with_a_callback_that_scales_the_gradients]
+    cases += [partial(hooks, place), a_few_trained_parameters]
     cases += [models_that_come_and_go, a_communication_hook]
     for case in *cases, partial(the_join_of_gradsum, wrappers[last]):
         print(case, flush=True)

@@ -76,7 +76,7 @@ class ModelCalls:
         self._series: dict[bool, GpuSums | ChunkedSums] = {}  # by whether it serves FSDP2
         self._order = Order.FIXED
         self._uncollected: list[Series] = []
-        self._shards = DeferredShards("do not change gradients before backward() has returned")
+        self._shards = DeferredShards("choose FSDP's settings before the first backward pass")
 
     def begin_forward(self, ddp: Any) -> None:
         """Record the buckets that a DDP model will sum after this forward pass."""
