@@ -14,7 +14,23 @@ pytestmark = pytest.mark.timeout(1200)
 )
 def test_gradients_equal_those_of_one_process(tmp_path, gpus, last):
     job = run_job(tmp_path / "job", "run", gpus, [f"unusual-ddp-{last}"], 300.0 * gpus)
-    assert {rank["cases"] for rank in job.read(f"unusual-ddp-{last}")} == {27}
+    assert {rank["cases"] for rank in job.read(f"unusual-ddp-{last}")} == {29}
+    assert job.exit_codes == [0, 0], job.log[-8000:]
+
+
+@pytest.mark.parametrize(
+    "kinds",
+    [["relay"], pytest.param(["gloo", "cpu", "relay"], marks=pytest.mark.long)],
+    ids="-".join,
+)
+def test_a_node_that_cannot_sum_on_its_gpus_joins_those_that_do(tmp_path, kinds):
+    case = "-".join(["unlike-ddp", *kinds])
+    job = run_job(tmp_path / "job", "nodes-often", 2, [case])
+    ranks = job.read(case)
+    assert [mean for mean, _ in ranks[0]["means"]] == [2.5, *[1.5, 2.5] * len(kinds)]
+    assert ranks[3]["means"] == [[2.5, 3]]
+    assert all(rank["weights"] == ranks[0]["weights"] for rank in ranks)
+    assert job.log.count("node 1 sums on its host with Gloo") == len(kinds)
     assert job.exit_codes == [0, 0], job.log[-8000:]
 
 

@@ -31,6 +31,7 @@ LAUNCHERS = {
     "attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",
     "nodes": "launch --serve --min-workers {gpus} -- {python} -m",
     "nodes-again": "launch --serve --min-workers {gpus} --max-restarts 1 -- {python} -m",
+    "nodes-often": "launch --serve --min-workers {gpus} --max-restarts 3 -- {python} -m",
 }
 
 

@@ -17,7 +17,7 @@ import torch._dynamo
 import torch.cuda.nccl
 import torch.distributed as dist
 
-from tests.device.cluster import cases, unusual
+from tests.device.cluster import cases, unlike_nodes, unusual
 from tests.device.cluster.models import Place
 from tests.device.simulator import costs, nccl
 
@@ -28,9 +28,7 @@ def main(launcher, *names):
     rank, device = int(os.environ["RANK"]), torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
     if launcher.startswith("nodes"):
-        import gradsum.torch
-
-        gradsum.torch.init_node_group("nccl")
+        unlike_nodes.init_node(names)
     elif launcher == "attach":  # with a device, torch would split NCCL, which is not simulated
         dist.init_process_group("nccl")
     else:
@@ -42,7 +40,7 @@ def main(launcher, *names):
         attaches = launcher in ("attach", "nodes") and not name.startswith("stock-")
         gc.collect()
         start = time.process_time()
-        run = getattr(cases, function, None) or getattr(unusual, function)
+        run = (vars(unlike_nodes) | vars(unusual) | vars(cases))[function]
         result = run(Place(name, rank, wrapper, attaches), *variant)
         torch.cuda.synchronize()
         result["faults"] = dict(simulator.faults)

@@ -186,15 +186,17 @@ def _sum_on_gpus(
     device: torch.device,
     route: str,
     store: Store | None = None,
+    *,
+    uses_gloo: bool = False,
 ) -> GpuSums:
     is_spread = len(machines.rows) > 1
     if is_spread:
         request_direct_route(client)
-    if client.session.rank == 0 and not client.turn("note on GPU sums"):
+    if client.session.rank == 0 and not uses_gloo and not client.turn("note on GPU sums"):
         rest = "each sends its part to the servers" if is_spread else "they need no server"
         log.info("the %d GPUs of a machine sum with NCCL first; %s", len(machines.here), rest)
     attendance = Attendance(client, name, machines, policy)
-    return GpuSums(client, machines, device, store, route, attendance)
+    return GpuSums(client, machines, device, store, route, attendance, uses_gloo=uses_gloo)
 
 
 def choose_node_series(
@@ -203,7 +205,7 @@ def choose_node_series(
     """Return the series of a model on nodes, or None on CPUs or alone. Collective.
 
     The ranks of a node that ``is_sharded`` send different tensors. Unless the gradients are all
-    dense, they are sent whole.
+    dense, they are sent whole. A node that joins sends what the others do, whatever its devices.
     """
     if client.session.alone or not _agree(client, f"{name} is on devices", has_streams(device)):
         return None
@@ -220,14 +222,14 @@ def choose_node_series(
     if is_sharded:
         request_direct_route(client)
         return ChunkedSums(client, route)
-    if not is_able:
-        raise MismatchError(
-            f"node {node.number} cannot join: the job's nodes sum on their GPUs first, which needs "
-            "NCCL, a GPU for each worker, and GRADSUM_LOCAL=auto",
-            peer=f"node {node.number}",
-            hint="start this node like the others, or the job with GRADSUM_LOCAL=relay",
+    if not is_able and node.local_rank == 0:
+        log.warning(
+            "node %d sums on its host with Gloo, which may slow the job: the other nodes sum on "
+            "their GPUs, which needs NCCL, a GPU for each worker, and GRADSUM_LOCAL=auto",
+            node.number,
         )
-    return _sum_on_gpus(client, name, list_nodes(node, name), Policy(), device, route)
+    machines = list_nodes(node, name)
+    return _sum_on_gpus(client, name, machines, Policy(), device, route, uses_gloo=not is_able)
 
 
 def _open_node_store(name: str) -> Store:

@@ -10,7 +10,8 @@ groups. On GPUs all calls therefore need one order (``ordered``), and one proces
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -130,28 +131,42 @@ class Collectives(Resource):
         return work  # type: ignore[no-any-return]
 
     def reduce_in_place(self, flat: torch.Tensor) -> None:
-        """Reduce-scatter a GPU tensor of any length, and make the current stream wait for that.
+        """Reduce-scatter a tensor of any length, and make the current stream wait for that.
 
-        The elements behind the equal shards are summed on all ranks.
+        The elements behind the equal shards are summed on all ranks. Gloo blocks the host.
         """
         even = flat.numel() // self.size * self.size
-        if even:
-            self.reduce(flat[:even]).wait()
-        if even < flat.numel():
-            self._sums.allreduce([flat[even:]]).wait()
+        with self._stage(flat) as values:
+            if even:
+                self.reduce(values[:even]).wait()
+            if even < flat.numel():
+                self._sums.allreduce([values[even:]]).wait()
 
     def gather_in_place(self, flat: torch.Tensor) -> None:
-        """All-gather on GPUs, where the last shard may be longer, and make the current stream wait.
+        """All-gather shards of which the last may be longer, and make the current stream wait.
 
         Without that wait, torch would keep the tensor allocated until this group's next call.
         """
         even = flat.numel() // self.size * self.size
-        if even:
-            get_all_gather(self._results)(flat[:even], self.shard(flat[:even])).wait()
-        if even < flat.numel():
-            options = dist.BroadcastOptions()
-            options.rootRank = self.size - 1
-            self._results.broadcast([flat[even:]], options).wait()
+        with self._stage(flat) as values:
+            if even:
+                get_all_gather(self._results)(values[:even], self.shard(values[:even])).wait()
+            if even < flat.numel():
+                options = dist.BroadcastOptions()
+                options.rootRank = self.size - 1
+                self._results.broadcast([values[even:]], options).wait()
+
+    @contextmanager
+    def _stage(self, flat: torch.Tensor) -> Iterator[torch.Tensor]:
+        """Yield ``flat``, or for Gloo a host copy of a device's tensor, which is written back."""
+        if flat.device.type == self.device.type:
+            yield flat
+            return
+        with torch.inference_mode(False):  # Gloo's threads write to it
+            copy = torch.empty_like(flat, device=self.device).copy_(flat)
+        yield copy
+        with torch.inference_mode():
+            flat.copy_(copy)
 
     def gather(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
         """Start an in-place all-gather of the local ranks' shards."""

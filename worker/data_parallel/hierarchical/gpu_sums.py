@@ -11,13 +11,17 @@ Each rank sends its shard of the machine's sum, so one copy of a tensor crosses 
   those of two_level_sums.py.
 - If a machine lacks ranks (attendance.py), its others skip both levels. They add their tensors to
   the result of the remaining machines in a second sum.
+- A node that joins such a job without NCCL sends the same shards, but sums them with Gloo on the
+  host. Its tensors may be on any device.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -40,7 +44,7 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
 from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import accelerators
-from gradsum.worker.tensors.lanes import Lanes, lanes_of
+from gradsum.worker.tensors.lanes import lanes_of
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 if TYPE_CHECKING:
@@ -70,13 +74,13 @@ class _GpuSum(SumInFlight):
     ) -> None:
         super().__init__(session, spec.name, flat, length, None, average, priority, 0)
         self.spec = spec
-        self.start: Ready | None = None  # the last event before the shard is read
+        self.start: Ready | None = None  # on a device, the last event before the shard is read
         self.sent: Handle | None = None
         self.divisor = 1.0  # of the shard, once it has arrived
         self.is_launched = False
 
     def is_reduced(self) -> bool:
-        return self.start is not None and self.start.done()
+        return self.is_launched if self.start is None else self.start.done()
 
 
 class GpuSums:
@@ -86,6 +90,7 @@ class GpuSums:
         store: For NCCL's rendezvous. None is torch's default store.
         route: The route of this rank's shards.
         attendance: Counts the ranks of each pass, under ``local=auto``. None for ``local=group``.
+        uses_gloo: Whether this machine's ranks sum on the host instead of with NCCL.
 
     Attributes:
         timeout: Replaces ``stall_timeout``.
@@ -101,6 +106,8 @@ class GpuSums:
         store: Store | None,
         route: str,
         attendance: Attendance | None,
+        *,
+        uses_gloo: bool = False,
     ) -> None:
         self.timeout: float | None = None
         self.order = Order.FIXED
@@ -110,7 +117,8 @@ class GpuSums:
         self._client = client
         self._ranks = ranks
         self._device = device
-        self._lanes = cast(Lanes, lanes_of(device))
+        self._lanes = lanes_of(device)
+        self._uses_gloo = uses_gloo
         self._store = store
         self._machine: Collectives | None = None
         self._shards = ChunkedSums(client, route)
@@ -122,7 +130,20 @@ class GpuSums:
     @cached_property
     def _stream(self) -> Any:
         """The stream that waits for NCCL. On a lane its calls would delay the copies."""
-        return torch.cuda.Stream(self._device)
+        return accelerators.get_module(self._device.type).Stream(self._device)
+
+    @contextmanager
+    def _follow(self, pending: _GpuSum) -> Iterator[None]:
+        """Run on that stream, behind the last event of a sum, if the device has streams."""
+        if self._lanes is None or pending.start is None:
+            yield
+            return
+        with accelerators.use_stream(self._stream):
+            self._lanes.wait_event(pending.start, pending.flat)
+            yield
+
+    def _record_event(self) -> Ready | None:
+        return None if self._lanes is None else self._lanes.record_event()
 
     @property
     def _limit(self) -> float:
@@ -131,7 +152,8 @@ class GpuSums:
     def connect(self) -> Collectives:
         """Connect this machine's ranks, unless they are. All of them must be present."""
         if self._machine is None:
-            where = self._ranks, self._device, self._store
+            device = torch.device("cpu") if self._uses_gloo else self._device
+            where = self._ranks, device, self._store
             self._machine = lease_communicator(self._client, *where, self)
         return self._machine
 
@@ -173,14 +195,15 @@ class GpuSums:
         session.check()
         if self._failure is not None:
             raise self._failure.renew()
-        self._lanes.require_no_capture(spec.name)
+        if self._lanes is not None:
+            self._lanes.require_no_capture(spec.name)
         flat, padded = flatten(tensor), self._pad_spec(spec)
         if padded is not spec:
             flat = torch.cat([flat, flat.new_zeros(padded.elements - spec.elements)])
         pending = _GpuSum(session, padded, flat, spec.elements, average, priority)
         if pending.flat.data_ptr() != tensor.data_ptr():
             pending.target = tensor
-        pending.start = self._lanes.record_event()
+        pending.start = self._record_event()
         self._begun.append(pending)
         try:
             if self._may_launch():
@@ -194,7 +217,8 @@ class GpuSums:
 
     def _may_launch(self) -> bool:
         """Return whether a sum may wait for this machine's ranks and launch NCCL calls at once."""
-        if self.order is Order.FIXED_IF_ALONE:  # the first pass shows whether it is alone
+        # The first pass shows whether it is alone. Gloo would block beside calls that nobody sees.
+        if self.order is Order.FIXED_IF_ALONE and not self._uses_gloo:
             return self._has_collected and not backward_calls.were_made
         return self.order is Order.FIXED
 
@@ -203,24 +227,23 @@ class GpuSums:
         if is_first and self._attendance is not None:
             self._is_whole = self._attendance.begin_pass(self._limit)
         if self._is_whole:
-            self._reduce_and_push(pending, cast(Ready, pending.start))
+            self._reduce_and_push(pending)
         elif shard := self._describe_shard(pending.spec):
             pending.sent = self._shards.skip_sum(shard, pending.priority)
 
-    def _reduce_and_push(self, pending: _GpuSum, start: Ready) -> None:
+    def _reduce_and_push(self, pending: _GpuSum) -> None:
         machine = self.connect()
         flat, size, shard = pending.flat, machine.size, self._describe_shard(pending.spec)
         is_group, is_half = self._attendance is None, pending.spec.wire in HALVES
         exponent = (size - 1).bit_length() if is_half and (is_group or pending.average) else 0
         pending.divisor = (size if pending.average else 1) / 2.0**exponent
-        with accelerators.use_stream(self._stream):
-            self._lanes.wait_event(start, flat)
+        with self._follow(pending):
             with torch.inference_mode():
                 if is_group and is_half:
                     self._reduce_widened(machine, pending, exponent)
                 else:
                     machine.reduce_in_place(flat.mul_(2.0**-exponent) if exponent else flat)
-            pending.start = self._lanes.record_event()
+            pending.start = self._record_event()
             if shard is None:
                 return
             through = None
@@ -269,9 +292,9 @@ class GpuSums:
             gaps = None if self._attendance is None else self._attendance.end_pass(self._limit)
             for pending in begun:
                 self._wait_for_shard(pending)
-                devices: list[Any] = [self._device]
+                devices: list[Any] = [] if self._lanes is None else [self._device]
                 result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
-                with accelerators.use_stream(self._stream):
+                with self._follow(pending):
                     self._finish_shard(pending)
                     if gaps is not None:
                         self._fill_gaps(pending, gaps)
@@ -295,7 +318,6 @@ class GpuSums:
             raise
 
     def _finish_shard(self, pending: _GpuSum) -> None:
-        self._lanes.wait_event(cast(Ready, pending.start), pending.flat)
         if pending.shard is not None:
             pending.shard.finish()
         with torch.inference_mode():
