@@ -43,15 +43,14 @@ from gradsum.worker.data_parallel.ddp.parameter_units import name_bucket
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.choice import (
-    choose_group_series,
+    choose_local_series,
     choose_series,
     exchange_seats,
     has_nccl,
     judge_order,
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
-from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
-from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum, sums_by_machine
+from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
 from gradsum.worker.features.conflicts import (
     NODES,
     SKIPPED_BUCKETS,
@@ -97,19 +96,16 @@ class BucketSums:
         self._has_nccl = has_nccl(model.process_group)
         is_plain = not compressor.coding and compressor.wire is None
         self._can_capture = self._has_nccl and is_plain and not sparse_gradients
-        machine = None if is_plain else sums_by_machine(client, device)
-        self._machine: Series | None = machine
+        self._machine: Series | None = choose_local_series(client, device, is_plain=is_plain)
         self._is_auto = False
-        if is_plain and (ranks := group_by_machine(client, device)) is not None:
-            self._machine = choose_group_series(client, ranks, device)
-        elif is_plain and self._has_nccl and client.session.size > 1:
+        if is_plain and self._machine is None and self._has_nccl and client.session.size > 1:
             seats, is_dense = exchange_seats(client, device), not sparse_gradients
             series = choose_series(client, self._group, (), seats, device, may_reduce=is_dense)
             self._machine = series
             if isinstance(series, GpuSums):
                 self._is_auto, series.order = True, judge_order(model)
         self._coded = (
-            CodedBuckets(client, model, compressor, machine, self._group, self._names)
+            CodedBuckets(client, model, compressor, self._machine, self._group, self._names)
             if compressor.coding
             else None
         )

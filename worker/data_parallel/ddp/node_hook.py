@@ -36,17 +36,15 @@ from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.ddp.unused_gradients import UnusedGradients
 from gradsum.worker.data_parallel.hierarchical.choice import (
-    choose_group_series,
+    choose_local_series,
     choose_node_series,
     judge_order,
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
-from gradsum.worker.data_parallel.hierarchical.ranks import group_by_machine
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     Prepare,
     begin_sum,
     register_sums,
-    sums_by_machine,
 )
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.outcomes import OutcomeCheck
@@ -88,10 +86,7 @@ class NodeSums:
         node_models.require_node_group(node, model.process_group, trained[0].device)
         device = trained[0].device
         is_plain = not compressor.coding and compressor.wire is None
-        machine = None if is_plain else sums_by_machine(client, device)
-        self._machine: Series | None = machine
-        if is_plain and (ranks := group_by_machine(client, device)) is not None:
-            self._machine = choose_group_series(client, ranks, device)
+        self._machine: Series | None = choose_local_series(client, device, is_plain=is_plain)
         options = model.find_unused_parameters, self._is_static, sparse_gradients
         node_models.require_same_model(
             client,
@@ -119,7 +114,7 @@ class NodeSums:
         named = [(plain_name(name), p) for name, p in model.module.named_parameters()]
         self._outcomes = OutcomeCheck(client, group, model, named.copy)
         self._coded = (
-            CodedBuckets(client, model, compressor, machine, group, self._names)
+            CodedBuckets(client, model, compressor, self._machine, group, self._names)
             if compressor.coding
             else None
         )

@@ -25,7 +25,11 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import is_auto, request_direct_route
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
-from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, list_nodes
+from gradsum.worker.data_parallel.hierarchical.ranks import (
+    MachineRanks,
+    group_by_machine,
+    list_nodes,
+)
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     TwoLevelSums,
     sums_of,
@@ -78,6 +82,21 @@ def choose_group_series(
     sums = GpuSums(client, ranks, device, store, route, None)
     sums.connect()
     return sums
+
+
+def choose_local_series(
+    client: Client, device: torch.device, *, is_plain: bool
+) -> GpuSums | TwoLevelSums | None:
+    """Return the series of a DDP model with ``local=group``, or else None. Collective.
+
+    Unless it ``is_plain``, its gradients are compressed or cast, which only TwoLevelSums can do.
+    """
+    ranks = group_by_machine(client, device)
+    if ranks is None:
+        return None
+    if is_plain:
+        return choose_group_series(client, ranks, device)
+    return sums_of(client, ranks, device)
 
 
 def judge_order(model: DistributedDataParallel) -> Order:
