@@ -25,6 +25,7 @@ from gradsum.proto.plans import (
     PlanAck,
     PlanMessage,
     Replan,
+    ServerInfo,
 )
 
 
@@ -406,6 +407,26 @@ class Pulse(NamedTuple):
     nonce: bytes
 
 
+class Probe(NamedTuple):
+    """Asks a worker to measure its path to a server for ``seconds``, and that server to let it.
+
+    ``token`` admits the probe's connection (F8). Not retried.
+    """
+
+    token: bytes
+    server: ServerInfo
+    seconds: float
+
+
+class Probed(NamedTuple):
+    """A worker's reply to Probe: the bytes/s in each direction, or 0 if the probe has failed."""
+
+    token: bytes
+    rate: float
+    is_busy: bool = False  # the worker's processor may have been the limit
+    is_server_busy: bool = False
+
+
 class TableServerReport(NamedTuple):
     """Announces a table server to the coordinator, with each heartbeat.
 
@@ -500,5 +521,7 @@ CONTROL = _ControlCodec(
         TableServers,
         Restarting,
         ChooseRoute,
+        Probe,
+        Probed,
     )
 )

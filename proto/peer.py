@@ -6,13 +6,16 @@ where the key is that of its tensor or packed buffer.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.codec import Codec, other_protocol, pack, unpack
 from gradsum.proto.data import RELEASE
 from gradsum.proto.handshake import Permit, Terms
 from gradsum.proto.limits import MAX_CONTROL, PROTOCOL
+
+PROBER: Final = -1
+"""The rank in the Attach of a probe (F8), whose token is that of the coordinator's Probe."""
 
 
 class Attach(NamedTuple):

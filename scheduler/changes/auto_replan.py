@@ -1,16 +1,12 @@
-"""Adapts the slice size and the servers' shares to measured bandwidth and CPU load.
+"""Adapts the slice size to measured bandwidth and CPU load.
 
 - Every change is a planned epoch. None is requested while another is pending.
 - The slice size adapts once all ranks can reach a fence and have measured their bandwidth. It is
-  larger in CPU-bound jobs. Shares adapt once every machine's bandwidth is known.
+  larger in CPU-bound jobs.
 - Once the tuner has started, only the tuner changes the slice size.
-- To ignore noise, shares change only if the slowest link would be faster by a factor of MIN_GAIN
-  for MIN_GAIN_SECONDS seconds.
 """
 
 from __future__ import annotations
-
-from typing import Final
 
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.fence import Change, Fences
@@ -21,15 +17,8 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.plan.placement import slowest, weights
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.tuning.tune_record import fingerprint
-
-MIN_GAIN: Final = 1.2  # minimum speedup of the slowest link that justifies a fence
-MIN_GAIN_SECONDS: Final = 5.0  # seconds for which the speedup must persist
-REBALANCE_COOLDOWN: Final = (
-    10.0  # seconds between two changes of shares, so that older measurements fade
-)
 
 
 class AutoReplan:
@@ -51,8 +40,6 @@ class AutoReplan:
         self._table = table
         self._outbox = outbox
         self._slices = SliceController()
-        self._moved = float("-inf")  # when shares were last changed
-        self._since: float | None = None  # since when other shares would be faster
 
     def advance(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
         """Request any worthwhile plan change. ``workers`` are those that are still training."""
@@ -62,8 +49,6 @@ class AutoReplan:
             is_whole = len(workers) == len(plan.members)  # no rank has finished
             if is_whole and (self.tuning is None or not self.tuning.begun):
                 self._reslice(plan, senders, now)
-            if now >= self._moved + REBALANCE_COOLDOWN:
-                self._rebalance(plan, senders, now)
         if self.tuning is not None:
             self._tune(self.tuning, plan, workers, senders, now)
 
@@ -99,41 +84,6 @@ class AutoReplan:
                 f"switching to slices of {size} bytes for links of {slices.rate:.3g} B/s",
             )
             self._fences.request(Change(slice_bytes=size))
-
-    def _rebalance(self, plan: PlanMessage, senders: list[Member], now: float) -> None:
-        """Request that the servers' shares be rebalanced to match their measured bandwidth."""
-        named = [server for server in plan.servers if server.incarnation]
-        if self._fences.busy or any(server.number not in self._members.servers for server in named):
-            return  # shares are set for all servers of the plan, and some are missing
-        servers = [self._members.servers[server.number] for server in named]
-        rates: dict[str, float] = {}
-        for member in (*senders, *servers):
-            rates[member.machine] = max(rates.get(member.machine, 0.0), member.capacity)
-        if not all(rates.values()):
-            return
-        homes = [speaker.machine for speaker in senders]
-        hosts = [server.machine for server in servers]
-        wanted = weights(homes, hosts, rates)
-        given = tuple(server.weight for server in named)
-        before, after = (slowest(homes, hosts, rates, each) for each in (given, wanted))
-        if before <= MIN_GAIN * after:
-            self._since = None
-            return
-        if self._since is None:
-            self._since = now
-        if now >= self._since + MIN_GAIN_SECONDS:
-            names = {member.machine: member.hello.host for member in (*senders, *servers)}
-            each = sorted((names[machine], rate) for machine, rate in rates.items())
-            shown = ", ".join(f"{host} {rate:.3g}" for host, rate in each[:8])
-            self._outbox.log(
-                "info",
-                f"rebalancing servers by bandwidth, B/s: {shown}; the slowest link will "
-                f"need {after / before:.0%} of its current time",
-            )
-            self._moved, self._since = now, None
-            by_number = dict(zip((server.number for server in named), wanted, strict=True))
-            shares = tuple(by_number.get(server.number, 0.0) for server in plan.servers)
-            self._fences.request(Change(weights=shares))
 
     def _tune(
         self,

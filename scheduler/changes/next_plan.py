@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Final
 
 from gradsum.errors import UsageError
@@ -28,6 +28,9 @@ MAX_SLICES: Final = 1 << 20
 """Maximum slices per job. Setting up state for more would take longer than a lease."""
 
 MAX_WAITING: Final = 8  # queued changes, each of which gets a fence of its own
+
+Weigh = Callable[[Sequence[Member], Sequence[Member]], tuple[float, ...]]
+"""Returns the shares of servers, given the workers and those servers."""
 
 
 def server_info(server: Member, weight: float = 0.0) -> ServerInfo:
@@ -83,47 +86,52 @@ def successors(plan: PlanMessage, members: Membership) -> set[int]:
     return usable & members.staying_servers
 
 
-def rebalance_servers(
-    plan: PlanMessage, members: Membership, shares: tuple[float, ...] | None, *, changed: bool
-) -> tuple[ServerInfo, ...]:
-    """Return the server entries and weights for the plan after a fence.
+def weigh_equal_links(workers: Sequence[Member], servers: Sequence[Member]) -> tuple[float, ...]:
+    """Return the servers' optimal shares if all links are equal."""
+    return weights(*locate(workers, servers))
 
-    If the servers or the workers' machines (``changed``) differ from before, the weights are the
-    optimum for equal bandwidth. Otherwise they are the measured ``shares``, if given. Draining
-    servers are left out, unless no other one remains (E1).
+
+def rebalance_servers(
+    plan: PlanMessage, members: Membership, weigh: Weigh | None = None, *, changed: bool = True
+) -> tuple[ServerInfo, ...]:
+    """Return the server entries for the plan after a fence, with the weights that ``weigh`` gives.
+
+    Draining servers are left out, unless no other one remains (E1).
     """
     staying = successors(plan, members)
     new = [info for info in new_servers(plan, members) if info.number in staying]
-    servers = _extended(plan.servers, new)
     alive = sorted(staying or serving(plan, members))
-    if changed or alive != [info.number for info in plan.servers if info.incarnation]:
-        optimum = dict(zip(alive, _optimum(members, alive), strict=True))
-        return tuple(
-            info._replace(weight=optimum[index]) if index in optimum else _empty(index)
-            for index, info in enumerate(servers)
-        )
-    if shares is None or len(shares) != len(servers):  # measured for an earlier plan
-        return servers
-    return tuple(info._replace(weight=share) for info, share in zip(servers, shares, strict=True))
+    servers = [members.servers[index] for index in alive]
+    found = (weigh or weigh_equal_links)(list_participants(members), servers)
+    shares = dict(zip(alive, found, strict=True))
+    return tuple(
+        info._replace(weight=shares[index]) if index in shares else _empty(index)
+        for index, info in enumerate(_extended(plan.servers, new))
+    )
+
+
+def list_participants(members: Membership) -> list[Member]:
+    """Return the workers that take part in the job's sums, in the order of their ranks."""
+    return [m for _, m in sorted(members.workers.items()) if m.state in PARTICIPATING]
 
 
 def machines(members: Membership) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the workers' and the servers' sites or machines, which determine the shares."""
-    workers = [m for _, m in sorted(members.workers.items()) if m.state in PARTICIPATING]
-    return locate(workers, [m for _, m in sorted(members.servers.items())])
+    return locate(list_participants(members), [m for _, m in sorted(members.servers.items())])
 
 
 def locate(
     workers: Sequence[Member], servers: Sequence[Member]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the site or machine of each. A server beside a worker is in that worker's site."""
-    sites = {worker.machine: worker.site for worker in workers}
-    return tuple(m.site for m in workers), tuple(sites.get(m.machine, m.site) for m in servers)
+    """Return the site of each worker and each server, or its machine if it has none.
 
-
-def _optimum(members: Membership, indices: Sequence[int]) -> tuple[float, ...]:
-    workers = [m for _, m in sorted(members.workers.items()) if m.state in PARTICIPATING]
-    return weights(*locate(workers, [members.servers[index] for index in indices]))
+    A server beside a worker is in that worker's site. A site that has all members counts as none.
+    """
+    sites = {server.machine: server.site for server in servers}
+    sites |= {worker.machine: worker.site for worker in workers}
+    if len(set(sites.values())) == 1:
+        sites = {machine: machine for machine in sites}
+    return tuple(sites[m.machine] for m in workers), tuple(sites[m.machine] for m in servers)
 
 
 def _extended(

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.changes.next_plan import locate, server_info
+from gradsum.scheduler.changes.next_plan import Weigh, server_info, weigh_equal_links
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.plan.placement import weights
 from gradsum.scheduler.transfer.slice_size import LARGEST, LOCAL, START
 
 
@@ -35,11 +34,15 @@ def _first_slices(config: Config, members: Membership) -> int:
 
 
 def first_plan(
-    config: Config, coordinator: str, members: Membership, workers: list[Member]
+    config: Config,
+    coordinator: str,
+    members: Membership,
+    workers: list[Member],
+    weigh: Weigh = weigh_equal_links,
 ) -> PlanMessage:
     """Return a job's initial plan, without tensors. ``Rollout.start`` assigns its version."""
     servers = [member for _, member in sorted(members.servers.items())]
-    shares = weights(*locate(workers, servers))
+    shares = weigh(workers, servers)
     return PlanMessage(
         coordinator=coordinator,
         job=members.job or "",

@@ -8,12 +8,21 @@ co-located servers would only slow down the machine they share, so they carry no
 With unequal links of B_h bytes/s each machine gets what its link can carry in the same time T. A
 CPU machine with the share w carries n copies of it: T*B = n*w. A worker's machine carries what it
 pushes to others and n - 1 copies of its own share: T*B = 1 + (n-2)*w. All shares sum to 1.
+
+That closed form assumes a server on every machine, and sums of the size of pushes. ``balance``
+searches for T without these assumptions. With sums s times as large, a CPU machine sends n*w*s,
+and a worker's machine sends 1 - w + (n-1)*w*s and receives (n-1)*w + (1-w)*s.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from math import inf
+from typing import Final
+
+BISECTIONS: Final = 40
+NEGLIGIBLE: Final = 0.02  # a share below this fraction of the largest one is rounded to none
 
 
 def weights(
@@ -44,19 +53,88 @@ def slowest(
     server_hosts: Sequence[str],
     rates: Mapping[str, float],
     parts: Sequence[float],
+    sum_ratio: float = 1.0,
 ) -> float:
     """Return the seconds per gradient byte on the bottleneck link.
 
     ``parts`` are the servers' shares in the order given, and ``rates`` the hosts' link rates in
-    bytes/s.
+    bytes/s. A sum has ``sum_ratio`` times the bytes of a push.
     """
     homes, extras = _machines(worker_hosts, server_hosts)
     carried = dict.fromkeys((*homes, *extras), 0.0)
     for host, part in zip(server_hosts, parts, strict=True):
         carried[host] += part
-    return seconds(
-        [rates[host] for host in homes], [rates[host] for host in extras], list(carried.values())
+    return max(
+        (fixed + slope * part) / rates[host]
+        for host, part in carried.items()
+        for fixed, slope in _list_loads(len(homes), host not in extras, sum_ratio)
     )
+
+
+def balance(
+    homes: Sequence[str],
+    hosts: Sequence[str],
+    rates: Mapping[str, float],
+    sum_ratio: float = 1.0,
+    processors: Mapping[str, float] | None = None,
+) -> dict[str, float]:
+    """Return the shares of ``hosts`` with which the slowest machine finishes first.
+
+    Args:
+        homes: The distinct machines that run workers.
+        hosts: The distinct machines that run servers.
+        rates: The bytes/s of each machine's link, in each direction.
+        sum_ratio: The bytes of a sum, divided by those of a push.
+        processors: The bytes/s of pushes that a machine's servers can sum, where that is a limit.
+    """
+    n, limits, is_home = len(homes), processors or {}, set(homes).__contains__
+    if n == 1 and homes[0] in hosts:  # no byte has to leave the machine
+        return {host: float(host == homes[0]) for host in hosts}
+
+    def find_ranges(time: float) -> list[tuple[float, float]]:
+        """Return the least and the most that each host can sum in that time."""
+        ranges = []
+        for host in hosts:
+            least, most = 0.0, min(time * limits[host] / n, 1.0) if host in limits else 1.0
+            for fixed, slope in _list_loads(n, is_home(host), sum_ratio):
+                room = time * rates[host] - fixed
+                if slope > 0:
+                    most = min(most, room / slope)
+                elif slope < 0:
+                    least = max(least, room / slope)
+                elif room < 0:
+                    most = -1.0
+            ranges.append((least, most))
+        return ranges
+
+    def is_enough(time: float) -> bool:
+        ranges = find_ranges(time)
+        is_valid = all(least <= most for least, most in ranges)
+        return is_valid and sum(r[0] for r in ranges) <= 1 <= sum(r[1] for r in ranges)
+
+    others = set(homes).difference(hosts)
+    low = max((max(sum_ratio, 1.0) / rates[home] for home in others), default=0.0)
+    high = low + 2 * n * max(sum_ratio, 1.0) / min(
+        *(rates[h] for h in hosts), *limits.values(), inf
+    )
+    for _ in range(BISECTIONS):
+        middle = (low + high) / 2
+        low, high = (low, middle) if is_enough(middle) else (middle, high)
+    ranges = find_ranges(high)
+    needed, possible = (sum(each) for each in zip(*ranges, strict=True))
+    part = (1 - needed) / (possible - needed) if possible > needed else 0.0
+    found = [least + part * (most - least) for least, most in ranges]
+    smallest = NEGLIGIBLE * max(found)
+    found = [share if share >= smallest else 0.0 for share in found]
+    total = sum(found)
+    return {host: share / total for host, share in zip(hosts, found, strict=True)}
+
+
+def _list_loads(n: int, is_home: bool, sum_ratio: float) -> tuple[tuple[float, float], ...]:
+    """Return what a machine sends and receives: each without a share, and per unit of share."""
+    if is_home:
+        return (1.0, (n - 1) * sum_ratio - 1), (sum_ratio, n - 1 - sum_ratio)
+    return (0.0, n * sum_ratio), (0.0, n)
 
 
 def compare_with_ring(worker_hosts: Sequence[str], server_hosts: Sequence[str]) -> float:

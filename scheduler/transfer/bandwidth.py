@@ -58,6 +58,8 @@ class Uplink:
         burst: The highest rate of a whole period of sending, which may be too short for samples.
         latency: Round-trip time in seconds of a small message to the farthest receiver.
         cycle: Bytes that may be acknowledged together, and so cannot be divided into samples.
+        total_bytes: All bytes that were measured.
+        total_seconds: The time for which they were in flight.
     """
 
     def __init__(self) -> None:
@@ -65,13 +67,14 @@ class Uplink:
         self._nbytes = 0  # acknowledged since then
         self._rates = _Meter(RATE_SAMPLES)
         self._best = _Meter(CAPACITY_SAMPLES)
-        self.cycle = 0
+        self.cycle = self.total_bytes = 0
+        self.total_seconds = self._counted = 0.0
         self.rate = self.burst = self.latency = 0.0
 
     def departed(self, now: float) -> None:
         """Start a throughput sample if none is running."""
         if self._since is None:
-            self._since, self._nbytes = now, 0
+            self._since, self._nbytes, self._counted = now, 0, now
             self._rates.begin(now)
             self._best.begin(now)
 
@@ -83,6 +86,9 @@ class Uplink:
         if self._since is None or nbytes <= 0:
             return
         self._nbytes += nbytes
+        self.total_bytes += nbytes
+        self.total_seconds += now - self._counted
+        self._counted = now
         self._best.add(nbytes, now, 2 * self.cycle)  # a peak needs longer samples than a median
         is_sampled = self._rates.add(nbytes, now, self.cycle if has_queue else 0)
         if is_sampled and len(self._rates.samples) >= MIN_RATE_SAMPLES:
@@ -105,7 +111,7 @@ class Uplink:
     def capacity(self) -> float:
         """The link's peak rate in bytes/s, or 0 if there are too few samples.
 
-        The median would underestimate it, since slower receivers limit most samples.
+        It is for monitoring. Under the window it is the pace of the job, and not of this link.
         """
         samples = sorted(self._best.samples)
         return (

@@ -175,7 +175,12 @@ class Links(Generic[T]):
 
     def describe(self) -> dict[str, float]:
         """Return the link statistics for a heartbeat."""
-        return self.uplink.describe() | self.queue.describe() | {"ratio": self.savings.ratio}
+        uplink = self.uplink
+        found = uplink.describe() | self.queue.describe() | {"ratio": self.savings.ratio}
+        if uplink.total_bytes and not self._is_server:
+            found["sending_bytes"] = uplink.total_bytes
+            found["sending_seconds"] = round(uplink.total_seconds, 4)
+        return found
 
     # -- connections ---------------------------------------------------------------------------
 

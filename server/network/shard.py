@@ -327,12 +327,15 @@ class Shard:
         report = above.report(now) if above else control.EMPTY_REPORT
         info = self._monitoring.report(self._protocol.welcome, engine, info, report)
         self._protocol.record_activity(self._workers.heard)
+        self._workers.expire_probe(now)
         self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info, report)
         self._coordinator.follow(now)
         self._take_news(now)
 
     def _hear_coordinator(self, now: float) -> None:
         for message in self._coordinator.receive():
+            if type(message) is control.Probe and self._servers is None:
+                self._workers.expect_probe(message.token, now)
             self._protocol.receive(message, self._engine.epoch, len(self._engine.table), now)
             self._take_news(now)
 

@@ -27,9 +27,11 @@ from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.acceptor import Acceptor
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.port_guard import PortGuard
+from gradsum.server.network.echo import Echo
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Attached, Detached, Event, Records
 from gradsum.system import open_files
+from gradsum.system.busy_time import BusyTime
 
 log = logging.getLogger("gradsum.server")
 
@@ -46,6 +48,7 @@ class _Generation:
     channel: Channel
     connections: int
     control_route: bytes
+    step: Callable[[Frame, float], None]  # takes its data frames
     data_routes: dict[int, bytes] = field(default_factory=dict)
     attached: bool = False
     proved_at: float = 0.0  # when this end sent its last proof
@@ -99,6 +102,7 @@ class Workers:
         self._note, self._dump = note, dump
         self._acceptor: Acceptor[_Generation] = Acceptor(data, guard)
         self._limited = RateLimited(log, 5.0)
+        self._echo = Echo(engine.counters, BusyTime().read)
         self._by_rank: dict[int, _Generation] = {}
         self._by_control: dict[bytes, _Generation] = {}
 
@@ -119,7 +123,7 @@ class Workers:
                 self.disconnect(generation.rank, now, error)
                 continue
             for frame in frames:
-                self._step(frame, now)
+                generation.step(frame, now)
 
     def receive_control(self, now: float) -> None:
         """Process a batch of messages from the control port."""
@@ -130,6 +134,8 @@ class Workers:
                 if generation is None:
                     self._accept(route, envelope.records[0], now)
                     continue
+                if generation.rank == peer.PROBER:
+                    raise ProtocolError("a probe has sent a control message")
                 generation.channel.check_sequence(envelope)
                 if len(generation.data_routes) < generation.connections:
                     raise ProtocolError("a control message arrived before the end of the handshake")
@@ -167,11 +173,34 @@ class Workers:
             if not self.control.send(message, None, generation.control_route):
                 self.disconnect(rank, now)
 
+    # -- probes (F8) ---------------------------------------------------------------------------
+
+    def expect_probe(self, token: bytes, now: float) -> None:
+        """Let the holder of ``token`` probe this server, in place of any earlier one."""
+        self.disconnect(peer.PROBER, now)
+        self._echo.expect(token, now)
+
+    def expire_probe(self, now: float) -> None:
+        """Release the connections of a probe whose time is over."""
+        if now >= self._echo.deadline and peer.PROBER in self._by_rank:
+            self.disconnect(peer.PROBER, now)
+
+    def _echo_frame(self, frame: Frame, now: float) -> None:
+        try:
+            self.send_frame(self._echo.answer(frame, now), now)
+        except ProtocolError as error:
+            self.disconnect(peer.PROBER, now, error)
+
+    def _admits(self, attach: peer.Attach, now: float) -> bool:
+        if attach.rank == peer.PROBER:
+            return not attach.home and self._echo.admits(attach.token, now)
+        return self._engine.admits(attach)
+
     # -- the handshake -------------------------------------------------------------------------
 
     def _accept(self, route: bytes, attach: Any, now: float) -> None:
         """Accept or reject the first message of a new control connection."""
-        if not isinstance(attach, peer.Attach) or not self._engine.admits(attach):
+        if not isinstance(attach, peer.Attach) or not self._admits(attach, now):
             self._send_reset(route, "")
             return
         rank, known = attach.rank, self._by_rank.get(attach.rank)
@@ -194,7 +223,10 @@ class Workers:
         endpoints = create_endpoints(permit, accepts=True, sealers=self._sealers)
         read = None if pid is None else partial(self._memory.read, rank, pid=pid)
         channel = Channel(rank, endpoints, read, permit.condensing)
-        generation = _Generation(rank, attach.generation, channel, len(endpoints), route)
+        is_probe = rank == peer.PROBER
+        step = self._echo_frame if is_probe else self._step
+        generation = _Generation(rank, attach.generation, channel, len(endpoints), route, step)
+        generation.attached = is_probe  # the engine never hears of it
         self._acceptor.admit(generation, endpoints, (self.control, route))
         self._by_rank[rank] = self._by_control[route] = generation
         self._memory.active |= channel.local
@@ -230,7 +262,8 @@ class Workers:
 
     def disconnect(self, rank: int, now: float, error: Exception | None = None) -> None:
         """Reset a worker's connections, if it has any, and report ``error`` as the reason."""
-        reason = "" if error is None else self._report(f"worker {rank}", error, member=True)
+        sender = "a probe" if rank == peer.PROBER else f"worker {rank}"
+        reason = "" if error is None else self._report(sender, error, member=True)
         generation = self._by_rank.pop(rank, None)
         if generation is None:
             return
@@ -239,7 +272,8 @@ class Workers:
         self._memory.forget(rank)
         self._memory.active = any(each.channel.local for each in self._by_rank.values())
         self._send_reset(generation.control_route, reason, isinstance(error, UnreadableMemory))
-        self._step(Detached(rank), now)
+        if rank != peer.PROBER:
+            self._step(Detached(rank), now)
 
     def disconnect_all(self, now: float) -> None:
         """Reset the connections of all workers."""

@@ -1,16 +1,13 @@
-"""What a job changes by itself when links are unequal: shares of servers, by planned epochs."""
+"""What a job changes by itself as it measures its links: the slice size, by planned epochs."""
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import pytest
 
 from gradsum.proto.control import Heartbeat
 from gradsum.proto.plans import Fence, PlanMessage
-from gradsum.scheduler.changes.auto_replan import MIN_GAIN_SECONDS, REBALANCE_COOLDOWN
-from gradsum.scheduler.plan.placement import shares, weights
 
 from .driver import CoreDriver, hello, spec
 
@@ -64,57 +61,10 @@ class Job:
         return plan
 
 
-EQUAL = dict.fromkeys("abcxy", 50 * MB)
-
-
-@pytest.mark.parametrize("name", ["", "localhost"])
-def test_shares_follow_the_links_that_were_measured(name: str) -> None:
-    """Machines that were made from one image may all have the same name."""
-    job = Job(name)
-    job.last(MIN_GAIN_SECONDS, **EQUAL | {"x": 12.5 * MB, "y": 12.5 * MB})
-    assert any("rebalancing servers by bandwidth" in text for text in job.driver.logs("info"))
-    plan = job.plan()
-    own, cpu = shares([50.0] * 3, [12.5, 12.5])
-    assert tuple(s.weight for s in plan.servers) == pytest.approx((*own, *cpu))
-    assert plan.servers[0].weight == pytest.approx(own[0])
-    assert own[0] > 2 * cpu[0]
-
-
-def test_a_link_that_changes_moves_them_again_after_a_rest() -> None:
+def test_the_senders_own_rates_move_no_shares() -> None:
+    """Under the window they all report the pace of the slowest link; see test_shares.py."""
     job = Job()
-    job.last(MIN_GAIN_SECONDS, **EQUAL | {"x": 2 * MB, "y": 2 * MB})
-    assert job.plan().servers[0].weight > 0.3
-    job.last(REBALANCE_COOLDOWN - 1, **EQUAL)
-    assert job.fences() == 0
-    job.last(MIN_GAIN_SECONDS + 1, **EQUAL)
-    assert job.fences() >= 1
-    assert tuple(s.weight for s in job.plan().servers) == pytest.approx(weights("abc", "abcxy"))
-
-
-def test_noise_moves_nothing() -> None:
-    job = Job()
-    for number in range(40):
-        low = "abcxy"[number % 5]
-        job.beat(**{host: (46 if host == low else 51) * MB for host in "abcxy"})
-    for number in range(40):
-        job.beat(**EQUAL | {"x": (5 if number % 8 else 50) * MB})  # never for long
-    assert job.fences() == 0
-
-
-def test_nothing_moves_before_everybody_who_carries_bytes_has_measured() -> None:
-    slow = EQUAL | {"x": 12.5 * MB, "y": 12.5 * MB}
-    for host in "abcxy":
-        job = Job()
-        job.last(MIN_GAIN_SECONDS + 1, **slow | {host: 0.0})
-        assert job.fences() == 0
-        job.last(MIN_GAIN_SECONDS, **slow)
-        assert job.fences() >= 1
-
-
-@pytest.mark.parametrize("capacity", [math.nan, math.inf, -1.0, "fast", 7])
-def test_a_capacity_that_is_none_counts_as_not_measured(capacity: Any) -> None:
-    job = Job()
-    job.last(MIN_GAIN_SECONDS + 1, **EQUAL | {"y": 2 * MB, "x": capacity})
+    job.last(20.0, **dict.fromkeys("abc", 50 * MB), x=2 * MB, y=2 * MB)
     assert job.fences() == 0
 
 

@@ -113,12 +113,26 @@ class Network:
         self.rates = {}
 
 
+class Wire:
+    """One direction of a machine's link, which carries ``rate`` bytes/s in order of arrival."""
+
+    def __init__(self, rate):
+        self.rate = rate
+        self._free = 0.0
+
+    def carry(self, nbytes, now):
+        """Return when bytes that are handed over now have passed."""
+        self._free = max(self._free, now) + nbytes / self.rate
+        return self._free
+
+
 class Stream:
     """One direction of a connection. cut: breaks the whole connection. history: the faults of its
-    generation, by type."""
+    generation, by type. wires: the links that it crosses, if their rates matter."""
 
     def __init__(self, network, channel, deliver, cut, history):
         self.dead = False
+        self.wires = ()
         self._network = network
         self._channel = channel
         self._deliver = deliver
@@ -148,7 +162,9 @@ class Stream:
             delay = rng.expovariate(1 / faults.delay)
             if self._strikes(faults, "late"):
                 delay += rng.random() * faults.lateness
-            self._last = max(self._last, network.clock.now + delay)
+            now = network.clock.now
+            passed = (wire.carry(len(head) + len(body or b""), now) for wire in self.wires)
+            self._last = max(self._last, max(passed, default=now) + delay)
             self._queue.append(message)
             network.clock.at(self._last, self._arrive)
         if self._strikes(faults, "breaks"):

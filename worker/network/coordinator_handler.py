@@ -58,7 +58,9 @@ class CoordinatorHandler:
         refresh_address: Callable[[float], None],
         start_timeout: float,
         drop_in: bool = False,
+        start_probe: Callable[[control.Probe, float], None] = lambda order, now: None,
     ) -> None:
+        self._start_probe = start_probe
         self._coordinator_protocol = coordinator_protocol
         self._job = job
         self._server_io = server_io
@@ -128,6 +130,8 @@ class CoordinatorHandler:
     def receive(self, client: CoordinatorClient, now: float) -> None:
         """Process a batch of messages from the coordinator."""
         for message in client.receive():
+            if type(message) is control.Probe:
+                self._start_probe(message, now)
             core, fence = self._server_io.core, self._job.step_gate.fence
             table = 0 if core is None else len(core.table)
             self._coordinator_protocol.receive(message, table, fence, now)

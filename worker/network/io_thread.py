@@ -36,6 +36,7 @@ from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.network.completions import Completions
 from gradsum.worker.network.coordinator_handler import CoordinatorHandler
 from gradsum.worker.network.job_state import JobState
+from gradsum.worker.network.prober import Prober
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.timeline import Timeline
@@ -110,6 +111,9 @@ class IOThread(threading.Thread):
         self._watchdog = Watchdog(
             settings.stall_warning, recorder, self.server_io, coordinator_protocol, job
         )
+        self._prober = Prober(
+            settings, self._dialer, lambda result: coordinator_protocol.outbox.append(result)
+        )
         self._coordinator = CoordinatorHandler(
             coordinator_protocol,
             job,
@@ -118,6 +122,7 @@ class IOThread(threading.Thread):
             self._follow,
             settings.start_timeout,
             settings.drop_in,
+            self._prober.start,
         )
         self._client: CoordinatorClient | None = None  # created on this thread
         self._watches: list[tuple[Condition, Future]] = []
@@ -228,7 +233,8 @@ class IOThread(threading.Thread):
 
     def _turn(self) -> None:
         now, server_io = time.monotonic(), self.server_io
-        timeout = math.ceil(max(min(self._flush(now), self._tick_due) - now, 0) * 1000)
+        due = min(self._flush(now), self._tick_due, self._prober.due)
+        timeout = math.ceil(max(due - now, 0) * 1000)
         if server_io.staged:
             timeout = min(timeout, DEVICE_POLL_MS)
         batch = NO_BATCH if server_io.servers is None else server_io.servers.batch
@@ -254,6 +260,8 @@ class IOThread(threading.Thread):
             self._coordinator.receive(self._client, now)
             self._tick_due = now
         server_io.turn(events, now)
+        if self._prober.due < math.inf:
+            self._prober.turn(events, now)
         if self._early_steps and self._job.step_gate.step >= self._early_steps[-1]:
             self._early_steps.pop()
             if server_io.core is not None and server_io.core.links.is_remote:

@@ -1,0 +1,97 @@
+"""Says how fast each machine is, and why it has its share."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Mapping
+from typing import Final
+
+from gradsum.proto.plans import PlanMessage
+from gradsum.scheduler.changes.link_probes import TOP, Host, list_hosts
+from gradsum.scheduler.changes.next_plan import list_participants
+from gradsum.scheduler.changes.share_model import Knowledge
+from gradsum.scheduler.changes.survey import SIMILAR, Survey
+from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.monitoring.bottleneck import format_rate
+from gradsum.scheduler.transfer.link_report import (
+    LINK,
+    PROCESSOR,
+    LinkReport,
+    MachineShare,
+    PairRate,
+)
+
+USELESS: Final = "; the job would be no faster with it"
+
+
+def explain_shares(
+    plan: PlanMessage,
+    members: Membership,
+    known: Knowledge,
+    pairs: Mapping[tuple[str, str], float],
+    slow_processors: Container[str],
+) -> LinkReport:
+    """Return the report of a job. ``pairs`` has the rates of probes, by their two machines."""
+    shares: defaultdict[str, float] = defaultdict(float)
+    for info in plan.servers:
+        if info.incarnation and info.number in members.servers:
+            shares[members.servers[info.number].machine] += info.weight
+    workers = list_participants(members)
+    hellos = {member.machine: member.hello for member in (*members.servers.values(), *workers)}
+    homes = {worker.machine for worker in workers}
+    hosts, top = list_hosts(members), known.surveys.get(TOP) or Survey()
+    pairs = {ends: rate for ends, rate in pairs.items() if all(end in hellos for end in ends)}
+    best: defaultdict[str, float] = defaultdict(float)
+    for ends, rate in pairs.items():
+        for end in ends:
+            best[end] = max(best[end], rate)
+    machines = []
+    for host in hosts:
+        machine, is_spare = host.machine, host.machine not in homes
+        limit, rate, reason = _find_limit(host, known, machine in slow_processors)
+        share = shares.get(machine, 0.0)
+        if limit and is_spare and machine in shares and not share:
+            reason += USELESS
+        elif not limit and machine in shares:
+            reason = _explain_fast_machine(host, known, share, is_spare, len(homes))
+        site_rate = top.rates.get(host.site, 0.0) if host.site != machine else 0.0
+        hello, rate = hellos[machine], rate or best[machine]
+        machines.append(
+            MachineShare(
+                machine, hello.host, hello.site, is_spare, rate, limit, share, reason, site_rate
+            )
+        )
+    machines.sort(key=lambda each: (not each.limit, each.rate if each.limit else 0.0))
+    usual = max((survey.usual for survey in known.surveys.values()), default=0.0)
+    rated = [PairRate(*ends, rate, rate < SIMILAR * usual) for ends, rate in pairs.items()]
+    return LinkReport(tuple(machines), tuple(sorted(rated, key=lambda pair: pair.rate)), usual)
+
+
+def _find_limit(host: Host, known: Knowledge, has_slow_processor: bool) -> tuple[str, float, str]:
+    """Return what makes a machine slower than others, its rate, and a phrase with both."""
+    if has_slow_processor:
+        rate = known.processors[host.machine]
+        return PROCESSOR, rate, f"its processor sums only {format_rate(rate)}"
+    survey = known.surveys.get(TOP if host.site == host.machine else host.site)
+    if survey is None or host.machine not in survey.slow:
+        return "", 0.0, ""
+    limit, rate = PROCESSOR if host.machine in survey.busy else LINK, survey.rates[host.machine]
+    others = format_rate(survey.usual)
+    return limit, rate, f"its {limit} carries {format_rate(rate)}, and others {others}"
+
+
+def _explain_fast_machine(
+    host: Host, known: Knowledge, share: float, is_spare: bool, homes: int
+) -> str:
+    """Return why a machine that is not slow itself has an unusual share, or ""."""
+    top = known.surveys.get(TOP)
+    if top is None or not top.usual or not host.servers:
+        return ""
+    if host.site in top.slow:
+        rate, others = format_rate(top.rates[host.site]), format_rate(top.usual)
+        return f"the link of its site carries {rate}, and others {others}"
+    if is_spare and known.sum_ratio > 1:
+        return f"the sums that it sends are {known.sum_ratio:.1f} times as large as the gradients"
+    if is_spare and homes == 1 and not share:
+        return "the only training machine sums without a link"
+    return ""
