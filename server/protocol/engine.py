@@ -92,6 +92,7 @@ class Engine:
         self._make_level, self._schedule, self._link = level, schedule, link
         self._bounds, self._park_bytes, self._adder = bounds, park_bytes, adder
         self.counters = dict.fromkeys(COUNTERS, 0)
+        self.onward_trip = 0.0  # on a relay, the round trip to its farthest server
         self._reset()
 
     def _reset(self) -> None:
@@ -318,7 +319,7 @@ class Engine:
                 if type(record) is peer.Credit:
                     self.links.apply_grant(rank, record)
                 elif type(record) is peer.Ping:
-                    self.links.tell(rank, record)
+                    self.links.tell(rank, peer.Ping(self.onward_trip))
                     self.links.check_progress(rank, now)
                     self._backlog.check_deadline(rank, now)
                 else:

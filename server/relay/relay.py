@@ -40,7 +40,9 @@ class Relay:
 
     def step_upstream(self, event: Any, now: float) -> list[Any]:
         """Process an event from the servers and return the I/O actions."""
-        return self._dispatch(self.core.step(event, now), now)
+        actions = self.core.step(event, now)
+        self.engine.onward_trip = self.core.uplink.latency
+        return self._dispatch(actions, now)
 
     def _dispatch(self, actions: list[Any], now: float) -> list[Any]:
         """Route actions between a relay's worker and server sides; return those that need I/O."""

@@ -340,6 +340,7 @@ class Core:
                 elif type(record) is peer.Ping:
                     if (sent := self._pings.pop(server, None)) is not None:
                         self.links.record_latency(server, now - sent)
+                    self.links.record_onward_trip(record.onward)
                     self.links.check_progress(server, now)
                 elif event.epoch == epoch:
                     self._receive_record(server, record, now)

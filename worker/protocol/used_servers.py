@@ -37,6 +37,7 @@ class UsedServers:
                 links.remove(place)
                 left.add(place)
         links.clear()
+        links.onward_trip = (links.onward_trip or 0.0) if plan.relayed else None
         equal = not any(info.weight for info in alive.values())
         self._weights = {place: 1.0 if equal else info.weight for place, info in alive.items()}
         self._is_wide = plan.is_wide
