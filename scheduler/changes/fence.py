@@ -36,7 +36,7 @@ class Change(NamedTuple):
     slice_bytes: int | None = None
     pack_bytes: int | None = None
     window: int | None = None
-    weights: tuple[float, ...] | None = None  # of the servers, in the order of the plan
+    shares: bool = False  # links are to be measured, or the servers' shares to follow them
     route: bool = False  # relays are to stand by or return (L6)
 
     @property

@@ -92,7 +92,7 @@ def weigh_equal_links(workers: Sequence[Member], servers: Sequence[Member]) -> t
 
 
 def rebalance_servers(
-    plan: PlanMessage, members: Membership, weigh: Weigh | None = None, *, changed: bool = True
+    plan: PlanMessage, members: Membership, weigh: Weigh = weigh_equal_links
 ) -> tuple[ServerInfo, ...]:
     """Return the server entries for the plan after a fence, with the weights that ``weigh`` gives.
 
@@ -102,7 +102,7 @@ def rebalance_servers(
     new = [info for info in new_servers(plan, members) if info.number in staying]
     alive = sorted(staying or serving(plan, members))
     servers = [members.servers[index] for index in alive]
-    found = (weigh or weigh_equal_links)(list_participants(members), servers)
+    found = weigh(list_participants(members), servers)
     shares = dict(zip(alive, found, strict=True))
     return tuple(
         info._replace(weight=shares[index]) if index in shares else _empty(index)

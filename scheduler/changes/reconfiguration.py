@@ -34,7 +34,6 @@ from gradsum.scheduler.changes.lost_relays import LostRelays
 from gradsum.scheduler.changes.next_plan import (
     check_replan,
     frozen_reason,
-    machines,
     new_servers,
     orphaned,
     rebalance_servers,
@@ -44,6 +43,7 @@ from gradsum.scheduler.changes.next_plan import (
     without_servers,
 )
 from gradsum.scheduler.changes.route_choice import RouteChoice
+from gradsum.scheduler.changes.share_controller import ShareController
 from gradsum.scheduler.changes.stopped_steps import StoppedSteps
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
@@ -88,6 +88,7 @@ class Reconfiguration:
         table: Table,
         hook_reports: HookReports,
         last_fence: int,
+        shares: ShareController,
     ) -> None:
         self.current = plan
         self.proposal: PlanMessage | None = None
@@ -107,7 +108,7 @@ class Reconfiguration:
         self._server_outage: tuple[float, PeerLost] | None = (
             None  # since when no server is left, and why
         )
-        self._machines = machines(members)[0]  # of the workers, when shares were computed
+        self._shares = shares
         self.lost_relays = LostRelays(config.replacement, members)
         self.route = RouteChoice(config.replacement, members, outbox, table)
         self.shortage = Shortage(config, members, outbox)
@@ -133,7 +134,7 @@ class Reconfiguration:
 
     def report_links(self) -> LinkReport:
         """Return the machines' measured rates, and their shares in the current plan."""
-        return LinkReport()
+        return self._shares.report(self.current)
 
     def can_wait(self) -> bool:
         """Return whether the remaining workers may wait below the minimum for new ones (E12)."""
@@ -169,7 +170,7 @@ class Reconfiguration:
             self._announce(consume)
         if self.fences.complete(training_ranks):
             is_held = not self.fences.immediate and self.shortage.hold(now)
-            return set() if is_held else self._propose()
+            return set() if is_held or self._is_measuring(now) else self._propose()
         if self.fences.overdue(now, self._config.fence_limit):
             awaited = format_ranges(self.fences.awaited(training_ranks))
             self.abandon(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
@@ -186,6 +187,7 @@ class Reconfiguration:
             if not stopped and all(worker.step for worker in workers):
                 self.fences.queue_deferred()
             self.auto_replan.advance(self.current, workers, now)
+            self._request_shares(workers, now)
             if not self.fences.pending and self._is_due(workers, now):
                 self._request_rebalance()
             epoch = self.current.epoch
@@ -194,6 +196,25 @@ class Reconfiguration:
             if fence is not None:
                 self._announce(fence)
         return set()
+
+    def _is_measuring(self, now: float) -> bool:
+        """Return whether the ranks stay at the completed fence while links are probed (F8).
+
+        A member that waits to leave may have only seconds left, so it is released first.
+        """
+        members = self._members
+        if any(member.report.leaves or member.is_draining for member in members.everyone()):
+            return self.fences.change.shares and self._shares.measure(self.fences.number, now)
+        return self._shares.measure(self.fences.number, now)
+
+    def _request_shares(self, workers: list[Member], now: float) -> None:
+        """Queue a fence if links are to be measured, or shares to change."""
+        self._shares.observe(self.current, workers, now)
+        is_reachable = self.fences.stepless or all(worker.step for worker in workers)
+        is_ending = len(workers) < len(self.current.members)
+        has_failed = now < self._retry_at or self._missed_fences >= SERVER_ATTEMPTS
+        is_wanted = self._shares.is_due and is_reachable and not (is_ending or has_failed)
+        self.fences.keep_requested(Change(shares=True), is_wanted)
 
     def _request_route(self, now: float) -> bool:
         """Queue a change of route if one is due, and return whether a rank waits for it."""
@@ -486,7 +507,6 @@ class Reconfiguration:
             joined = [member for member in joined if member[0] not in left]
             packing, packed = self._packing(pack_bytes), len(self._table)
         stay = [member for member in self.current.members if member[0] not in left]
-        before, self._machines = self._machines, machines(self._members)[0]
         route = self.route.choose(self.current)
         self.proposal = self.current._replace(
             members=tuple(sorted((*stay, *joined))),
@@ -496,9 +516,7 @@ class Reconfiguration:
             window=self.current.window if change.window is None else change.window,
             packing=packing,
             packed=packed,
-            servers=rebalance_servers(
-                self.current, self._members, change.weights, changed=before != self._machines
-            ),
+            servers=rebalance_servers(self.current, self._members, self._shares.weigh),
             lost=(),
             machines=route.machines,
             direct=route.direct,

@@ -19,6 +19,7 @@ from gradsum.proto.control import (
     Heartbeat,
     Hello,
     Leave,
+    Probed,
     Pulse,
     Refusal,
     Register,
@@ -101,6 +102,7 @@ class CoordinatorCore:
             Leave: lambda member, message: self._departures.leave(member, message, self._now),
             Abort: lambda member, message: self._departures.abort(member, message, self._now),
             Dump: self._on_dump,
+            Probed: lambda member, message: self._phases.shares.record(member, message),
         }
 
     def resume(self, durable: DurableState, now: float) -> None:

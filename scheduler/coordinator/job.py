@@ -27,6 +27,7 @@ from gradsum.proto.plans import AtFence, Consumed, FenceAck, PlanMessage, Replan
 from gradsum.scheduler.changes.hook_reports import HookReports
 from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
+from gradsum.scheduler.changes.share_controller import ShareController
 from gradsum.scheduler.coordinator.drift import DriftDetector
 from gradsum.scheduler.members import reopening
 from gradsum.scheduler.members.durable_state import DurableState, Named
@@ -49,6 +50,7 @@ class RunningJob:
         members: Membership,
         outbox: Outbox,
         last_fence: int,
+        shares: ShareController,
     ) -> None:
         self.failure: Failed | None = None
         self.registry = Registry(
@@ -65,7 +67,14 @@ class RunningJob:
         self.joins = Joins()
         self.hook_reports = HookReports(self.registry.table)
         self.plans = Reconfiguration(
-            config, plan, members, outbox, self.registry.table, self.hook_reports, last_fence
+            config,
+            plan,
+            members,
+            outbox,
+            self.registry.table,
+            self.hook_reports,
+            last_fence,
+            shares,
         )
         self._replies = ReplyCache()
         self._drift = DriftDetector()

@@ -18,6 +18,7 @@ from gradsum.proto.control import Dump, Failed, JobEnd, Left, Restarting, Stoppe
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.rollout import Rollout, first_plan
+from gradsum.scheduler.changes.share_controller import START, ShareController
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.members.durable_state import DurableState
 from gradsum.scheduler.members.events import JobOutcome, JobOver
@@ -64,6 +65,7 @@ class JobPhases:
         self.failure: Failed | None = None
         self.ended = JobEnd("", False)  # the last job
         self.rollout = Rollout(members, outbox, config.resend)
+        self.shares = ShareController(members, outbox)
         self._fence = 0  # highest fence number used, over all jobs
         self._end_by = 0.0  # deadline for the workers of a failed job to exit
         self._restarted: set[int] = set()  # incarnations of workers that their launchers will stop
@@ -89,7 +91,9 @@ class JobPhases:
         self.rollout.resume(plan, durable.highest.epoch, now)
         if plan is not None:
             self._set_aside_late_workers(plan)
-            self.job = RunningJob(self._config, plan, self._members, self._outbox, self._fence)
+            self.job = RunningJob(
+                self._config, plan, self._members, self._outbox, self._fence, self.shares
+            )
             self.job.resume(durable)
             error = PeerLost("no server of the job is left", hint="start another one")
             self.job.plans.reassign_lost_servers(now, error)
@@ -169,10 +173,14 @@ class JobPhases:
             if conflict := find_name_conflict(list_site_members(self._members)):
                 self.fail(failed(0, ConfigError(conflict, hint=NAMES_HINT)), now)
                 return
+            if self.shares.measure(START, now):
+                return
             self.phase = JobPhase.PLANNING
             for server in self._members.renumber_servers():
                 self._rendezvous.welcome(server)
-            plan = first_plan(self._config, self._coordinator, self._members, workers)
+            plan = first_plan(
+                self._config, self._coordinator, self._members, workers, self.shares.weigh
+            )
             self.rollout.start(plan, now)
         job = self.job
         if job is None or self.phase is not JobPhase.RUNNING:
@@ -211,7 +219,9 @@ class JobPhases:
             self._outbox.log("warning", text)
         for worker in self._set_aside_late_workers(plan):
             self._rendezvous.welcome(worker)
-        self.job = RunningJob(self._config, plan, self._members, self._outbox, self._fence)
+        self.job = RunningJob(
+            self._config, plan, self._members, self._outbox, self._fence, self.shares
+        )
         self.phase = JobPhase.RUNNING
         self._members.sealed = True
         self._outbox.workers(plan)
@@ -296,6 +306,7 @@ class JobPhases:
         self._members.reset(failed=failed, preempted=outcome.failure in (INTERRUPTED, EXPIRED))
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
+        self.shares = ShareController(self._members, self._outbox)
         self._withheld, self._restarted = None, set()
         self._outbox.add(JobOver(failed, outcome))
 

@@ -270,7 +270,7 @@ class Coordinator:
         for index in sorted(self.alive):
             server = members.enter(index, b"%d" % index, hello("server", index), self.clock.now)
             server.report = MemberReport(drains=index == place)
-        chosen = rebalance_servers(plan, members, None, changed=False)
+        chosen = rebalance_servers(plan, members)
         self.alive = {info.number for info in chosen if info.incarnation}
         self.clock.after(self.rng.random(), self.ports[place].kill)
 
