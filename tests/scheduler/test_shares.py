@@ -6,6 +6,10 @@ import random
 import pytest
 
 from gradsum.proto.control import Probe, Probed
+from gradsum.scheduler.changes.share_controller import START, ShareController
+from gradsum.scheduler.members.events import Send
+from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.placement import balance, slowest, weights
 from gradsum.scheduler.transfer.probe_meter import MAX_SECONDS, PROBE_TIMEOUT, ProbeMeter
 
@@ -284,3 +288,25 @@ def test_a_probe_measures_a_shaped_link_despite_its_burst_and_a_stall(rate, burs
         now = max(now, 0.04 + stall) if now > 0.04 else now
         meter.record_echo(0, now)
     assert meter.compute_rate() == pytest.approx(rate, rel=0.08) and meter.end <= MAX_SECONDS
+
+
+def test_sites_are_measured_within_and_between():
+    """Machine c is slow within its site, and the third site has a slow uplink."""
+    sites = dict(zip("abcdefgh", "11122233", strict=True))
+    members = Membership(len(sites), len(sites), lambda: random.randbytes(16))
+    for rank, (host, site) in enumerate(sites.items()):
+        address, where = f"tcp://192.0.2.{rank}:1", {"host": host, "site": site}
+        members.enter(rank, b"w%d" % rank, hello("worker", rank, **where), 0.0)
+        members.enter(rank, b"s%d" % rank, hello("server", rank, data=address, **where), 0.0)
+    outbox = Outbox(members)
+    shares = ShareController(members, outbox)
+    while shares.measure(START, 0.0):
+        for order in (action for action in outbox.take() if isinstance(action, Send)):
+            if (worker := members.by_peer(order.peer)).is_worker:
+                ends = {worker.machine, order.message.server.machine}
+                crossed = {sites[end] for end in ends}
+                rate = 100 if len(crossed) == 1 else 5 if "3" in crossed else 20
+                rate = min(rate, 10) if "c" in ends else rate
+                shares.record(worker, Probed(order.message.token, rate * MB))
+    found = shares.weigh(list(members.workers.values()), list(members.servers.values()))
+    assert found == pytest.approx((1 / 4, 1 / 4, 0, 1 / 6, 1 / 6, 1 / 6, 0, 0))
