@@ -7,6 +7,7 @@ been slow with partners that are fast. A slow link between two groups therefore 
 
 from __future__ import annotations
 
+import heapq
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain
@@ -98,6 +99,11 @@ class Survey:
             return
         self._samples[sender].append(Sample(server, rate, *busy))
         self._samples[server].append(Sample(sender, rate, *reversed(busy)))
+        if self._find_lone_top() == {sender, server}:
+            repeats = [sample for sample in self._samples[sender] if sample.partner == server]
+            if len(repeats) >= ATTEMPTS:  # the highest rate was an outlier
+                for name in (sender, server):
+                    self._samples[name].remove(max(self._samples[name], key=lambda s: s.rate))
 
     def choose_pairs(self, places: Sequence[Place]) -> list[tuple[Place, Place]]:
         """Return the next round of disjoint pairs, or none if the survey is complete.
@@ -108,6 +114,10 @@ class Survey:
             return []
         ring = _Ring([place for place in places if place.name not in self._unreachable])
         usual, fast = self._find_fast()
+        if lone := sorted(self._find_lone_top()):
+            ends = [place for name in lone for place in ring.find(name)]
+            if len(ends) == 2 and ends[0].can_pair(ends[1]):
+                return [(ends[0], ends[1])]
         wishes = []
         for place in ring.places:
             partners = self._list_partners(place, ring, usual, fast)
@@ -158,6 +168,18 @@ class Survey:
             return False
         self._favorites[name] = partner
         return True
+
+    def _find_lone_top(self) -> set[str]:
+        """Return the ends of the fastest probe, if no other one, nor an earlier survey, is near."""
+        ends = [(s.rate, name) for name, found in self._samples.items() for s in found]
+        ends = heapq.nlargest(3, ends)  # each probe has two
+        if (
+            len(ends) < 3
+            or ends[2][0] >= NEAR_TOP * ends[0][0]
+            or ends[0][0] * SIMILAR < self.usual
+        ):
+            return set()
+        return {ends[0][1], ends[1][1]}
 
     def _find_fast(self) -> tuple[float, set[str]]:
         """Return the usual rate by the present probes, and the places that have reached it."""

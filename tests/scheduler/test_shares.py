@@ -113,6 +113,15 @@ def test_noise_and_a_slow_rank_move_nothing(seed):
     assert job.fences == 0
 
 
+@pytest.mark.parametrize("lucky", range(6))
+def test_one_probe_that_is_too_fast_blames_no_machine(lucky):
+    class LuckyJob(UnequalJob):
+        def _draw_noise(self):
+            return 1.5 if self.probes == lucky + 1 and self.plan is None else 1.0
+
+    assert LuckyJob("abcd", "abcd").shares == pytest.approx(RING)
+
+
 def test_false_alarms_become_rare():
     job = UnequalJob("abcd", "abcd")
     for number in range(60):
