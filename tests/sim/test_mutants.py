@@ -11,7 +11,7 @@ from gradsum.proto import kernels
 from tests.sim import cluster
 from tests.sim.cluster import run
 from tests.sim.condensed import draw_large
-from tests.sim.machines import settle
+from tests.sim.machines import place_in_sites, settle
 from tests.sim.mutants import MUTANTS as REST
 from tests.sim.mutants import go_on_when_stored
 from tests.sim.mutants_condensing import CONDENSING
@@ -19,11 +19,12 @@ from tests.sim.mutants_drain import DRAIN
 from tests.sim.mutants_recovery import RECOVERY
 from tests.sim.mutants_relay import RELAYS
 from tests.sim.mutants_running import RUNNING
+from tests.sim.mutants_sites import SITES
 from tests.sim.mutants_takeover import TAKEOVER
 from tests.sim.running import running as with_values
 from tests.sim.workload import Job, draw
 
-MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY | DRAIN | CONDENSING
+MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY | DRAIN | CONDENSING | SITES
 SEEDS = 1_000
 
 FIRST = {
@@ -64,6 +65,10 @@ FIRST = {
     "l2_a_relay_reports_that_its_ranks_have_used_what_it_has": 158,
     "l3_the_push_speaks_for_those_who_are_left": 20,
     "l4_the_successor_of_a_relay_is_owed_nothing": 11,
+    "l8_an_early_sum_outlives_the_index_of_its_shard": 53,
+    "l8_an_heir_begins_at_the_fence": 20,
+    "l8_an_heir_is_owed_nothing": 5,
+    "l8_the_push_of_an_heir_counts_beside_that_of_the_lost_shard": 4,
     "r1_a_sum_changes_while_it_is_on_its_way": 44,
     "r3_memory_that_a_rank_reads_is_used_again": 101,
     "r3_nobody_keeps_what_only_a_lost_rank_has_read": 30,
@@ -115,6 +120,8 @@ FOCUS = {
     "l1_stable": (LATE, "relay_losses failures"),
     "l2_": (LATE, "relay_follows"),
     "l3_": (LATE, "machines losses"),
+    "l8_the_push": (LATE, ""),
+    "l8_an_heir": (LATE, ""),
     "r1_a_sum": (LATE | {"placed": True}, "failures"),
     "r3_nobody": (LATE, "in_turn"),
     "r3_memory": (LATE | {"placed": True}, "failures"),
@@ -146,6 +153,8 @@ def job_of(name: str, seed: int) -> Job:
         job = with_values(seed, losses=True)
     elif name in RELAYS:
         job = settle(draw(seed, losses=True), seed)
+    elif name in SITES:
+        job = place_in_sites(draw(seed, losses=True), seed)
     elif name in DRAIN:
         job = draw(seed)
         job.drains = tuple(range(job.servers - 1))
