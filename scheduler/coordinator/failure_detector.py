@@ -24,7 +24,7 @@ from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.leases import Leases
-from gradsum.scheduler.members.member import SERVER, Member
+from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import find_hung_workers, find_stuck_newcomers
 from gradsum.scheduler.members.outbox import Outbox
@@ -205,11 +205,14 @@ class FailureDetector:
             return  # that worker cannot report: judging now would blame whichever reconnected first
         if self._leases.has_recent_outage(now):
             return
-        for shard, partition in find_site_partitions(job.plans.current, members, lease, now):
+        plan, silence = job.plans.current, self._silence
+        for shard, partition in find_site_partitions(plan, members, lease, silence, now):
             if not self._waits_for_link(shard, partition._replace(evict_server=False), workers):
-                self._split_site(shard, partition, job.plans.current, now)
+                self._split_site(shard, partition, plan, now)
                 return
-        connected = members.relays.senders(job.plans.current, workers)
+        if any(find_site_partitions(plan, members, lease / 2, silence, now)):
+            return  # its servers are out of reach too, but the rule for those would blame others
+        connected = members.relays.senders(plan, workers)
         for server, off, evict_server in (
             *self.spares.find_unreachable(connected, lease, now),
             *find_partitions(connected, members.servers, lease, now),
@@ -259,18 +262,17 @@ class FailureDetector:
         if not self._config.elastic or (has_never_met and not plan.fence):
             self._phases.fail(failure, now)
             return
-        everyone = list(self._members.everyone())
-        is_new = any(
-            m.is_worker and m.rank in plan.joined and m.machine == shard.machine for m in everyone
-        )
-        machines = (
-            {shard.machine} if partition.evict_server or is_new else {m.machine for m in cut_off}
-        )
-        for member in everyone:
-            if member.machine in machines and member.hello.role != SERVER:
-                if member.is_worker:
-                    self._outbox.peer(member.peer, failure)
-                self._departures.lose(member, text, now)
+        workers = self._members.workers
+        newcomers = {workers[rank].machine for rank in plan.joined if rank in workers}
+        machines = {worker.machine for worker in cut_off}
+        if partition.evict_server or (has_never_met and shard.machine in newcomers):
+            machines = {shard.machine}
+        for member in [each for each in self._members.everyone() if each.machine in machines]:
+            if member.is_worker:
+                self._outbox.peer(member.peer, failure)
+            elif not member.is_relay:
+                self.spares.delay_return(member.hello, now)
+            self._departures.lose(member, text, now)
 
     def _waits_for_link(self, server: Member, partition: Partition, workers: list[Member]) -> bool:
         """Return whether the job waits for a link to a server or relay, which has worked before."""

@@ -49,15 +49,19 @@ def _describe(hello: Hello) -> str:
 
 
 def find_site_partitions(
-    plan: PlanMessage, members: Membership, limit: float, now: float
+    plan: PlanMessage, members: Membership, limit: float, silence: float, now: float
 ) -> Iterator[tuple[Member, Partition]]:
-    """Yield each shard of a site that some of its ranks have not heard for ``limit`` seconds."""
+    """Yield each shard of a site that some of its ranks have not heard for ``limit`` seconds.
+
+    The coordinator must have heard it in the last ``silence`` seconds. Otherwise its lease decides.
+    """
     sites: dict[tuple[int, ...], dict[int, Member]] = {}  # by ranks: the shards, by their index
     for entry in plan.machines:
         relay = members.relays.members.get(entry.number)
         if not entry.machine or entry.heir is not None or relay is None:
             continue
-        if relay.closed is None and relay.incarnation == entry.relays[-1].incarnation:
+        is_heard = relay.closed is None and now - relay.heard <= silence
+        if is_heard and relay.incarnation == entry.relays[-1].incarnation:
             index = local_server_index(entry, len(entry.relays) - 1)
             sites.setdefault(entry.ranks, {})[index] = relay
     training = members.training_ranks

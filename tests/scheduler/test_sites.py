@@ -258,3 +258,26 @@ def test_l7a_an_elastic_job_evicts_the_machine_that_is_cut_off_from_its_site(sil
     job.idle(LEASE + 1)
     assert dict(job.plan.members).keys() == {0, 2, 3, 4}
     assert "m1" not in job.describe()[0, 1, 2]
+    assert 1 not in job.core.members.servers
+
+
+def test_l7a_a_silent_shard_is_not_blamed_on_the_rank_that_misses_it() -> None:
+    """Of two machines, neither is a majority."""
+    job = Job(**ELASTIC)
+    job.idle(LEASE + 1)
+    job.cut_off(4)
+    job.idle(LEASE - 2)
+    job.reports[b"w3"] = MemberReport(silent={1: LEASE})
+    job.idle(3)
+    assert dict(job.plan.members).keys() == {0, 1, 2, 3} and not job.failures(3)
+
+
+def test_l7a_comes_before_the_rule_for_servers() -> None:
+    """That would evict the two machines that miss the server of the third."""
+    job = Job(**ELASTIC)
+    job.idle(LEASE + 1)
+    for machine in (0, 2):
+        job.reports[b"r%d.0.0" % machine] = MemberReport(silent={1: LEASE})
+        job.reports[b"w%d" % machine] = MemberReport(silent={1: LEASE - 1})
+    job.idle(1)
+    assert len(job.plan.members) == 5
