@@ -216,8 +216,10 @@ class ShareController:
         if not slow:
             return
         slow |= self._slow_processors
-        others = [load.rate / load.count for machine, load in loads.items() if machine not in slow]
-        usual = median(others or [load.rate / load.count for load in loads.values()])
+        others = [
+            load.rate / load.servers for machine, load in loads.items() if machine not in slow
+        ]
+        usual = median(others or [load.rate / load.servers for load in loads.values()])
         rates: defaultdict[str, float] = defaultdict(float)
         for server in servers:
             rates[server.machine] += usual
@@ -238,8 +240,10 @@ def _find_slow_processors(loads: dict[str, ServerLoad], homes: set[str]) -> set[
     slow = set()
     for machine, load in loads.items():
         if load.is_saturated and len(loads) > 1:
-            others = (other.rate / other.count for name, other in loads.items() if name != machine)
-            is_slower = load.rate / load.count * SLOW_PROCESSOR < median(others)
+            others = (
+                other.rate / other.servers for name, other in loads.items() if name != machine
+            )
+            is_slower = load.rate / load.servers * SLOW_PROCESSOR < median(others)
             is_overloaded = load.has_idle_cores and machine not in homes and homes & loads.keys()
             if is_slower or is_overloaded:
                 slow.add(machine)

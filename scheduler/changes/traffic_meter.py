@@ -27,13 +27,13 @@ class ServerLoad(NamedTuple):
 
     Attributes:
         rate: The bytes of pushes that they sum in a second of being busy.
-        count: Their number.
+        servers: Their number.
         is_saturated: Whether one of them was busy for as long as the transfers took.
         has_idle_cores: Whether more processes would have helped.
     """
 
     rate: float
-    count: int
+    servers: int
     is_saturated: bool
     has_idle_cores: bool
 
@@ -102,7 +102,7 @@ class TrafficMeter:
             if len(loads) == PERIODS:
                 found[machine] = ServerLoad(
                     median(load.rate for load in loads),
-                    latest.count,
+                    latest.servers,
                     all(load.is_saturated for load in loads),
                     all(load.has_idle_cores for load in loads),
                 )

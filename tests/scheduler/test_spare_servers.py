@@ -2,9 +2,19 @@
 
 import pytest
 
-from gradsum.proto.control import Heartbeat, Leave, MemberReport, Refusal, Waiting, Welcome
+from gradsum.proto.control import (
+    Heartbeat,
+    Leave,
+    MemberReport,
+    Probe,
+    Probed,
+    Refusal,
+    Waiting,
+    Welcome,
+)
 from gradsum.proto.plans import AtFence, Fence, FenceAck, PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.members.events import Send
 from gradsum.server.protocol.coordinator_protocol import ServerProtocol
 
 from .driver import CoreDriver, hello, spec
@@ -21,6 +31,15 @@ class Job(CoreDriver):
             self.send(peer, hello("worker", rank, machine=f"m{rank}"))
         self.acknowledge()
         self.register(b"w0", 1, spec("a", 4))
+
+    def step(self, event):
+        """Also answer the probes, as workers on equal links do."""
+        actions = super().step(event)
+        for action in actions:
+            match action:
+                case Send(peer, Probe(token)) if peer in self.worker_peers:
+                    self.send(peer, Probed(token, 50e6))
+        return actions
 
     def add(self, host, network="10.0.0"):
         address = f"tcp://{network}.{host + 1}:5000"
