@@ -70,6 +70,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
         add("--before", metavar="COMMIT", help="compare with this commit, or a checkout directory")
         add("--peer", metavar="COMMAND", help="compare with another system")
         add("--turns", type=int, help="turns of each job (default 7; fewer if rounds are long)")
+        add("--runs", type=int, help="runs of each row, whose median counts (default 1 or 3)")
         add("--costs", type=Path, default=MEASURED, metavar="FILE", help="the planner's costs")
         add("--set", action="append", default=[], metavar="NAME=VALUE", help="a setting of gradsum")
         add("--results", type=Path, default=f"build/{name}.json", help="default: %(default)s")
@@ -111,7 +112,7 @@ def _run_suite(args: argparse.Namespace, words: Sequence[str]) -> None:
         run = earlier | {"resumed": [*earlier.get("resumed", ()), run]}
         rows = [row for row in rows if all(row.name != kept["name"] for kept in results)]
     with check_out(args.before) if args.before else nullcontext() as before:
-        options = Options(before, args.peer, args.turns, args.costs, settings)
+        options = Options(before, args.peer, args.turns, args.costs, settings, args.runs)
         for group in measure_rows(rows, options):
             results += group
             write_results(args.results, run, results)

@@ -31,6 +31,7 @@ class Options(NamedTuple):
     turns: int | None = None
     costs: Path = MEASURED
     settings: tuple[tuple[str, str], ...] = ()
+    runs: int | None = None
 
 
 def measure_rows(rows: Sequence[Row], options: Options) -> Iterator[list[Result]]:
@@ -39,11 +40,22 @@ def measure_rows(rows: Sequence[Row], options: Options) -> Iterator[list[Result]
     for _, members in groupby(rows, lambda row: row.group or row.name):
         group = list(members)
         try:
-            yield _measure_group(group, options)
+            count = options.runs or max(row.runs for row in group)
+            runs = [_measure_group(group, options) for _ in range(count)]
+            yield [_choose_median(results) for results in zip(*runs, strict=True)]
         except Unavailable as why:
             yield [_describe_row(row) | Result(skipped=str(why)) for row in group]
         except Failed as error:
             yield [_describe_row(row) | Result(failed=str(error)) for row in group]
+
+
+def _choose_median(runs: Sequence[Result]) -> Result:
+    """Return the run of a row that has the median figure, or the worse of the middle two."""
+    figures = [run["figure"] for run in runs if run["figure"] is not None]
+    if len(runs) == 1 or len(figures) < len(runs):
+        return runs[0]
+    ranked = sorted(figures, reverse=runs[0]["relation"] == ">=")
+    return runs[figures.index(ranked[len(ranked) // 2])] | Result(figures=figures)
 
 
 def _measure_group(rows: Sequence[Row], options: Options) -> list[Result]:

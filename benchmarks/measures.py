@@ -129,6 +129,10 @@ def _compare_join_pause(jobs: Comparison) -> Figure:
     return Figure(pause / (1.3 * transfer + 1), values={"pause": pause, "transfer": transfer})
 
 
+def _compare_longest_step(jobs: Comparison) -> Figure:
+    return Figure(jobs.ours.summary["longest_step_s"] / jobs.peer.seconds)
+
+
 SPEEDUP: Final = Measure(lambda jobs: Figure(jobs.peer.seconds / jobs.ours.seconds), ">=")
 TIME: Final = _divide_by_peer(lambda job: job.seconds)
 CPU_PER_GB: Final = _divide_by_peer(lambda job: job.cpu_seconds / job.wire_gb)
@@ -140,6 +144,7 @@ STEPS: Final = _divide_by_peer(lambda job: job.compute_median("steps_per_s"))._r
     relation=">="
 )
 JOIN_PAUSE: Final = Measure(_compare_join_pause)
+LONGEST_STEP: Final = Measure(_compare_longest_step)
 KEPT_SPEED: Final = Measure(lambda jobs: Figure(jobs.ours.compute_median("kept")), ">=")
 MILLISECONDS: Final = Measure(lambda jobs: Figure(1e3 * jobs.ours.seconds))
 PREDICTION: Final = Measure(_compare_with_prediction, "1 +-")

@@ -28,6 +28,8 @@ def format_row(row: Result) -> Iterator[str]:
     for first in range(0, len(values), 2):
         (label, value), *rest = values[first : first + 2]
         lines.append((label, f"{value:9.3f}" + "".join(f", {k} {v:.3f}" for k, v in rest)))
+    if "figures" in row:
+        lines.append(("runs", "".join(f"{figure:9.3f}" for figure in row["figures"])))
     lines += [(label, "not installed") for label in row["missing"]]
     width = max(10, *(len(label) + 1 for label, _ in lines))
     for label, text in sorted(lines, key=lambda line: {"before": 1, "peer": 2}.get(line[0], 0)):

@@ -81,6 +81,7 @@ class Row:
     target: float | None = None
     turns: int = 7
     claim: Claim | None = None
+    runs: int = 1  # with new processes each; the one with the median figure counts
     group: str = ""  # rows of a group take turns together and share equal jobs
     section: str = ""  # of docs/performance.md
 

@@ -9,7 +9,7 @@ from statistics import mean, median
 from typing import Any, Final
 
 from benchmarks import claims, measures
-from benchmarks.harness.spec import FrontEnd, Spec, Tcp
+from benchmarks.harness.spec import FrontEnd, Network, Spec, Tcp
 from benchmarks.measures import SPEEDUP, TIME, reduce_samples
 from benchmarks.row import Claim, Measure, Row
 from gradsum.deploy.plan.run import GOODPUT
@@ -67,6 +67,7 @@ def _gloo(
         measures.BUSIEST_THREAD: "busiest thread / Gloo's busiest",
         SPEEDUP: "speedup",
         measures.PLANNED_SPEEDUP: "speedup",
+        measures.LONGEST_STEP: "longest step / Gloo's mean",
         measures.KEPT_SPEED: "speed that the thread keeps",
     }[measure]
     contenders = {"gradsum": ours, "Gloo": ours.with_gloo()}
@@ -259,6 +260,40 @@ def _list_ddp_rows() -> Iterator[Row]:
             title += f", {control.upper()}, {queue} ms"
             rows.append(_gloo(name, title, ours, target, measures.PLANNED_SPEEDUP))
         yield from _group(4 if mbit < 1000 else 8, *rows)
+
+
+def _list_unequal_rows() -> Iterator[Row]:
+    tcp = Tcp("bbr", 10, small_buffers=False)
+    ddp = Spec(workload="ddp_steps.DdpSteps", front_end="backend", keys=True, tcp=tcp)
+    ddp = ddp.with_settings(TRANSPORT="auto", LOCAL="auto")
+    four = replace(ddp, workers=4, servers=0, colocated=True, mbit=400)
+
+    def compare(name: str, title: str, ours: Spec, target: float | None) -> Row:
+        return replace(_gloo(f"net-{name}", title, ours, target), turns=2)
+
+    ours = replace(four, servers=1, network=Network(rates=(("c0", 40),)))
+    yield from _group(
+        2,
+        compare("spare-40", "4 + 1, 400 Mbit/s, the spare at 40", ours, 1.05),
+        _gloo("net-longest", "the spare at 40 Mbit/s", ours, 2.0, measures.LONGEST_STEP),
+    )
+    ours = replace(four, servers=2, network=Network(rates=(("c1", 100),)))
+    yield compare("spare-100", "4 + 2, 400 Mbit/s, one spare at 100", ours, 1.2)
+    ours = replace(four, mbit=800, network=Network(rates=(("w3", 200),)))
+    yield compare("slow", "4 + 0, 800 Mbit/s, one machine at 200", ours, 1.5)
+    ours = replace(four, network=Network(loss=0.01))
+    yield compare("loss", "4 + 0, 400 Mbit/s, 1% of packets lost", ours, 1.04)
+    two = Network(sites=2, site_mbit=200)
+    sites = replace(ddp, workers=6, servers=0, launched=True, mbit=1000, network=two)
+    jobs = {"gradsum": sites, "Gloo with a hook": sites.with_gloo().with_options(site_hook=True)}
+    yield from _group(
+        2,
+        compare("sites", "2 sites of 3", sites, 1.6),
+        _speedup("net-sites-hook", "2 sites of 3, against an edited peer", jobs, 2),
+    )
+    ours = replace(sites, network=two._replace(site_round_trip=60))
+    yield compare("sites-60ms", "2 sites of 3, a round trip of 60 ms", ours, None)
+    yield compare("sites-3", "3 sites of 2", replace(sites, network=two._replace(sites=3)), None)
 
 
 def _list_condensing_rows() -> Iterator[Row]:
@@ -650,6 +685,7 @@ def _list_slice_rows() -> Iterator[Row]:
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Mixed precision": _list_condensing_rows(),
     "Unedited DDP": _list_ddp_rows(),
+    "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
     "Throughput": (
         *_list_loopback_rows(),
         *_list_link_rows(),

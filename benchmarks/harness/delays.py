@@ -1,63 +1,100 @@
 """Adds latency to emulated links in user space, for kernels without netem.
 
-Requires the Debian packages vde-switch and vde-wirefilter. Each link gets its own bridge, connected
-to the common bridge by a virtual wire that delays every frame.
+Each link gets its own bridge, connected to the common bridge by a virtual wire: a process that
+delays every frame between two TAP interfaces. These pass TCP's large segments whole, so that a
+wire of 200 Mbit/s needs little CPU time.
 """
 
 from __future__ import annotations
 
-import shutil
+import fcntl
+import os
+import select
+import struct
 import subprocess
-import tempfile
+import sys
 import time
-from pathlib import Path
+from collections import deque
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from benchmarks.harness.commands import run
 from benchmarks.harness.errors import Unavailable
+from benchmarks.harness.spec import ROOT
 
-_WITHIN: Final = 10.0  # seconds until a wire must be there
+_WITHIN: Final = 30.0  # seconds for a wire to start or end
+_FRAME: Final = 1 << 17  # bytes; more than the largest segment with its headers
+_QUEUE: Final = 10_000  # frames that can wait while the wire has no core
+
+# From linux/if_tun.h.
+_TUNSETIFF: Final = 0x400454CA
+_TUNSETOFFLOAD: Final = 0x400454D0
+_TAP_FLAGS: Final = 0x0002 | 0x1000 | 0x4000  # IFF_TAP, IFF_NO_PI, IFF_VNET_HDR
+_OFFLOADS: Final = 0x01 | 0x02 | 0x04 | 0x08  # TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6, TUN_F_TSO_ECN
 
 
 class Delays:
     """The virtual wires that add latency to emulated links, equally in both directions."""
 
     def __init__(self, milliseconds: float) -> None:
-        for tool in ("vde_switch", "wirefilter"):
-            if shutil.which(tool) is None:
-                raise Unavailable(f"the tool {tool!r} is not installed")
         self._delay = milliseconds
-        self._folder = tempfile.TemporaryDirectory(prefix="gradsum-wires-")
         self._wires: list[subprocess.Popen[bytes]] = []
 
     def insert(self, name: str, bridge: str) -> str:
         """Create a bridge with a delayed connection to an existing one, and return its name."""
-        near, far, place = f"{name}n", f"{name}f", Path(self._folder.name, name)
-        run("ip", "link", "add", name, "type", "bridge")
-        for tap, port in ((near, name), (far, bridge)):
-            run("ip", "tuntap", "add", tap, "mode", "tap")
-            run("ip", "link", "set", tap, "master", port, "up")
-        run("ip", "link", "set", name, "up")
-        self._start(place, "vde_switch", "--hub", "--tap", near, "--sock", str(place))
-        deadline = time.monotonic() + _WITHIN
-        while not (place / "ctl").exists():
-            if time.monotonic() > deadline:
-                raise Unavailable("vde_switch has not started")
-            time.sleep(0.01)
-        self._start(place, "wirefilter", "-v", f"{place}:tap://{far}", "-d", f"{self._delay:g}")
+        run("ip", "link", "add", name, "up", "type", "bridge")
+        with ExitStack() as stack:
+            taps = []
+            for tap, port in ((f"{name}n", name), (f"{name}f", bridge)):
+                taps.append(_create_tap(tap, stack))
+                run("ip", "link", "set", tap, "master", port, "txqueuelen", str(_QUEUE), "up")
+            words = [sys.executable, "-m", __name__, str(self._delay / 1e3), *map(str, taps)]
+            pipe = subprocess.PIPE
+            wire = subprocess.Popen(words, stdin=pipe, stdout=pipe, pass_fds=taps, cwd=ROOT)
+        self._wires.append(wire)
+        assert wire.stdout is not None
+        if not select.select([wire.stdout], [], [], _WITHIN)[0] or not wire.stdout.readline():
+            raise Unavailable(f"the wire {name} has not started")
         return name
-
-    def _start(self, place: Path, *words: str) -> None:
-        """Start a VDE program, which reads commands from stdin and exits when stdin closes."""
-        with place.with_suffix(".log").open("ab") as log:
-            self._wires.append(
-                subprocess.Popen(words, stdin=subprocess.PIPE, stdout=log, stderr=log)
-            )
 
     def close(self) -> None:
         """Terminate the processes that emulate latency."""
-        for wire in reversed(self._wires):
+        for wire in self._wires:
             wire.terminate()
         for wire in self._wires:
-            wire.wait(timeout=_WITHIN)
-        self._folder.cleanup()
+            wire.communicate(timeout=_WITHIN)
+
+
+def _create_tap(name: str, stack: ExitStack) -> int:
+    """Return the descriptor of a new interface, which exists while any process has it open."""
+    try:
+        tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+        stack.callback(os.close, tap)
+        fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_FLAGS))
+        fcntl.ioctl(tap, _TUNSETOFFLOAD, _OFFLOADS)
+    except OSError as error:
+        raise Unavailable(f"cannot create a TAP interface: {error}") from None
+    return tap
+
+
+def _carry_frames(delay: float, near: int, far: int) -> None:
+    """Write each frame of one interface to the other after ``delay`` seconds, until stdin ends."""
+    frames: deque[tuple[float, int, bytes]] = deque()
+    parent = sys.stdin.fileno()
+    print("ready", flush=True)
+    while True:
+        timeout = max(0.0, frames[0][0] - time.monotonic()) if frames else None
+        for source in select.select([near, far, parent], [], [], timeout)[0]:
+            if source == parent:
+                return
+            target = far if source == near else near
+            with suppress(BlockingIOError):
+                while True:
+                    frames.append((time.monotonic() + delay, target, os.read(source, _FRAME)))
+        while frames and frames[0][0] <= time.monotonic():
+            _, target, frame = frames.popleft()
+            os.write(target, frame)
+
+
+if __name__ == "__main__":
+    _carry_frames(float(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 import psutil
 
-from benchmarks.harness import proxy
+from benchmarks.harness import launched, proxy
 from benchmarks.harness.cores import choose_cores
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.links import Lab
@@ -73,6 +73,10 @@ class Job:
         self._watched_pids: list[int] = []
         self._watched_rounds = 0
         self._ranks: list[Connection] = []
+        self._launchers: list[subprocess.Popen[bytes]] = []
+        if spec.launched:
+            self._start_launchers()
+            return
         if spec.system == "gradsum":
             self._start_service()
         elif spec.system == "floor":
@@ -84,13 +88,18 @@ class Job:
 
     def wait_until_joined(self) -> None:
         """Wait for all ranks to join the job."""
+        if self.spec.launched:
+            for pid, connection in self._await_start(self._launchers, self._callers.accept_ranks):
+                self._pids["workers"].append(pid)
+                self._ranks.append(connection)
         self.traits, *_ = [self._receive(rank) for rank in self._ranks]
 
     def set_up(self) -> None:
         """Set up the workload, and find the processes of the servers' shards."""
         self.nbytes = self._call_ranks("start")[0]
         servers = self._pids["servers"]
-        servers += [child.pid for pid in servers for child in psutil.Process(pid).children(True)]
+        children = [child.pid for pid in servers for child in psutil.Process(pid).children(True)]
+        servers += [pid for pid in children if pid not in self._pids["workers"]]
 
     def watch_io_threads(self) -> None:
         """Measure ZeroMQ's threads separately from now on."""
@@ -187,6 +196,20 @@ class Job:
             self._start("workers", node, ["gradsum", "server", "--relay", "--once"])
         self._env["GRADSUM_TABLE_SERVERS"] = str(spec.table_servers)
 
+    def _start_launchers(self) -> None:
+        """Run ``gradsum run`` on each machine. All its processes but the ranks count as servers."""
+        spec = self.spec
+        self._callers = launched.Callers(spec, self._folder)
+        self._stack.callback(self._callers.close)
+        for number, words in enumerate(
+            launched.list_commands(spec, self._host("w0"), self._folder)
+        ):
+            node, env = f"w{number}", {"TMPDIR": str(self._folder)}
+            if node in spec.site_numbers:
+                env["GRADSUM_SITE"] = f"site{spec.site_numbers[node]}"
+            self._launchers.append(self._start("servers", node, words, env))
+            self._stack.callback(launched.kill_tree, self._launchers[-1])
+
     def _start_proxy(self, server: subprocess.Popen[bytes]) -> None:
         def find_ports() -> list[str]:
             sockets = psutil.Process(server.pid).net_connections("tcp")
@@ -194,14 +217,17 @@ class Job:
             return ports if len(ports) == 2 else []  # for control and for data
 
         words = [proxy.__name__, str(self.spec.mbit), str(self.spec.delay)]
-        self._start(None, "", [*words, *self._await_start(server, find_ports)])
+        self._start(None, "", [*words, *self._await_start([server], find_ports)])
 
     def _host(self, node: str) -> str:
         return self._lab.address(node) if self._lab else "127.0.0.1"
 
-    def _start(self, role: str | None, node: str, module: list[str]) -> subprocess.Popen[bytes]:
+    def _start(
+        self, role: str | None, node: str, module: list[str], env: Mapping[str, str] | None = None
+    ) -> subprocess.Popen[bytes]:
         """Run a module on a node. Its CPU time counts for ``role``, if it has one."""
         words, parent = [sys.executable, "-m", *module], os.getpid()
+        host = self._host(node) if self.spec.launched else node  # torchrun looks up its host name
 
         def prepare_child() -> None:
             end_with_parent(parent)
@@ -209,10 +235,10 @@ class Job:
 
         with (self._folder / "log").open("ab") as log:
             process = subprocess.Popen(
-                self._lab.command(node, words) if self._lab else words,
+                self._lab.command(node, words, host) if self._lab else words,
                 stdout=log,
                 stderr=log,
-                env=os.environ | self._env,
+                env={**os.environ, **self._env, **(env or {})},
                 preexec_fn=prepare_child,
             )
         self._stack.callback(process.wait, WITHIN)
@@ -223,13 +249,16 @@ class Job:
 
     def _read_address(self, process: subprocess.Popen[bytes]) -> str:
         file = self._folder / "port"
-        return self._await_start(process, lambda: file.read_text().strip() if file.exists() else "")
+        return self._await_start(
+            [process], lambda: file.read_text().strip() if file.exists() else ""
+        )
 
-    def _await_start(self, process: subprocess.Popen[bytes], find: Callable[[], _T]) -> _T:
-        """Wait until ``find`` returns something that the process creates as it starts."""
+    def _await_start(self, processes: list[subprocess.Popen[bytes]], find: Callable[[], _T]) -> _T:
+        """Wait until ``find`` returns something that the processes create as they start."""
         deadline = time.monotonic() + WITHIN
         while not (created := find()):
-            if process.poll() is not None or time.monotonic() > deadline:
+            has_exited = any(process.poll() is not None for process in processes)
+            if has_exited or time.monotonic() > deadline:
                 raise self._create_error("the service did not start")
             time.sleep(0.01)
         return created

@@ -48,7 +48,7 @@ def run_rank(
 
     if not Path(gradsum.__file__).is_relative_to(spec.tree):
         raise ImportError(f"gradsum was imported from {gradsum.__file__}, not from {spec.tree}")
-    workload = create_workload(spec, int(env["RANK"]), folder)
+    workload = create_workload(spec, int(os.environ["RANK"]), folder)
     driver.send(workload.traits)
     while driver.poll(_IDLE):
         driver.send(getattr(workload, driver.recv())())

@@ -57,6 +57,7 @@ class Result(TypedDict, total=False):
     failed: str
     turns: int
     figure: float | None  # None if it is undefined, as without a peer
+    figures: list[float]  # of all runs, if there were several
     reached: bool
     seconds: dict[str, float]  # of each contender, ours first, then the calculated times
     values: dict[str, float]  # further figures

@@ -23,6 +23,19 @@ class Tcp(NamedTuple):
 USUAL_TCP: Final = Tcp()
 
 
+class Network(NamedTuple):
+    """How a lab differs from equal, lossless links to one switch."""
+
+    rates: tuple[tuple[str, float], ...] = ()  # Mbit/s of the nodes that have their own rate
+    loss: float = 0.0  # the fraction of arriving packets that each node drops
+    sites: int = 0  # among which the workers' machines are divided in order
+    site_mbit: float = 0.0  # rate of each site's link to the others
+    site_round_trip: float = 0.0  # milliseconds between two sites
+
+
+EQUAL_LINKS: Final = Network()
+
+
 @dataclass(frozen=True, slots=True)
 class Spec:
     """A job to benchmark: the system under test, its workload, its machines and their links.
@@ -51,10 +64,12 @@ class Spec:
     relays: bool = False  # whether it has a relay; needs shaped links
     tenants: tuple[tuple[str, int], ...] = ()  # names and sizes of jobs that share the workers
     coordinator_flags: tuple[str, ...] = ()
+    launched: bool = False  # whether ``gradsum run`` starts the ranks and the service; needs a lab
 
     mbit: float = 0.0  # rate of the shaped links; 0 is loopback
     latency: float = 0.0  # milliseconds that each of them adds in each direction
     tcp: Tcp = USUAL_TCP
+    network: Network = EQUAL_LINKS
     delay: float = 0.0  # seconds to a server, through a proxy on loopback that also sets the rate
 
     reserves_core: bool = False  # whether one core is kept free for rank 0's training thread
@@ -78,7 +93,7 @@ class Spec:
         """Return the job in which Gloo does the same work, without the options of gradsum."""
         plain = replace(self, keys=False, compression="none", settings=(), front_end="optimizer")
         alone = replace(plain, servers=0, table_servers=0, colocated=False, relays=False)
-        return replace(alone, system="gloo")
+        return replace(alone, system="gloo", launched=False)
 
     def find_missing_packages(self) -> list[str]:
         """Return the packages that the job needs and that are not installed."""
@@ -94,6 +109,12 @@ class Spec:
         """The names of all machines."""
         others = range(max(self.servers, self.table_servers))
         return [f"w{n}" for n in range(self.machines)] + [f"c{n}" for n in others]
+
+    @property
+    def site_numbers(self) -> dict[str, int]:
+        """The site of each machine with workers, if there are sites."""
+        sites = self.network.sites
+        return {f"w{n}": n * sites // self.machines for n in range(self.machines) if sites}
 
     @property
     def needs_lab(self) -> bool:

@@ -60,7 +60,8 @@ def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
     with ExitStack() as stack:
         lab = None
         if first.needs_lab:
-            lab = stack.enter_context(Lab(nodes, first.mbit, first.latency, first.tcp))
+            links = first.mbit, first.latency, first.tcp, first.network, first.site_numbers
+            lab = stack.enter_context(Lab(nodes, *links))
         jobs = [Job(spec, lab, stack) for spec in distinct]
         for job in jobs:
             job.wait_until_joined()

@@ -96,6 +96,9 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
     torch.set_num_threads(1)
     module, name = spec.workload.split(".")
     kind: type[Workload] = getattr(import_module(f"benchmarks.workloads.{module}"), name)
+    if spec.launched:  # as in an unedited script, whose backend the launcher replaces
+        dist.init_process_group("gloo")
+        return kind(spec, rank, folder, **dict(spec.options))
     if spec.system == "gradsum":
         api.init()
     if spec.system == "gloo" or spec.front_end in ("attach", "backend"):

@@ -23,6 +23,7 @@ from typing import Final, TypeVar
 
 import psutil
 
+from benchmarks.harness.launched import kill_tree
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import node_training, step_log
@@ -159,7 +160,7 @@ class KilledNode(Workload):
             env=env | {"TMPDIR": str(self.folder)},
             preexec_fn=partial(end_with_parent, os.getpid()),
         )
-        stack.callback(_kill_tree, process)
+        stack.callback(kill_tree, process)
         return process
 
     def _find_start(self) -> float | None:
@@ -197,14 +198,3 @@ class KilledNode(Workload):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"waited {WITHIN:g} s for {what}")
             time.sleep(0.2)
-
-
-def _kill_tree(process: subprocess.Popen[bytes]) -> None:
-    if process.poll() is not None:
-        return
-    parent = psutil.Process(process.pid)
-    parent.suspend()  # so that it restarts nothing
-    for member in (*parent.children(recursive=True), parent):
-        with suppress(psutil.NoSuchProcess):
-            member.kill()
-    process.wait(WITHIN)

@@ -43,7 +43,7 @@ def test_rows_have_unique_names_and_groups_have_equal_links():
     for row in ROWS:
         assert len(row.name) < NAME_WIDTH and len(row.title) < TITLE_WIDTH, row.name
         for spec in (spec for jobs in row.list_jobs().values() for spec in jobs):
-            own = spec.mbit, spec.latency, spec.delay
+            own = spec.mbit, spec.latency, spec.delay, spec.network
             assert links.setdefault(row.group or row.name, own) == own, row.name
 
 
@@ -83,6 +83,23 @@ def test_a_failed_group_is_recorded_and_the_run_continues(monkeypatch, tmp_path,
     failed, measured = json.loads(path.read_text())["rows"]
     assert failed["failed"] == "3 wrong elements"
     assert (measured["figure"], measured["turns"]) == (1.0, 2)
+
+
+def test_the_median_of_three_runs_counts(monkeypatch, tmp_path, capsys):
+    gloo = [1.2, 0.9, 1.1]
+
+    def time_in_turns(specs, turns):
+        ours = make_timing(specs[0], 1.0)._replace(summary={"longest_step_s": 2.31})
+        return {specs[0]: ours, specs[1]: make_timing(specs[1], gloo.pop())}
+
+    monkeypatch.setattr("benchmarks.driver.time_in_turns", time_in_turns)
+    path = tmp_path / "results.json"
+    assert main(["run", "net-spare-40", "net-longest", f"--results={path}"]) == 0
+    speedup, longest = json.loads(path.read_text())["rows"]
+    assert (speedup["figure"], speedup["figures"]) == (1.1, [1.1, 0.9, 1.2])
+    assert speedup["reached"] and speedup["seconds"] == {"gradsum": 1.0, "Gloo": 1.1}
+    assert longest["figure"] == pytest.approx(2.1) and not longest["reached"]
+    assert "1.100    0.900    1.200" in capsys.readouterr().out
 
 
 def test_the_planner_reads_the_measured_costs(monkeypatch, tmp_path):

@@ -8,6 +8,8 @@ from importlib import import_module
 import pytest
 
 from benchmarks.driver import Options, measure_rows
+from benchmarks.harness.job import preload_modules
+from benchmarks.harness.turns import time_in_turns
 from benchmarks.report import format_row
 from benchmarks.rows import ROWS
 from tests.benchmarks.timings import find_row
@@ -16,6 +18,7 @@ TINY = {
     "bits.GradientBits": {"tokens": 2},
     "trainer_nodes.TrainerNodes": {"steps": 16},
     "convergence.Convergence": {"steps": 2},
+    "ddp_steps.DdpSteps": {"steps": 2, "layers": 1},
     "diloco_loss.DilocoLoss": {"steps": 4, "sync_every": 2},
     "disturbances.BrokenConnections": {"versions": 1},
     "disturbances.JunkFlood": {"frames": 1},
@@ -50,6 +53,7 @@ NAMES = """
     parallax table-dense table-load share-weighted nodes-samples nodes-join gpt2-lora
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
+    net-longest net-sites-hook
 """.split()
 DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits"]
 
@@ -94,7 +98,7 @@ def test_each_workload_accepts_the_options_of_its_rows(tmp_path):
 def test_a_tiny_row_is_measured(name, monkeypatch):
     monkeypatch.setattr("benchmarks.harness.turns.TURN", 0.0)
     monkeypatch.setattr("benchmarks.harness.turns.SETTLED", 0.0)
-    ((result,),) = measure_rows([shrink_row(find_row(name))], Options(turns=1))
+    ((result,),) = measure_rows([shrink_row(find_row(name))], Options(turns=1, runs=1))
     if "skipped" in result:
         pytest.skip(result["skipped"])
     assert "failed" not in result, result["failed"]
@@ -102,3 +106,12 @@ def test_a_tiny_row_is_measured(name, monkeypatch):
     assert result["missing"] or math.isfinite(result["figure"])
     assert all(seconds > 0 for seconds in result["seconds"].values())
     assert not result["claim"] or "limit" in result["seconds"]
+
+
+@pytest.mark.long
+def test_the_hook_for_sites_trains_like_plain_ddp():
+    plain = replace(find_row("net-sites").contenders["Gloo"], mbit=0)
+    plain = plain.with_options(steps=2, layers=1)
+    hooked = plain.with_options(site_hook=True)
+    preload_modules([plain])
+    assert len(time_in_turns([plain, hooked], 1)) == 2  # it compares each parameter's movement
