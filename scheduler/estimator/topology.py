@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from gradsum.scheduler.estimator.fluid_model import ring_cost
 from gradsum.scheduler.estimator.link_bytes import Encoding
-from gradsum.scheduler.plan.placement import weights
+from gradsum.scheduler.plan.placement import balance
+
+_NEAR_FASTEST: Final = 0.8  # of the fastest link in a site; a machine below it sums nothing
 
 
 class Site(NamedTuple):
@@ -90,21 +92,15 @@ class _Traffic:
 
     def __init__(self, network: Topology, encoding: Encoding, names_sites: bool) -> None:
         self._network = network
-        count = len(network.machines)
+        self._senders = [range(n, n + 1) for n in range(len(network.machines))]
+        rates = list(network.machines)
         if names_sites:
             self._senders = network.list_members()
             rates = [
                 min(site.rate, sum(network.machines[n] for n in members))
                 for site, members in zip(network.sites, self._senders, strict=True)
             ]
-        else:
-            self._senders = [range(n, n + 1) for n in range(count)]
-            rates = list(network.machines)
-        homes = [f"sender {n}" for n, members in enumerate(self._senders) for _ in members]
-        hosts = homes + [f"spare {n}" for n in range(len(network.spares))]
-        by_host = dict(zip(dict.fromkeys(hosts), (*rates, *network.spares), strict=True))
-        self._shares = weights(homes, hosts, by_host)
-        ranks = count * network.per_machine
+        ranks = len(network.machines) * network.per_machine
         self._machine_push, self._sum = encoding.compute_ratios(ranks, network.per_machine)
         self._pushes = [  # each machine's part of its sender's push
             encoding.compute_ratios(ranks, len(members) * network.per_machine).push / len(members)
@@ -113,6 +109,21 @@ class _Traffic:
         ]
         self._sums = [self._sum / len(members) for members in self._senders for _ in members]
         self._all_pushes, self._all_sums = sum(self._pushes), sum(self._sums)
+        self._shares = self._place_sums(rates)
+
+    def _place_sums(self, sender_rates: list[float]) -> list[float]:
+        """Return the share of each training machine, and then of each spare."""
+        network, count = self._network, len(self._senders)
+        rates = {str(n): rate for n, rate in enumerate((*sender_rates, *network.spares))}
+        hosts = list(rates)
+        sum_ratio = self._all_sums / self._all_pushes
+        parts = list(balance(hosts[:count], hosts, rates, sum_ratio).values())
+        shares = []
+        for members, part in zip(self._senders, parts[:count], strict=True):
+            least = _NEAR_FASTEST * max(network.machines[n] for n in members)
+            summing = {n for n in members if network.machines[n] >= least}
+            shares += [part / len(summing) if n in summing else 0.0 for n in members]
+        return shares + parts[count:]
 
     def load_machines(self) -> Iterator[LinkLoad]:
         """Yield the loads of the training machines, which include the sums within their site."""

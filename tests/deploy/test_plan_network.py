@@ -105,10 +105,22 @@ def test_compression_shrinks_only_our_bytes(plan: Any) -> None:
 
 @pytest.mark.parametrize("spares", [0, 1, 4])
 def test_equal_links_cost_what_the_other_report_says(spares: int) -> None:
-    amp = Encoding("amp")
-    loads = load_service(Topology((1e9,) * 4, (1e9,) * spares), amp, names_sites=False)
-    expected = service_cost(4, spares, 1e9, amp.compute_ratios(4))
-    assert max(load.cost for load in loads) == pytest.approx(expected)
+    loads = load_service(Topology((1e9,) * 4, (1e9,) * spares), Encoding(), names_sites=False)
+    expected = service_cost(4, spares, 1e9, Encoding().compute_ratios(4))
+    assert max(load.cost for load in loads) * 1e9 == pytest.approx(expected * 1e9)
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_spare_costs_no_time_although_sums_are_larger(plan: Any, workers: int) -> None:
+    found = plan(f"--workers {workers} --gbps 1 --spare-gbps 1,0.1 --precision amp")
+    assert found["gradsum"]["gain"] >= found["without_spares"]["gain"] - 1e-6
+
+
+def test_a_slow_machine_of_a_site_sums_nothing(plan: Any) -> None:
+    found = plan("--workers 6 --gbps 5x1,0.25 --sites 3,3 --site-gbps 0.2 --no-condense")
+    assert read_links(found["gradsum"], "share") == [*[0.167] * 3, 0.25, 0.25, 0, 0.5, 0.5]
+    assert read_links(found["gradsum"], "copies")[5] == 1.667  # its relay shard still works
+    assert found["gradsum"]["limited_by"] == ["machine 5"]
 
 
 def test_the_loads_are_those_of_a_simulated_step() -> None:
