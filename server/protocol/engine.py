@@ -261,6 +261,8 @@ class Engine:
             self._level.reset()
             self._rounds.reset()
             self._parking.used = 0
+            if state.exhausted:  # a relay declares them under its shard's index, which may be new
+                self._level.on_exhausted()
         self._replay(parked, now)
 
     def _extend(self, event: Extend, now: float) -> None:

@@ -39,6 +39,11 @@ def test_l8_sums_are_exact_when_the_machines_of_sites_are_lost(start: int) -> No
     assert any(cluster.machines.retired for cluster in clusters)
 
 
+def test_l5c_a_renumbered_shard_declares_its_absent_ranks_again() -> None:
+    (cluster,) = run_seeds(157, 1)
+    assert 0 in cluster.machines.retired and cluster.coordinator.plan.machines[0].number == 1
+
+
 @pytest.mark.parametrize("start", [0, *mark_long(range(10, 300, 10))])
 def test_l8_an_heir_connects_to_the_servers_of_its_new_stripes(start: int, monkeypatch) -> None:
     """Two servers count as many here, so a shard knows only some of them (C6)."""
