@@ -7,7 +7,7 @@ site are the shards of one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count
 from operator import attrgetter
 
@@ -115,8 +115,7 @@ class Relays:
         known = {machine.number: machine for machine in before}
         there = [worker for worker in workers if worker.state in PARTICIPATING]
         homes = {worker.machine for worker in there}
-        # If no traffic leaves the only site, its links are better used by a relay on each machine.
-        has_uplinks = len({member.site for member in (*there, *self._list_servers())}) > 1
+        has_uplinks = crosses_sites(there, self._list_servers())
         locate = attrgetter("site" if has_uplinks else "machine")
         groups: dict[str, tuple[list[int], list[Member]]] = {}
         for relay in sorted(self.members.values(), key=lambda m: (m.hello.rank or 0, m.machine)):
@@ -135,6 +134,15 @@ class Relays:
                 machine = relay.machine if relay.hello.site and has_uplinks else ""
                 found.append(entry._replace(shard=shard, shards=len(used), machine=machine))
         return tuple(sorted(found))
+
+
+def crosses_sites(workers: Sequence[Member], servers: Iterable[Member]) -> bool:
+    """Return whether gradients must leave a site: to another one, or since it has no server (L7).
+
+    Otherwise its machines send less with a relay each, whatever spares there are outside it.
+    """
+    sites, homes = {worker.site for worker in workers}, {worker.machine for worker in workers}
+    return len(sites) > 1 or not any(s.site in sites or s.machine in homes for s in servers)
 
 
 def _shard_id(hello: Hello) -> tuple[str, int]:

@@ -119,7 +119,16 @@ def test_l7_a_large_site_uses_the_first_shards_of_all_its_machines() -> None:
 
 
 def test_l7_machines_keep_their_own_relays_if_nothing_leaves_the_site() -> None:
-    assert Job("aaa").describe() == {(0,): [""], (1,): [""], (2,): [""]}
+    job, alone = Job("aaa"), {(0,): [""], (1,): [""], (2,): [""]}
+    assert job.describe() == alone
+    job.send(b"s3", hello("server", 3, machine="spare"))
+    job.peers.append(b"s3")
+    job.pass_fence()
+    assert (job.describe(), len(job.plan.servers)) == (alone, 4)
+    job.kill(b"s0", b"s1", b"s2")
+    job.idle(2)
+    job.pass_fence()
+    assert job.describe() == {(0, 1, 2): ["m0", "m1", "m2"]}
 
 
 def test_l7_the_relays_of_sites_do_not_stand_by() -> None:
