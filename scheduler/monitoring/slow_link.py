@@ -12,8 +12,8 @@ from gradsum.scheduler.transfer.link_report import LINK, LinkReport, MachineShar
 
 MAX_GROUPS: Final = 4  # groups that a sentence lists
 # A busy machine lowers a probe too. These are the fractions of the usual rate that count as slow:
-SLOW_BETWEEN_GROUPS: Final = 0.6
-SLOW_ALONE: Final = 0.4
+CLEARLY_SLOW: Final = 0.4
+SLOW_BETWEEN_GROUPS: Final = 0.6  # if the clearly slow pairs form no groups
 
 
 class SlowLink(NamedTuple):
@@ -43,6 +43,8 @@ def find_slow_link(report: LinkReport) -> SlowLink | None:
     if any(each.site for each in used):
         between = _name_sites(used, report.pairs)
     elif groups := _name_groups(others, pairs, report.usual_rate):
+        if sum(map(len, groups.groups)) < sum(not each.is_spare for each in used):
+            groups = groups._replace(hint=f"{groups.hint}; the other machines need a site too")
         return groups  # many copies of the gradients cross this link, so it outweighs a machine's
     else:
         between = None
@@ -104,11 +106,14 @@ def _name_groups(
     machines: dict[str, MachineShare], pairs: Sequence[PairRate], usual_rate: float
 ) -> SlowLink | None:
     """Name the link between groups of machines, and suggest that they be sites."""
-    slow = {pair for pair in pairs if pair.rate < SLOW_BETWEEN_GROUPS * usual_rate}
-    groups = find_groups(
-        [(pair.sender, pair.server) for pair in slow],
-        [(pair.sender, pair.server) for pair in pairs if pair not in slow],
-    )
+    for fraction in CLEARLY_SLOW, SLOW_BETWEEN_GROUPS:
+        slow = {pair for pair in pairs if pair.rate < fraction * usual_rate}
+        groups = find_groups(
+            [(pair.sender, pair.server) for pair in slow],
+            [(pair.sender, pair.server) for pair in pairs if pair not in slow],
+        )
+        if groups:
+            break
     # A site saves bytes only if it has several machines that train.
     if not any(sum(not machines[each].is_spare for each in group) > 1 for group in groups):
         return None
@@ -133,7 +138,7 @@ def _name_pair(
     machines: dict[str, MachineShare], pairs: Iterable[PairRate], usual_rate: float
 ) -> SlowLink | None:
     """Name the slowest of the pairs that neither a machine nor a group explains."""
-    slow = [pair for pair in pairs if 0 < pair.rate < SLOW_ALONE * usual_rate]
+    slow = [pair for pair in pairs if 0 < pair.rate < CLEARLY_SLOW * usual_rate]
     if not slow:
         return None
     slowest = min(slow, key=lambda pair: pair.rate)

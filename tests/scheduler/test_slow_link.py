@@ -15,7 +15,7 @@ from gradsum.scheduler.monitoring.bottleneck import format_rate
 from gradsum.scheduler.monitoring.host_names import format_hosts
 from gradsum.scheduler.monitoring.machine_groups import find_groups
 from gradsum.scheduler.monitoring.slow_link import find_slow_link
-from gradsum.scheduler.transfer.link_report import LinkReport
+from gradsum.scheduler.transfer.link_report import LinkReport, PairRate
 
 from .driver import CoreDriver
 from .link_reports import MBIT, equal, is_across, machine, one_slow, report, two_sites
@@ -122,6 +122,21 @@ def test_probes_that_load_has_lowered_name_no_link() -> None:
     lowered = tuple(pair._replace(rate=max(pair.rate, 500 * MBIT)) for pair in links.pairs)
     assert find_slow_link(links._replace(pairs=lowered)) is None
     assert find_groups([("b", "c")], [("a", "b"), ("c", "d")]) == []
+
+
+@pytest.mark.parametrize("limit", ["", "link"])
+def test_groups_are_found_in_the_probes_of_overloaded_machines(limit: str) -> None:
+    across = {"62": 85, "51": 108, "34": 177, "24": 190, "25": 190, "16": 194}
+    inside = {"32": 408, "56": 461, "12": 533, "13": 829, "64": 965, "45": 982}
+    pairs = tuple(
+        PairRate(f"id-host{one}", f"id-host{other}", rate * MBIT, rate < 800)
+        for (one, other), rate in (across | inside).items()
+    )
+    machines = [each._replace(limit=limit * (each.host == "host2")) for each in equal(6)]
+    found = find_slow_link(LinkReport(tuple(machines), pairs, 960 * MBIT))
+    assert found is not None and found.text.endswith("and host[4-6] carries 194 Mbit/s")
+    assert found.groups[0] == (("host1", "host3") if limit else ("host1", "host2", "host3"))
+    assert found.hint.endswith("the other machines need a site too") == bool(limit)
 
 
 def test_three_groups_get_a_hint() -> None:
