@@ -24,7 +24,7 @@ from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT
 SECONDS: Final = 0.12  # of a probe
 SHARED_SECONDS: Final = 0.4  # of several between two machines, which must mostly overlap
 MAX_FLOWS: Final = 8  # between two machines, each from another worker to another server
-SURVEY_TIMEOUT: Final = 4.0  # seconds after which a survey begins no further round
+SURVEY_TIMEOUT: Final = 4.0  # seconds of a pause after which no further round begins
 TOP: Final = ""  # the name of the survey between sites
 
 
@@ -92,7 +92,7 @@ class LinkProbes:
         self._round: list[_Pair] = []
         self._awaited: dict[bytes, tuple[Member, Member]] = {}  # worker and server, by token
         self._results: dict[bytes, Probed] = {}
-        self._round_end = self._survey_end = 0.0
+        self._round_end = self._survey_start = 0.0
         self._rounds = 0
 
     def is_due(self) -> bool:
@@ -102,7 +102,7 @@ class LinkProbes:
     def begin(self, now: float, *, again: bool) -> None:
         """Begin a survey of the machines that are not measured, or ``again`` of all."""
         self.cancel()
-        self._survey_end = now + SURVEY_TIMEOUT
+        self._survey_start = now
         if again:
             self.pairs.clear()
             for survey in self.surveys.values():
@@ -119,9 +119,13 @@ class LinkProbes:
             if 0 < message.rate < math.inf:
                 self._results[message.token] = message
 
-    def advance(self, now: float) -> bool:
-        """Continue the survey, and return whether it is still running."""
-        if self._is_waiting(now):
+    def advance(self, now: float, limit: float = math.inf) -> bool:
+        """Continue the survey, and return whether it is still running.
+
+        After ``limit`` seconds, the running probes count as failed. What is left remains due.
+        """
+        elapsed = now - self._survey_start
+        if elapsed < limit and self._is_waiting(now):
             return True
         for pair in self._round:
             rate, busy = self._combine(pair)
@@ -132,7 +136,7 @@ class LinkProbes:
         self.cancel()
         top, *sites = self._list_leagues()
         for group in (sites, [top]):
-            for league in group if now < self._survey_end else ():
+            for league in group if elapsed < min(SURVEY_TIMEOUT, limit / 2) else ():
                 self._send(league, league.survey.choose_pairs(league.places), now)
             if self._round:
                 self._rounds += 1
@@ -155,8 +159,11 @@ class LinkProbes:
         found = set()
         for pair in self._round:
             partner, name = pair.names
-            if pair.survey.has_recovered(name, partner, self._combine(pair)[0]):
+            rate = self._combine(pair)[0]
+            if pair.survey.has_recovered(name, partner, rate):
                 found.add(name)
+            elif rate and name in pair.survey.list_failed():
+                pair.survey.retry(name)
         self.cancel()
         return found
 
@@ -185,11 +192,11 @@ class LinkProbes:
             del self.surveys[name]
         leagues = []
         for name, group in groups.items():
-            self.surveys[name].keep_only(group)
             places = [
                 Place(place, any(h.workers for h in hosts), any(h.servers for h in hosts))
                 for place, hosts in group.items()
             ]
+            self.surveys[name].follow(places)
             leagues.append(_League(self.surveys[name], places, group))
         return leagues
 

@@ -18,6 +18,7 @@ from gradsum.proto.limits import MAX_INT, MAX_SLICE
 from gradsum.proto.plans import PlanMessage, Replan, ServerInfo
 from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.members.relays import crosses_sites
 from gradsum.scheduler.plan.placement import weights
 from gradsum.scheduler.plan.table import Table
 
@@ -125,11 +126,11 @@ def locate(
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the site of each worker and each server, or its machine if it has none.
 
-    A server beside a worker is in that worker's site. A site that has all members counts as none.
+    A server beside a worker is in that worker's site. Sites count only if they have relays.
     """
     sites = {server.machine: server.site for server in servers}
     sites |= {worker.machine: worker.site for worker in workers}
-    if len(set(sites.values())) == 1:
+    if not crosses_sites(workers, servers):
         sites = {machine: machine for machine in sites}
     return tuple(sites[m.machine] for m in workers), tuple(sites[m.machine] for m in servers)
 

@@ -198,23 +198,24 @@ class Reconfiguration:
         return set()
 
     def _is_measuring(self, now: float) -> bool:
-        """Return whether the ranks stay at the completed fence while links are probed (F8).
+        """Return whether the ranks stay at the completed fence while links are probed (F8)."""
+        if self._is_anyone_leaving():
+            return False
+        return self._shares.measure(self.fences.number, now, self._config.stall_timeout)
 
-        A member that waits to leave may have only seconds left, so it is released first.
-        """
-        members = self._members
-        if any(member.report.leaves or member.is_draining for member in members.everyone()):
-            return self.fences.change.shares and self._shares.measure(self.fences.number, now)
-        return self._shares.measure(self.fences.number, now)
+    def _is_anyone_leaving(self) -> bool:
+        """Return whether a member may have only seconds left, so that nothing must hold it up."""
+        reports = (member.report for member in self._members.everyone())
+        return any(report.leaves or report.signaled or report.drains for report in reports)
 
     def _request_shares(self, workers: list[Member], now: float) -> None:
         """Queue a fence if links are to be measured, or shares to change."""
-        self._shares.observe(self.current, workers, now)
+        self._shares.observe(self.current, workers, self._table.nbytes, now)
         is_reachable = self.fences.stepless or all(worker.step for worker in workers)
         is_ending = len(workers) < len(self.current.members)
         has_failed = now < self._retry_at or self._missed_fences >= SERVER_ATTEMPTS
         is_wanted = self._shares.is_due and is_reachable and not (is_ending or has_failed)
-        self.fences.keep_requested(Change(shares=True), is_wanted)
+        self.fences.keep_requested(Change(shares=True), is_wanted and not self._is_anyone_leaving())
 
     def _request_route(self, now: float) -> bool:
         """Queue a change of route if one is due, and return whether a rank waits for it."""

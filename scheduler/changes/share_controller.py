@@ -33,12 +33,15 @@ from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT
 START: Final = 0  # in place of a fence's number, for the survey before the first plan
 INTERVAL: Final = 1.0  # seconds between two looks at the heartbeats
 RECHECK_INTERVAL: Final = 7.0
+RECHECK_TRIPS: Final = 1000  # round trips that are added, since a probe takes 33 of them
+PAUSE_PART: Final = 0.4  # of the job's shortest timeout, for which a survey may hold the ranks
 
 SLOWER: Final = 1.2  # factor by which the pace must fall below the best one since the last survey
 FASTER: Final = 1.3  # and by which it must exceed what the measured links allow
 EXPECTED: Final = 0.55  # the part of that which counts as reached, before the job has shown more
 FIRST_REST: Final = 4.0  # seconds without a survey after a false alarm; it doubles
 LONGEST_REST: Final = 60.0
+MUCH_SLOWER: Final = 2.0  # factor below the pace of the last false alarm, which ends a rest
 
 SLOW_PROCESSOR: Final = 2.0  # factor from which two servers' processors differ
 MIN_GAIN: Final = 1.05  # predicted speedup for which shares follow the size of sums
@@ -67,8 +70,8 @@ class ShareController:
         self._is_stale = False  # all machines are to be measured again
         self._is_alarm = False  # and only because the pace has changed
         self._epoch = 0  # of the plan that ``_traffic`` follows
-        self._best_pace = self._alarm_pace = 0.0
-        self._is_explained = False  # the last survey has found no cause for the pace
+        self._best_pace = 0.0
+        self._alarm_pace = self._explained_pace = 0.0  # at the last alarm, and at a false one
         self._judged_ratio = 1.0
         self._look_due = self._recheck_due = 0.0
         self._rest, self._rest_end = 0.0, -math.inf
@@ -87,10 +90,11 @@ class ShareController:
         """Take the result of a worker's probe."""
         self._probes.record(member, message)
 
-    def measure(self, pause: int, now: float) -> bool:
+    def measure(self, pause: int, now: float, timeout: float = math.inf) -> bool:
         """Probe the links that need it, and return whether the ranks must go on waiting for that.
 
-        ``pause`` is the number of the fence at which they wait, or ``START``.
+        ``pause`` is the number of the fence at which they wait, or ``START``. They raise an
+        error after ``timeout`` seconds, or after that of their script.
         """
         is_resumed = pause == self._pause and now < self._measured_at + PROBE_TIMEOUT
         self._measured_at = now
@@ -101,19 +105,27 @@ class ShareController:
             self._pause = pause
             self._probes.begin(now, again=self._is_stale)
         before = self._list_limits()
-        if self._probes.advance(now):
+        timeouts = (worker.report.timeout for worker in self._members.workers.values())
+        if self._probes.advance(now, PAUSE_PART * min([timeout, *filter(None, timeouts)])):
             return True
-        self._is_explained = self._is_alarm and self._list_limits() == before
-        if self._is_explained:
+        self._pause, self._is_stale = None, False
+        self._recheck_due = now + RECHECK_INTERVAL
+        self._is_alarm &= self._list_limits() == before
+        if self._probes.is_due():  # the next fence continues it
+            return False
+        self._best_pace = self._explained_pace = self._alarm_pace if self._is_alarm else 0.0
+        if self._is_alarm:
             has_calmed = now > self._rest_end + LONGEST_REST
             self._rest = FIRST_REST if has_calmed else min(2 * self._rest, LONGEST_REST)
             self._rest_end = now + self._rest
-        self._pause, self._is_stale, self._is_alarm = None, False, False
-        self._best_pace, self._recheck_due = 0.0, now + RECHECK_INTERVAL
+        self._is_alarm = False
         return False
 
-    def observe(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
-        """Follow the running job, and set ``is_due``. ``workers`` are those that are training."""
+    def observe(self, plan: PlanMessage, workers: list[Member], nbytes: int, now: float) -> None:
+        """Follow the running job, and set ``is_due``.
+
+        ``workers`` are those that are training, and ``nbytes`` is the size of the job's tensors.
+        """
         if now < self._look_due:
             return
         self._look_due = now + INTERVAL
@@ -122,7 +134,8 @@ class ShareController:
         self.is_due |= self._is_stale or self._probes.is_due()
         known = self._members.servers
         named = [info for info in plan.servers if info.incarnation]
-        if not self._probes.surveys[TOP].usual or any(info.number not in known for info in named):
+        top = self._probes.surveys[TOP]
+        if not (top.usual or top.unmeasured) or any(info.number not in known for info in named):
             return
         if plan.epoch != self._epoch:
             self._epoch, self._traffic = plan.epoch, TrafficMeter()
@@ -131,6 +144,11 @@ class ShareController:
             return
         self._recheck(now)
         servers, shares = [known[info.number] for info in named], [info.weight for info in named]
+        if nbytes != self._known.nbytes:
+            self._known = self._known._replace(nbytes=nbytes)
+            self.is_due |= self._model(self._known, servers).fit_memory((*shares,)) != (*shares,)
+        if not top.usual:
+            return
         senders = self._members.relays.senders(plan, workers)
         groups: defaultdict[str, list[Member]] = defaultdict(list)
         for sender, site in zip(senders, locate(senders, servers)[0], strict=True):
@@ -165,8 +183,10 @@ class ShareController:
             if recovered & self._slow_processors:
                 self._known, self._slow_processors = self._known._replace(processors={}), set()
         elif now >= self._recheck_due:
-            self._recheck_due = now + RECHECK_INTERVAL
-            if slow := self._list_limits().keys() | self._slow_processors:
+            trip = max(member.trip for member in self._members.everyone())
+            self._recheck_due = now + RECHECK_INTERVAL + RECHECK_TRIPS * min(trip, 1.0)
+            failed = self._probes.surveys[TOP].list_failed()
+            if slow := self._list_limits().keys() | self._slow_processors | failed:
                 self._probes.recheck(slow, now)
 
     def _follow_pace(self, servers: Sequence[Member], shares: Sequence[float], now: float) -> None:
@@ -176,13 +196,14 @@ class ShareController:
         time = model.predict_time(shares)
         if not time:  # no byte crosses a link
             return
-        expected = 0.0 if self._is_explained else EXPECTED / time
+        expected = 0.0 if self._explained_pace else EXPECTED / time
         self._best_pace = max(self._best_pace, traffic.steady_pace)
         is_slower = traffic.peak_pace * SLOWER < max(self._best_pace, expected)
-        is_faster = traffic.least_pace > FASTER * max(1 / time, self._alarm_pace)
-        if (is_slower or is_faster) and now >= self._rest_end and not self.is_due:
+        is_faster = traffic.least_pace > FASTER * max(1 / time, self._explained_pace)
+        is_resting = now < self._rest_end and traffic.peak_pace * MUCH_SLOWER > self._explained_pace
+        if (is_slower or is_faster) and not (is_resting or self.is_due):
             self._outbox.log("debug", f"the pace is now {traffic.steady_pace:.3g} B/s: probing")
-            self._alarm_pace = traffic.least_pace if is_faster else 0.0
+            self._alarm_pace = traffic.least_pace if is_faster else traffic.steady_pace
             self.is_due = self._is_stale = self._is_alarm = True
 
     def _follow_sums(self, servers: Sequence[Member], shares: Sequence[float]) -> None:

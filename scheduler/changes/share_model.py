@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from gradsum.scheduler.changes.link_probes import TOP
 from gradsum.scheduler.changes.next_plan import locate
+from gradsum.scheduler.changes.registry import room
 from gradsum.scheduler.changes.survey import Survey
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.plan.placement import balance, slowest, weights
@@ -26,11 +27,13 @@ class Knowledge(NamedTuple):
         surveys: By the ID of a named site, and ``TOP``.
         processors: The bytes/s of pushes that each machine can sum, if any processor is a limit.
         sum_ratio: The bytes of a sum on the link, divided by those of a push.
+        nbytes: The size of the job's tensors, as far as they are registered.
     """
 
     surveys: Mapping[str, Survey]
     processors: Mapping[str, float]
     sum_ratio: float = 1.0
+    nbytes: int = 0
 
 
 class ShareModel:
@@ -63,17 +66,45 @@ class ShareModel:
     @property
     def is_equal(self) -> bool:
         """Whether no site or machine is slower than the others."""
-        return not (self._slow or self._processors)
+        return not (self._slow or self._processors or self._list_withheld())
 
     def weigh(self) -> tuple[float, ...]:
         """Return the share of each server."""
-        is_alone = len(set(self.homes)) == 1 and self.homes[0] in self.hosts
-        is_usual = self.is_equal and self._known.sum_ratio == 1 and not is_alone
-        if is_usual or not self._top.usual or not self.homes:
+        is_usual = self.is_equal and not (self._known.sum_ratio > 1 or self._can_sum_alone())
+        if is_usual or not self.homes:
             shares = weights(self.homes, self.hosts)
         else:
             shares = self._divide(self._balance())
-        return self._relieve_slow_machines(shares)
+        return self.fit_memory(self._relieve_slow_machines(shares))
+
+    def fit_memory(self, shares: tuple[float, ...]) -> tuple[float, ...]:
+        """Move to other servers what exceeds both a server's memory and its usual share."""
+        if not self._known.nbytes or not room(server.hello for server in self._servers):
+            return shares
+        counts = Counter(server.machine for server in self._servers)
+        limits = [
+            max(room([server.hello]) / counts[server.machine] / self._known.nbytes, usual)
+            for server, usual in zip(self._servers, weights(self.homes, self.hosts), strict=True)
+        ]
+        kept = [min(share, limit) for share, limit in zip(shares, limits, strict=True)]
+        if (excess := sum(shares) - sum(kept)) < 1e-6:
+            return shares
+        part = excess / (sum(limits) - sum(kept))
+        return tuple(k + part * (limit - k) for k, limit in zip(kept, limits, strict=True))
+
+    def _can_sum_alone(self) -> bool:
+        """Return whether there is one training machine, with as much memory as the spares."""
+        if len(set(self.homes)) > 1 or not self._top.usual:
+            return False
+        pairs = list(zip(self._servers, self.hosts, strict=True))
+        own = [server.hello for server, host in pairs if host in self.homes]
+        spares = [server.hello for server, host in pairs if host not in self.homes]
+        return bool(own and spares) and room(own) >= room(spares)
+
+    def _list_withheld(self) -> set[str]:
+        """Return the spares that are not measured, if any other machine can sum."""
+        spares = self._top.unmeasured.intersection(self.hosts).difference(self.homes)
+        return spares if len(spares) < len(set(self.hosts)) else set()
 
     def weigh_without_spares(self) -> tuple[float, ...] | None:
         """Return the shares if only training machines sum, or None if they have no server."""
@@ -95,6 +126,8 @@ class ShareModel:
     def _balance(self) -> dict[str, float]:
         """Return each host's share, without the slow spares that would gain next to nothing."""
         homes, hosts = list(dict.fromkeys(self.homes)), list(dict.fromkeys(self.hosts))
+        withheld = self._list_withheld()
+        hosts = [host for host in hosts if host not in withheld]
         rates, limits, ratio = dict(self._rates), dict(self._processors), self._known.sum_ratio
         spares = set(hosts).difference(homes)
         for spare in spares & self._slow:

@@ -85,13 +85,15 @@ def _explain_fast_machine(
 ) -> str:
     """Return why a machine that is not slow itself has an unusual share, or ""."""
     top = known.surveys.get(TOP)
-    if top is None or not top.usual or not host.servers:
+    if top is None or not host.servers:
         return ""
+    if is_spare and not share and host.site in top.unmeasured:
+        return "no probe has measured its link yet; check that the workers can reach its ports"
     if host.site in top.slow:
         rate, others = format_rate(top.rates[host.site]), format_rate(top.usual)
         return f"the link of its site carries {rate}, and others {others}"
     if is_spare and known.sum_ratio > 1:
         return f"the sums that it sends are {known.sum_ratio:.1f} times as large as the gradients"
-    if is_spare and homes == 1 and not share:
+    if is_spare and homes == 1 and not share and top.usual:
         return "the only training machine sums without a link"
     return ""

@@ -8,7 +8,7 @@ been slow with partners that are fast. A slow link between two groups therefore 
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain
 from statistics import median, median_low
@@ -19,6 +19,8 @@ NEAR_TOP: Final = 0.75  # the usual rate is the median of those above this fract
 FAR_BELOW: Final = 0.4  # fraction of the usual rate below which noise is no explanation
 ATTEMPTS: Final = 3  # that must be slow, or two if they are far below
 MAX_ATTEMPTS: Final = 6
+MAX_RETRIES: Final = 3  # pauses for a place that answers only outside of them
+OUTLIER: Final = 2.0  # factor by which a probe can overstate a rate
 RECOVERED: Final = 1.5  # factor by which a recheck must be faster, unless it nears the usual rate
 PARTNERS: Final = 3  # of each training place, while the highest rate may not have been found
 NEIGHBORS: Final = 4  # by rank, that a training place must try, since they may be in its rack
@@ -57,6 +59,7 @@ class Survey:
         rates: The rate of each place that was measured.
         slow: The places that are slower than usual.
         busy: Those among them whose processor was the limit.
+        unmeasured: The places with servers whose probes have failed, or are not complete.
     """
 
     def __init__(self) -> None:
@@ -64,6 +67,9 @@ class Survey:
         self.rates: dict[str, float] = {}
         self.slow: set[str] = set()
         self.busy: set[str] = set()
+        self.unmeasured: set[str] = set()
+        self._top = 0.0  # the usual rate of the last complete survey
+        self._retries: Counter[str] = Counter()
         self._samples: defaultdict[str, list[Sample]] = defaultdict(list)
         self._settled: set[str] = set()
         self._unreachable: set[str] = set()
@@ -84,9 +90,11 @@ class Survey:
         self._settled.clear()
         self._unreachable.clear()
 
-    def keep_only(self, names: Container[str]) -> None:
-        """Forget the places that have left, so that they are measured again if they return."""
-        for name in [name for name in self._settled if name not in names]:
+    def follow(self, places: Sequence[Place]) -> None:
+        """Note new places, and forget those that have left, which may return with another rate."""
+        names = {place.name for place in places}
+        self.unmeasured = {p.name for p in places if p.has_servers and p.name not in self.rates}
+        for name in [name for name in {*self._settled, *self._samples} if name not in names]:
             for known in (self._samples, self.rates, self._favorites):
                 known.pop(name, None)
             for marked in (self._settled, self._unreachable, self.slow, self.busy):
@@ -126,25 +134,40 @@ class Survey:
         return _match((place, partners) for _, _, place, partners in wishes)
 
     def conclude(self, places: Sequence[Place]) -> None:
-        """End the survey, and update the attributes."""
+        """Update the attributes. If probes are still missing, the survey remains due."""
+        is_complete = not self.choose_pairs(places)
         ring = _Ring([place for place in places if place.name not in self._unreachable])
         usual, fast = self._find_fast()
         measured = [place for place in ring.places if self._samples[place.name]]
         slow = {place.name for place in measured if self._is_slow(place, ring, usual, fast)}
-        for name, _, _ in measured:
+        decided = {place.name for place in measured} if is_complete else slow
+        for name in decided:
             best = max(self._samples[name], key=lambda sample: sample.rate)
             self._favorites[name] = best.partner
             if name not in slow:
                 self.rates[name] = best.rate
             elif not (name in self.slow and _is_similar(best.rate, self.rates[name])):
                 # The burst of a shaped link can flatter one probe, and too large a share does harm.
-                attempts = (s.rate for s in self._samples[name] if s.partner in fast)
-                self.rates[name] = median_low(attempts)
+                rates = (sample.rate for sample in self._samples[name])
+                self.rates[name] = median_low(r for r in rates if r * OUTLIER >= best.rate)
         if usual and not _is_similar(usual, self.usual):
             self.usual = usual
-        self.slow = slow | (self.slow - {place.name for place in measured})
+        self.slow = slow | (self.slow - decided)
         self.busy = {name for name in slow if _is_mostly_busy(self._samples[name])}
-        self._settled |= {place.name for place in places}
+        self.unmeasured -= decided
+        if is_complete:
+            self._top = self.usual
+            self._settled |= {place.name for place in places}
+
+    def retry(self, name: str) -> None:
+        """Make the survey due for a place whose probe has failed, but which answers now."""
+        self._retries[name] += 1
+        self._unreachable.discard(name)
+        self._settled.discard(name)
+
+    def list_failed(self) -> set[str]:
+        """Return the places that no probe has reached, and that are worth another try."""
+        return {name for name in self._unreachable if self._retries[name] < MAX_RETRIES}
 
     def choose_rechecks(
         self, places: Sequence[Place], names: Container[str]
@@ -153,7 +176,7 @@ class Survey:
         self._rechecks += 1
         ring, wishes = _Ring(places), []
         for place in places:
-            if place.name in names and place.name in self.rates:
+            if place.name in names:
                 others = ring.list_homes(place, self._rechecks)
                 partners = [p for p in others if p.name not in names and p.can_probe(place)]
                 wishes.append((place, partners))
@@ -173,11 +196,7 @@ class Survey:
         """Return the ends of the fastest probe, if no other one, nor an earlier survey, is near."""
         ends = [(s.rate, name) for name, found in self._samples.items() for s in found]
         ends = heapq.nlargest(3, ends)  # each probe has two
-        if (
-            len(ends) < 3
-            or ends[2][0] >= NEAR_TOP * ends[0][0]
-            or ends[0][0] * SIMILAR < self.usual
-        ):
+        if len(ends) < 3 or ends[2][0] >= NEAR_TOP * ends[0][0] or ends[0][0] * SIMILAR < self._top:
             return set()
         return {ends[0][1], ends[1][1]}
 
@@ -212,8 +231,11 @@ class Survey:
                 return ()
             untried = [p for p in ring.list_neighbors(place) if p.name not in tried]
             fit = (other for other in others if other.name in fast)
+            if attempts >= ATTEMPTS:  # they disagree, so some paths may be slow
+                best = max(samples, key=lambda sample: sample.rate).partner
+                return untried or sorted(fit, key=lambda other: other.name != best)
             return untried or sorted(fit, key=lambda other: other.name in tried)
-        has_found_top = self.usual and usual >= SIMILAR * self.usual
+        has_found_top = self._top and usual >= SIMILAR * self._top
         if has_found_top or not place.has_workers or place.name in self._settled:
             return ()
         peers = ring.list_neighbors(place) or list(others)
@@ -235,7 +257,10 @@ class Survey:
             return False
         if best < FAR_BELOW * usual:
             return len(attempts) >= 2
-        return sum(not (s.is_busy or s.is_partner_busy) for s in attempts) >= ATTEMPTS
+        # Probes that are far below the others have met another limit than this place's link.
+        second = max(heapq.nlargest(2, (sample.rate for sample in samples))[-1], best / OUTLIER)
+        calm = (sample for sample in attempts if not (sample.is_busy or sample.is_partner_busy))
+        return sum(sample.rate >= NEAR_TOP * second for sample in calm) >= ATTEMPTS
 
 
 class _Ring:

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from gradsum.proto.control import Probe, Probed
+from gradsum.proto.control import MemberReport, Probe, Probed
 from gradsum.scheduler.changes.share_controller import START, ShareController
 from gradsum.scheduler.members.events import Send
 from gradsum.scheduler.members.membership import Membership
@@ -234,9 +234,68 @@ def test_a_slow_link_between_two_groups_blames_no_machine(near, hosts):
 def test_a_probe_without_an_answer_delays_the_start_only_until_its_deadline():
     job = UnequalJob("abcd", "abcdx", unreachable="x")
     assert job.startup < PROBE_TIMEOUT + 1.5
+    job.run(15)
+    assert job.shares == pytest.approx(RING | {"x": 0.0}) and job.fences <= 1
+    assert job.describe("x")["reason"].startswith("no probe has measured its link")
+    job.unreachable = ""
+    job.run(10)
     assert job.shares == equal_shares("abcd", "abcdx")
-    job.run(20)
-    assert job.fences == 0
+
+
+def test_spares_that_are_the_only_servers_sum_without_a_measurement():
+    assert UnequalJob("ab", "xy", unreachable="xy").shares == {"x": 0.5, "y": 0.5}
+
+
+def test_a_survey_keeps_within_the_timeout_of_the_script():
+    assert UnequalJob("ab", "abx", unreachable="x", report=MemberReport(timeout=3.0)).startup < 2
+
+
+def test_a_survey_ends_when_a_rank_is_signaled():
+    job = UnequalJob("abcd", "abcd", unreachable="x")
+    job.add_server("x")
+    job.run(1)
+    job.report = MemberReport(signaled=True)
+    job.run(5)
+    assert 0 < job.paused < 1.5 and job.fences == 1 and job.shares["x"] == 0
+
+
+@pytest.mark.parametrize(
+    ("homes", "hosts", "slow"), [("abcd", "abcd", "d"), ("ab", "abuvwxyz", "uvwxyz")]
+)
+def test_slow_probes_continue_at_later_fences(homes, hosts, slow):
+    job = UnequalJob(homes, hosts, dict.fromkeys(slow, RATE / 10), probe_seconds=2.0)
+    assert sum(job.shares[host] for host in hosts if host not in homes) == 0
+    job.run(45)
+    assert {machine for machine in hosts if job.describe(machine)["limit"]} == set(slow)
+    assert sum(job.shares[machine] for machine in slow) < 0.25
+
+
+def test_shares_do_not_exceed_a_machines_memory():
+    memory = {"a": 1e9, "x": 64e9}
+    assert UnequalJob("aa", "ax", memory=memory).shares == {"a": 0.0, "x": 1.0}
+    job = UnequalJob("ab", "abx", {"x": RATE / 50}, memory={"a": 8e6, "b": 8e6, "x": 64e9})
+    job.run(5)
+    assert job.shares == pytest.approx({"a": 0.375, "b": 0.375, "x": 0.25})
+
+
+def test_a_large_drop_ends_the_rest_after_false_alarms():
+    job = UnequalJob("abcd", "abcdx")
+    job.load = 1.0
+    for number in range(20):
+        job.processors = dict.fromkeys("abcdx", RATE / 1.5) if number % 2 else {}
+        job.run(5)
+    job.processors, job.rates["x"] = {}, RATE / 10
+    job.run(12)
+    assert job.fences > 3 and job.shares["x"] == 0
+
+
+def test_a_machine_whose_near_partners_are_disturbed_is_not_rated_by_far_ones():
+    def between(one, other):
+        if (one in "abc") != (other in "abc"):
+            return RATE / 5
+        return {"ab": 0.55, "bc": 0.4}.get("".join(sorted(one + other)), 1) * RATE
+
+    assert UnequalJob("abcdef", "abcdef", between=between).describe("b")["rate"] >= 0.4 * RATE
 
 
 def test_servers_on_loopback_are_not_probed():
@@ -257,7 +316,7 @@ def test_a_rate_that_is_none_counts_as_not_measured(rate):
     ((peer, result),) = job._probing
     job._probing = [(b"s0", result._replace(rate=1.0)), (peer, Probed(result.token, rate))]
     job.run(2)
-    assert job.shares == equal_shares("abcd", "abcdx")
+    assert job.shares["x"] == 0 and not job.describe("x")["limit"]
 
 
 @pytest.mark.parametrize("seed", range(30))

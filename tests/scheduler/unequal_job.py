@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 
-from gradsum.proto.control import Heartbeat, Probe, Probed
+from gradsum.proto.control import Heartbeat, MemberReport, Probe, Probed
 from gradsum.proto.plans import (
     AtFence,
     Consume,
@@ -39,12 +39,17 @@ class UnequalJob:
         self.between = options.pop("between", lambda one, other: float("inf"))
         self.noise, self.late, self.sum_ratio = options.pop("noise", 0.0), 0.0, 1.0
         self.unreachable = options.pop("unreachable", "")
-        self.load = 0.5
+        self.load, self.report = 0.5, options.pop("report", MemberReport())
+        self.probe_seconds, self.memory = (
+            options.pop("probe_seconds", 0.0),
+            options.pop("memory", {}),
+        )
         self.driver = driver(workers=len(homes), servers=len(hosts), **options)
         self.machines, self.counters, self.plan = {}, {}, None
         self.step, self.fences, self.probes, self.paused = 1, 0, 0, 0.0
         self._random, self._name = random.Random(seed), name
         self._fence, self._progress, self._probing = None, 0.0, []
+        self._probed_at = 0.0
         for host in hosts:
             self.add_server(host)
         for rank, home in enumerate(homes):
@@ -85,6 +90,7 @@ class UnequalJob:
 
     def _greet(self, peer, machine, greeting):
         self.machines[peer], self.counters[peer] = machine, Counter()
+        greeting = greeting._replace(memory=int(self.memory.get(machine, 0)))
         self.driver.send(peer, greeting._replace(host=self._name or machine, machine=machine))
 
     def compute_time(self, shares=None):
@@ -104,9 +110,10 @@ class UnequalJob:
     def run(self, seconds):
         for _ in range(round(seconds / TICK)):
             self.driver.wait(TICK)
-            probing, self._probing = self._probing, []
-            for peer, result in probing:
-                self.driver.send(peer, result)
+            if self.driver.now >= self._probed_at + self.probe_seconds:
+                probing, self._probing = self._probing, []
+                for peer, result in probing:
+                    self.driver.send(peer, result)
             if self.plan is not None:
                 self._train()
             if self.driver.now % 0.5 < TICK:
@@ -115,7 +122,9 @@ class UnequalJob:
                     step = self.step if peer in self.workers and self.plan else 0
                     epoch = self.plan.epoch if self.plan else 0
                     token = self.driver.tokens[peer]
-                    self.driver.send(peer, Heartbeat(token, step, epoch, 0, b"", 0.0, info))
+                    self.driver.send(
+                        peer, Heartbeat(token, step, epoch, 0, b"", 0.0, info, self.report)
+                    )
             while any(self.driver.inbox.values()):
                 for peer in list(self.driver.inbox):
                     for message in self.driver.inbox.pop(peer):
@@ -150,7 +159,7 @@ class UnequalJob:
         is_worker, send = peer.startswith(b"w"), self.driver.send
         match message:
             case Probe() if is_worker:
-                self.probes += 1
+                self.probes, self._probed_at = self.probes + 1, self.driver.now
                 ends = self.machines[peer], message.server.machine
                 link = min(*(self.rates.get(end, RATE) for end in ends), self.between(*ends))
                 echo = 2.5 * self.processors.get(ends[1], float("inf"))
