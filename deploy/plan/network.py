@@ -159,7 +159,7 @@ def describe_network(found: NetworkReport, bytes_per_gbit: float) -> Iterator[st
 def _compare_systems(found: NetworkReport) -> Iterator[str]:
     systems = {
         "perfect ring": found.ring,
-        "gradsum with --site" if found.without_site else "gradsum": found.gradsum,
+        "with --site" if found.without_site else "gradsum": found.gradsum,
         "without --site": found.without_site,
         "without spares": found.without_spares,
     }
