@@ -46,7 +46,7 @@ def format_share_row(machine: Mapping[str, Any]) -> tuple[str, str, str, str]:
 def _explain(machine: Mapping[str, Any]) -> str:
     if machine["reason"]:
         return str(machine["reason"])
-    return f"its {machine['limit']} is slow" if machine["limit"] else "as on equal links"
+    return f"its {machine['limit']} is slow" if machine["limit"] else "no limit was found"
 
 
 def _format_share(share: float) -> str:

@@ -50,7 +50,7 @@ def test_status_says_why_a_machine_has_its_share():
     assert list_words(make_status(one_slow(is_spare=True)))[-5:-2] == [
         "machine share rate reason",
         "host4 0% 200 Mbit/s its link is narrow",
-        "host1 25% at least 800 Mbit/s as on equal links",
+        "host1 25% at least 800 Mbit/s no limit was found",
     ]
     assert {f"slow {LINK}", f"hint {HINT}"} <= set(list_words(make_status(GROUPS)))
 
