@@ -21,6 +21,8 @@ from gradsum.scheduler.transfer.slice_size import (
     BUSY,
     HYSTERESIS,
     LARGEST,
+    LOADED,
+    LOADED_FACTOR,
     START,
     compute_site_slice_size,
     compute_slice_size,
@@ -119,13 +121,13 @@ class SliceController:
         )
         if has_sites:
             count, busy = len(set(machines)), self._was_busy
-            between_sites = compute_site_slice_size(
-                self.rate, count, nbytes, busy=busy, bursts=not is_sustained, ratio=ratio
-            )
-            size = max(size, between_sites)
+            between = compute_site_slice_size(self.rate, count, nbytes, busy=busy, ratio=ratio)
+            size = max(size, between)
         if is_sustained:  # the rate of short bursts counts only until then
             size = self._remember_size(size, now)
             size = self._limit_size(size, current, size * ratio / rate, now)
+        if size < current and any(member.load >= LOADED for member in (*senders, *servers)):
+            size = min(LOADED_FACTOR * size, current)
         size = max(size, 2 * nbytes / MAX_SLICES)
         return None if is_similar(size, current) else round_slice_size(size)
 

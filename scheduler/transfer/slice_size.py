@@ -15,9 +15,11 @@ SLICE_SECONDS: Final = 0.0002  # of CPU time for a slice; it should take no less
 THREAD_SECONDS: Final = 0.005  # that a busy thread spends on a slice, so that mostly bytes cost it
 
 BUSY: Final = 0.95  # load from which processors, and not links, limit a machine
+LOADED: Final = 0.7  # load from which smaller slices would make them the limit
 SATURATED: Final = 0.85  # fraction of the transfers' time from which a thread is busy
 BUSY_FACTOR: Final = 4  # by which a slice may then take longer
 BURST_FACTOR: Final = 2  # the same if the rate is that of short bursts, which understates a link
+LOADED_FACTOR: Final = 2  # the same on a loaded machine, for slices that would otherwise shrink
 SITE_FACTOR: Final = 2  # the same in a site, where a slice costs CPU time on two networks
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
 
@@ -65,11 +67,11 @@ def compute_slice_size(
 
 
 def compute_site_slice_size(
-    uplink: float, sites: int, nbytes: float, *, busy: bool, bursts: bool, ratio: float
+    uplink: float, sites: int, nbytes: float, *, busy: bool, ratio: float
 ) -> float:
     """Return the same for a job with sites, from each of which one copy leaves at ``uplink``."""
-    size = compute_slice_size(uplink, sites, nbytes, busy=busy, bursts=bursts, ratio=ratio)
-    return min(SITE_FACTOR * size, LARGEST)
+    usual = min(SITE_FACTOR * compute_slice_size(uplink, sites, nbytes, ratio=ratio), LARGEST)
+    return max(usual, compute_slice_size(uplink, sites, nbytes, busy=busy, ratio=ratio))
 
 
 def round_slice_size(nbytes: float) -> int:

@@ -95,6 +95,20 @@ def test_processors_that_are_busy_only_with_the_backward_pass_do_not_count():
         assert job.run(2, 7, load=0.6, sending=1.0) == 64
 
 
+def test_slices_shrink_less_on_a_loaded_machine_but_do_not_grow():
+    assert [Job().run(9, 30, load=load) for load in (0.6, 0.8)] == [64, 128]
+    assert Job().run(9, 119, load=0.8) == 256
+
+
+@pytest.mark.parametrize(("has_sites", "size"), [(False, 64), (True, 256)])
+def test_the_shards_of_a_site_count_as_one_sender(has_sites, size):
+    counters = {"load": 0.1, "info": {}, "pushed_plain": 0}
+    shards = [SimpleNamespace(uplink=8 * MB, send_rate=8 * MB, **counters)] * 6
+    places = "aaabbb" if has_sites else "abcdef"
+    found = SliceController().propose_size(shards, shards, START, 16 * MB, 0.0, places, has_sites)
+    assert (found or START) // KIB == size
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_noise_never_makes_slices_shrink_and_grow_in_turn(seed):
     job, rng = Job(), random.Random(seed)
