@@ -144,9 +144,9 @@ class ShareController:
             return
         self._recheck(now)
         servers, shares = [known[info.number] for info in named], [info.weight for info in named]
-        if nbytes != self._known.nbytes:
-            self._known = self._known._replace(nbytes=nbytes)
-            self.is_due |= self._model(self._known, servers).fit_memory((*shares,)) != (*shares,)
+        if (nbytes, plan.slice_bytes) != (self._known.nbytes, self._known.slice_bytes):
+            self._known = self._known._replace(nbytes=nbytes, slice_bytes=plan.slice_bytes)
+            self._follow_sizes(servers, tuple(shares))
         if not top.usual:
             return
         senders = self._members.relays.senders(plan, workers)
@@ -205,6 +205,14 @@ class ShareController:
             self._outbox.log("debug", f"the pace is now {traffic.steady_pace:.3g} B/s: probing")
             self._alarm_pace = traffic.least_pace if is_faster else traffic.steady_pace
             self.is_due = self._is_stale = self._is_alarm = True
+
+    def _follow_sizes(self, servers: Sequence[Member], shares: tuple[float, ...]) -> None:
+        """Let the shares follow the sizes of tensors and slices, for memory and for slow spares."""
+        model = self._model(self._known, servers)
+        self.is_due |= model.fit_memory(shares) != shares
+        if not model.is_equal:
+            best = model.predict_step_time(model.weigh())
+            self.is_due |= model.predict_step_time(shares) > MIN_GAIN * best
 
     def _follow_sums(self, servers: Sequence[Member], shares: Sequence[float]) -> None:
         """Let the shares follow the size of sums. On equal links, only if spares would do harm."""

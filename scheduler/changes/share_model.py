@@ -28,12 +28,14 @@ class Knowledge(NamedTuple):
         processors: The bytes/s of pushes that each machine can sum, if any processor is a limit.
         sum_ratio: The bytes of a sum on the link, divided by those of a push.
         nbytes: The size of the job's tensors, as far as they are registered.
+        slice_bytes: The size of their slices.
     """
 
     surveys: Mapping[str, Survey]
     processors: Mapping[str, float]
     sum_ratio: float = 1.0
     nbytes: int = 0
+    slice_bytes: int = 0
 
 
 class ShareModel:
@@ -123,6 +125,20 @@ class ShareModel:
         n = len(set(self.homes))
         return max([time, *(n * summed[host] / rate for host, rate in self._processors.items())])
 
+    def predict_step_time(self, shares: Sequence[float]) -> float:
+        """Return the same, with the time by which the last slice of a slow spare ends a step late.
+
+        A slice takes that long whatever the share, so a small model gains nothing from one.
+        """
+        known, spares = self._known, self._slow.difference(self.homes)
+        pairs = zip(self.hosts, shares, strict=True)
+        rates = [self._rates[host] for host, share in pairs if share and host in spares]
+        if not (rates and known.nbytes):
+            return self.predict_time(shares)
+        copies = len(set(self.homes)) * known.slice_bytes
+        delay = copies / min(rates) - copies / self._top.usual
+        return self.predict_time(shares) + delay / known.nbytes
+
     def _balance(self) -> dict[str, float]:
         """Return each host's share, without the slow spares that would gain next to nothing."""
         homes, hosts = list(dict.fromkeys(self.homes)), list(dict.fromkeys(self.hosts))
@@ -135,14 +151,13 @@ class ShareModel:
         for spare in spares & limits.keys():
             limits[spare] *= HEADROOM
         best = balance(homes, hosts, rates, ratio, limits)
-        limit = MIN_SPARE_GAIN * self.predict_time(self._divide(best))
+        limit = MIN_SPARE_GAIN * self.predict_step_time(self._divide(best))
         doubtful = spares & (self._slow | limits.keys())
         for spare in sorted(doubtful, key=lambda name: (best[name], name))[: len(hosts) - 1]:
             hosts.remove(spare)
             found = balance(homes, hosts, rates, ratio, limits)
-            if self.predict_time(self._divide(found)) > limit:
-                break
-            best = found
+            if (time := self.predict_step_time(self._divide(found))) <= limit:
+                best, limit = found, min(limit, MIN_SPARE_GAIN * time)
         return best
 
     def _divide(self, parts: Mapping[str, float]) -> tuple[float, ...]:

@@ -157,7 +157,7 @@ class TransferQueue(Generic[T]):
                 if lane.frames and lane.in_flight >= part:
                     blocked = True
                     continue
-            elif now < deadline and (room <= 0 or nbytes >= LANE_FACTOR * part):
+            elif now < deadline and (room <= 0 or unanswered.exceeds(LANE_FACTOR * part)):
                 if not unanswered.yields_to(source[0][0]):
                     blocked, self.due = True, min(self.due, deadline)
                     continue

@@ -70,6 +70,13 @@ class Unanswered:
                 self.since = now if len(pushes) > 1 else math.inf
             self.nbytes -= pushes.pop(name)[1]
 
+    def exceeds(self, limit: float) -> bool:
+        """Return whether these pushes have reached ``limit`` bytes, and are at least DEPTH.
+
+        With fewer, the link of a server with a small share would carry one direction at a time.
+        """
+        return self.nbytes >= limit and len(self._pushes) >= DEPTH
+
     def yields_to(self, priority: int) -> bool:
         """Return whether ``priority`` is more urgent than all of these pushes."""
         for other, _ in reversed(self._pushes.values()):

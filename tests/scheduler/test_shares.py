@@ -17,6 +17,7 @@ from .driver import CoreDriver, hello
 from .journal_driver import JournalDriver
 from .unequal_job import MB, RATE, UnequalJob
 
+LARGE = 400_000_000  # numbers of a model beside which the last slice of a step takes no time
 RING = dict.fromkeys("abcd", 0.25)
 
 
@@ -59,7 +60,7 @@ def test_a_slow_spare_has_no_share_from_the_first_plan_on(name):
 )
 def test_the_first_shares_are_near_the_optimum(homes, hosts, slow):
     rates = {machine: RATE * slow.get(machine, 1) for machine in homes + hosts}
-    job = UnequalJob(homes, hosts, rates)
+    job = UnequalJob(homes, hosts, rates, numbers=LARGE)
     assert job.compute_time() <= 1.06 * job.compute_time(balance(homes, hosts, rates))
     if own := [home for home in homes if home in hosts]:
         assert job.compute_time() <= 1.001 * job.compute_time(balance(homes, own, rates))
@@ -81,7 +82,7 @@ def test_the_only_training_machine_keeps_its_sums():
 
 @pytest.mark.parametrize(("machine", "factor"), [("x", 0.1), ("x", 0.5), ("d", 0.25)])
 def test_shares_follow_a_link_that_changes_and_recovers(machine, factor):
-    job = UnequalJob("abcd", "abcdx")
+    job = UnequalJob("abcd", "abcdx", numbers=LARGE)
     for _ in range(2):
         job.run(10)
         job.rates[machine] = factor * RATE
@@ -378,3 +379,10 @@ def test_sites_are_measured_within_and_between():
                 shares.record(worker, Probed(order.message.token, rate * MB))
     found = shares.weigh(list(members.workers.values()), list(members.servers.values()))
     assert found == pytest.approx((1 / 4, 1 / 4, 0, 1 / 6, 1 / 6, 1 / 6, 0, 0))
+
+
+@pytest.mark.parametrize(("numbers", "is_used"), [(4_000_000, False), (LARGE, True)])
+def test_a_slow_spare_sums_only_if_it_gains_more_than_its_last_slice_costs(numbers, is_used):
+    job = UnequalJob("abcd", "abcdx", {"x": RATE / 3}, numbers=numbers)
+    job.run(20)
+    assert bool(job.shares["x"]) == is_used and job.fences <= 1

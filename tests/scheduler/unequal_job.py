@@ -44,6 +44,7 @@ class UnequalJob:
             options.pop("probe_seconds", 0.0),
             options.pop("memory", {}),
         )
+        numbers = options.pop("numbers", 4_000_000)
         self.driver = driver(workers=len(homes), servers=len(hosts), **options)
         self.machines, self.counters, self.plan = {}, {}, None
         self.step, self.fences, self.probes, self.paused = 1, 0, 0, 0.0
@@ -60,7 +61,7 @@ class UnequalJob:
             assert self.driver.now < begin + 15, "the job does not start"
         self.startup = self.driver.now - begin
         for peer in self.workers:
-            self.driver.register(peer, 1, spec("a", 4_000_000))
+            self.driver.register(peer, 1, spec("a", numbers))
 
     @property
     def workers(self):
