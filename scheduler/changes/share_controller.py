@@ -197,7 +197,8 @@ class ShareController:
         if not time:  # no byte crosses a link
             return
         expected = 0.0 if self._explained_pace else EXPECTED / time
-        self._best_pace = max(self._best_pace, traffic.steady_pace)
+        # Senders that share a link take turns, so the sum of their paces can exceed its rate.
+        self._best_pace = max(self._best_pace, min(traffic.steady_pace, 1 / time))
         is_slower = traffic.peak_pace * SLOWER < max(self._best_pace, expected)
         is_faster = traffic.least_pace > FASTER * max(1 / time, self._explained_pace)
         is_resting = now < self._rest_end and traffic.peak_pace * MUCH_SLOWER > self._explained_pace

@@ -123,6 +123,15 @@ def test_one_probe_that_is_too_fast_blames_no_machine(lucky):
     assert LuckyJob("abcd", "abcd").shares == pytest.approx(RING)
 
 
+def test_a_pace_that_falls_back_to_the_rate_of_the_links_is_no_alarm():
+    job = UnequalJob("abcd", "abcd")
+    job.rates = dict.fromkeys("abcd", 1.28 * RATE)
+    job.run(10)
+    job.rates.clear()
+    job.run(10)
+    assert job.fences == 0
+
+
 def test_false_alarms_become_rare():
     job = UnequalJob("abcd", "abcd")
     for number in range(60):
