@@ -5,6 +5,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 BUCKET_MB: Final = 1  # small buckets keep all three stages and the backward pass busy at once
 
@@ -27,7 +28,7 @@ class SiteHook:
         # One thread for each group starts its collectives in the same order on all ranks.
         self._sender, self._receiver = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
 
-    def average(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    def average(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start to average a bucket. DDP compares the annotations with these types."""
         buffer = bucket.buffer()
         result: torch.futures.Future[torch.Tensor] = torch.futures.Future()
