@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 from gradsum.errors import UsageError
 from gradsum.proto.control import ChooseRoute, Registered
 from gradsum.proto.plans import Machine, PlanMessage
-from gradsum.scheduler.changes.next_plan import frozen_reason
+from gradsum.scheduler.changes.next_plan import frozen_reason, list_participants
 from gradsum.scheduler.changes.relay_demand import RelayDemand
 from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.member import PARTICIPATING, Member
+from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.table import Table, TensorSpec
@@ -94,12 +94,9 @@ class RouteChoice:
         demand = self._count().add(fresh, self._shares_machine)
         return (self._is_asked or demand.shard_bytes > 0) and not demand.needs_relays
 
-    def _list_participants(self) -> list[Member]:
-        return [m for m in self._members.workers.values() if m.state in PARTICIPATING]
-
     def choose(self, plan: PlanMessage) -> Route:
         """Return the route of the plan that follows ``plan`` at a fence."""
-        workers = self._list_participants()
+        workers = list_participants(self._members)
         machines = self._members.relays.machines(workers, plan.machines)
         if self._prefers_direct(plan) and self._are_optional(machines):
             return Route((), tuple(sorted(w.rank for w in workers if w.hello.auto_relay)))
@@ -108,7 +105,9 @@ class RouteChoice:
     def _are_optional(self, machines: Sequence[Machine]) -> bool:
         """Return whether ``local=auto`` has chosen the relay of every worker that has one."""
         served = {rank for machine in machines for rank in machine.ranks}
-        hellos = (worker.hello for worker in self._list_participants() if worker.rank in served)
+        hellos = (
+            worker.hello for worker in list_participants(self._members) if worker.rank in served
+        )
         return all(hello.auto_relay and not hello.site for hello in hellos)
 
     def bypasses_relays(self, plan: PlanMessage, fresh: Sequence[TensorSpec]) -> bool:
@@ -160,7 +159,7 @@ class RouteChoice:
             self._outbox.worker(rank, failed(message.req, error))
             return True
         elif plan.direct:
-            missing = self._members.relays.describe_missing(self._list_participants())
+            missing = self._members.relays.describe_missing(list_participants(self._members))
             self._is_missing_relay |= seconds < self._replacement and any(missing)
             return False
         self._outbox.worker(rank, Registered(message.req, ()))
