@@ -73,6 +73,12 @@ def test_a_slow_server_takes_twice_its_share_and_does_not_stop_the_others():
     assert (0, 79) in sent
 
 
+def test_a_server_with_a_small_share_may_have_two_pushes():
+    worker = Worker()
+    worker.links.set_shares({0: 0.01})
+    assert [index for _, index in worker.submit(0, 100) if not index % 4] == [0, 4]
+
+
 def test_urgent_and_requested_slices_pass_a_full_window():
     worker = Worker()
     worker.submit(0, 100, priority=-1)
