@@ -1,4 +1,4 @@
-"""Finds, saves and loads the Trainer's own checkpoints, whichever nodes are lost meanwhile.
+"""Finds and loads the Trainer's own checkpoints, whichever nodes are lost meanwhile.
 
 The Trainer writes trainer_state.json last, so a checkpoint is complete if that file is. gradsum's
 entry stands in it among the states of the callbacks, where a stock Trainer ignores it.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import logging
 import re
-import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +16,6 @@ from typing import Any, Final
 import torch.distributed as dist
 
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.counterparts import gather_nodes
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.data_parallel.ddp.node_models import align_weights
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
@@ -27,14 +25,14 @@ from gradsum.worker.steps.parts import Resumed
 _LOG = logging.getLogger("gradsum.worker")
 
 ENTRY: Final = "gradsum"
-_STATE: Final = "trainer_state.json"
+STATE_FILE: Final = "trainer_state.json"
 _NAME: Final = re.compile(r"checkpoint-(\d+)")
 
 
 def read_entry(directory: str | Path) -> dict[str, Any] | None:
     """Return gradsum's entry of a checkpoint: empty for a stock one, None if it is incomplete."""
     try:
-        state = json.loads(Path(directory, _STATE).read_bytes())
+        state = json.loads(Path(directory, STATE_FILE).read_bytes())
     except (FileNotFoundError, NotADirectoryError, ValueError):
         return None
     entry: dict[str, Any] = state.get("stateful_callbacks", {}).get(ENTRY, {})
@@ -62,35 +60,6 @@ def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
         elif wanted:
             _LOG.info("starting from %s", last or f"step 0: {output_dir} has no checkpoint")
     return last if wanted else None
-
-
-def save_on_one_node(client: Client, node: Node, trainer: Any, save: Callable[[], None]) -> None:
-    """Have the lowest node save a checkpoint, and the next one if that is lost. Collective."""
-    state, args = trainer.state, trainer.args
-    directory = Path(args.output_dir, f"checkpoint-{state.global_step}")
-
-    def save_if_chosen() -> Any:
-        if root in node.ranks or args.save_on_each_node:
-            trainer.callback_handler.follow_leader()
-            # A lost node may have completed it, and deleted all others.
-            if not exists[node.ranks[0]]:
-                if not node.local_rank:
-                    (directory / _STATE).unlink(missing_ok=True)
-                save()
-            elif state.best_global_step == state.global_step:
-                return str(directory)
-        return state.best_model_checkpoint
-
-    names = client.session.gather("Trainer's save", uuid.uuid4().hex)
-    name = state.stateful_callbacks[ENTRY]["save"] = names[min(names)]
-    while True:
-        own = not node.local_rank and (read_entry(directory) or {}).get("save") == name
-        exists = gather_nodes(client, node, "Trainer's checkpoint", own)
-        root = min(exists)
-        best = gather_nodes(client, node, "Trainer's saved checkpoint", save_if_chosen())
-        if root in best:
-            state.best_model_checkpoint = best[root]
-            return
 
 
 def load_best_model(client: Client, node: Node, trainer: Any, load: Callable[[], None]) -> None:

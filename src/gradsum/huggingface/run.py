@@ -6,7 +6,6 @@ is told that an epoch never ends by itself, and the run ends each one with ``sho
 
 from __future__ import annotations
 
-import base64
 import logging
 import math
 from collections.abc import Callable
@@ -19,12 +18,12 @@ import numpy as np
 import torch
 from transformers.trainer_utils import has_length, speed_metrics
 
+from gradsum.huggingface import resuming
 from gradsum.huggingface.accumulation import Accumulation, set_temporarily, sum_numbers
 from gradsum.huggingface.batches import Batches
-from gradsum.huggingface.checkpoints import ENTRY, save_on_one_node
 from gradsum.huggingface.progress import Progress
+from gradsum.huggingface.saving import Saver
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.huggingface import get_checkpoint_writer
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
@@ -32,7 +31,6 @@ from gradsum.worker.features.conflicts import OPTIMIZER, TRAINER, refuse, requir
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.parts import Parts, Resumed
-from gradsum.worker.tensors.serialization import decode, encode
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -58,19 +56,23 @@ class Run(ExitStack):
     def __init__(self, client: Client, node: Node, trainer: Any, entry: dict[str, Any]) -> None:
         super().__init__()
         self._client, self._node, self._trainer, self._entry = client, node, trainer, entry
-        self._batch = [trainer.args.train_batch_size, trainer.args.gradient_accumulation_steps]
-        kept = entry["workers"] if entry.get("batch") == self._batch else 0
-        if not client.session.outside:  # the nodes may see different checkpoints
-            offers = client.session.gather("Trainer's size", (entry.get("step", 0), kept))
-            kept = max(offers.values())[1]
-        self.workers: int = trainer.elastic_workers or kept or node.places
+        self.workers = resuming.choose_size(client, node, trainer, entry)
         self.progress = Progress(trainer)
+        self.saver = Saver(client, node, trainer)
         self.accumulation: Accumulation | None = None
         self.due: set[str] = set()  # the events that all ranks have agreed to reach
         self._held: set[str] = set()  # stops that wait for the end of the step
         self._epoch = -1  # of this rank's last step
         self._unlogged = 0  # micro-batches of this rank
         self._until_first_step = self.enter_context(ExitStack())
+
+    def expect_on_save(self) -> None:
+        """Note that all ranks have saved a checkpoint, and so reach ``on_save``."""
+        self.due.add("on_save")
+
+    def expect_nothing(self) -> None:
+        """Note that no further event is collective, since the job is ending."""
+        self.due.clear()
 
     def begin_event(self, event: str, values: dict[str, Any]) -> None:
         """Give the callbacks of an event the values of the whole job."""
@@ -109,7 +111,7 @@ class Run(ExitStack):
         trainer, client, session = self._trainer, self._client, self._client.session
         args, state, data = trainer.args, trainer.state, trainer.train_dataset
         if state.global_step:
-            self._resume(self._entry)
+            resuming.restore_position(trainer, self._entry)
         self.progress.list_unsent()
         self.progress.layout = {
             "the call of train()": client.turn("Trainer") + 1,
@@ -133,10 +135,7 @@ class Run(ExitStack):
             "source": self.batches.source,
         }
         self._state = State(client, parts)
-        if session.elastic:
-            autosave = self._state._autosave
-            autosave.enable(Path(args.output_dir), 0, lambda: None, self._save_before_leaving)
-            self.callback(autosave.disable)
+        self.enter_context(self.saver.protect_state(self._state))
         if joins := session.outside:
             self._until_first_step.enter_context(set_temporarily(args, "eval_on_start", False))
         elif trainer.is_world_process_zero():
@@ -146,29 +145,6 @@ class Run(ExitStack):
         if joins:  # it runs on_epoch_begin alone
             restore = partial(Received(Parts(parts)).restore, Parts(parts), session.rank)
             self._until_first_step.callback(restore, "joined", "the other ranks")
-
-    def _resume(self, entry: dict[str, Any]) -> None:
-        state, source, sums = self._trainer.state, self.batches.source, self.progress.sums
-        sums["saved"], sums["tokens"] = state.global_step, state.num_input_tokens_seen
-        if not entry:  # of a stock Trainer
-            cursor = round(state.epoch % 1 * self.rounds) * self.batches.width
-            position = {"epoch": int(state.epoch), "cursor": cursor, "head": None, "mark": None}
-        else:
-            position = decode(base64.b64decode(entry["position"]))
-            self.progress.name, sums["unpadded"] = entry["run"], entry["tokens"]
-            self.progress.compare_data(entry["data"], "the checkpoint")
-            sizes = (
-                math.prod(entry["batch"]) * entry["workers"],
-                math.prod(self._batch) * self.workers,
-            )
-            if sizes[0] != sizes[1]:
-                text = (
-                    "the global batch changes from %d to %d, and training goes on at step %d of %d"
-                )
-                _LOG.warning(text, *sizes, state.global_step, state.max_steps)
-        source.set_epoch(position["epoch"])
-        if not self._trainer.args.ignore_data_skip:
-            source.load_state_dict(position)
 
     def begin_step(self) -> Any:
         """Let nodes join and leave, and return a micro-batch of the next step, if there is one."""
@@ -258,27 +234,3 @@ class Run(ExitStack):
         offer = None if self._node.local_rank else (own, self._unlogged)
         found = self._client.session.gather("Trainer's metrics", offer)
         return [found[rank] for rank in sorted(found) if found[rank]]
-
-    def save_checkpoint(self, save: Callable[[], None]) -> None:
-        """Have one node call ``save``, with the position in the data. Collective."""
-        state, sums = self._trainer.state, self.progress.sums
-        state.stateful_callbacks[ENTRY] = {
-            "run": self.progress.name,
-            "step": state.global_step,
-            "workers": self.workers,
-            "batch": self._batch,
-            "data": self.progress.data,
-            "tokens": sums["unpadded"],
-            "position": base64.b64encode(encode(self.batches.source.state_dict())).decode(),
-        }
-        save_on_one_node(self._client, self._node, self._trainer, save)
-        sums["saved"] = 0 if self._trainer.args.save_only_model else state.global_step
-        self.due.add("on_save")
-
-    def _save_before_leaving(self) -> None:
-        trainer = self._trainer
-        if self.progress.sums["saved"] != trainer.state.global_step:
-            with set_temporarily(trainer.args, "save_only_model", False):
-                get_checkpoint_writer(trainer)(trainer.model_wrapped, None)
-            self.due.clear()
-            trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)

@@ -15,22 +15,22 @@ from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.huggingface.batches import Batches
 from gradsum.huggingface.callbacks import Callbacks
 from gradsum.huggingface.run import Run
+from gradsum.huggingface.saving import SavingTrainer
 from gradsum.torch import attach
 from gradsum.worker.compat.fsdp import is_fsdp_module
-from gradsum.worker.compat.huggingface import CheckpointHooks
-from gradsum.worker.data_parallel.elastic.leader import find_leader, follow_leader
+from gradsum.worker.data_parallel.elastic.leader import find_leader
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
 
 
-class ElasticTrainer(CheckpointHooks):
+class ElasticTrainer(SavingTrainer):
     """A mixin for a Trainer whose process group is one node of the job."""
 
     elastic_workers: int | None = None
     elastic_run: Run | None = None
     __replica: Any = None  # the attached DistributedDataParallel or FSDP2 model
     __frozen: Sequence[Any] = ()  # the parameters that DistributedDataParallel does not sum
-    __is_saving = __has_finished = __wraps = False
+    __wraps = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         refusals.require_supported_class(type(self))
@@ -43,6 +43,7 @@ class ElasticTrainer(CheckpointHooks):
                 hint="call gradsum.torch.init_node_group() before creating the TrainingArguments",
             )
         self.__client, self.__node = default.client, node
+        self.prepare_saving(default.client, node)
         super().__init__(*args, **kwargs)
         self.callback_handler = Callbacks(self.__client, self)
 
@@ -67,12 +68,12 @@ class ElasticTrainer(CheckpointHooks):
             self.args.output_dir, resume_from_checkpoint, joins=joins
         )
         entry = checkpoints.read_entry(path) if path else None
-        self.__has_finished = False
+        self.has_finished_training = False
         with Run(self.__client, self.__node, self, entry or {}) as run:
             run.batches = Batches(self.__client, self, super().get_train_dataloader(), run.workers)
             with set_temporarily(self, "elastic_run", run):
                 output = super().train(None if joins else path, *args, **kwargs)
-        self.__has_finished = True
+        self.has_finished_training = True
         return output and output._replace(training_loss=output.metrics["train_loss"])
 
     def attach_replica(self) -> None:
@@ -137,29 +138,6 @@ class ElasticTrainer(CheckpointHooks):
         if self.elastic_run is not None and type(self.state.is_world_process_zero) is not bool:
             return self.state.is_world_process_zero  # which Callbacks is watching
         return find_leader(self.__client) == self.__node.rank
-
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save on the leader's node. After training, the others stand by until that is done."""
-        save = partial(self.__write, partial(super().save_model, *args, **kwargs))
-        if self.__is_saving or self.args.save_on_each_node:
-            save()
-        elif self.__has_finished and (leader := follow_leader(self.__client)) is not None:
-            leader.run_once(save, self.__node.ranks)
-        elif find_leader(self.__client) in self.__node.ranks:
-            save()
-
-    def __write(self, save: Callable[[], None]) -> None:
-        before, self.__is_saving = self.__is_saving, True
-        try:
-            save()
-        finally:
-            self.__is_saving = before
-
-    def around_save_checkpoint(self, save: Callable[[], None]) -> None:
-        if self.elastic_run is not None:
-            self.elastic_run.save_checkpoint(partial(self.__write, save))
-        elif find_leader(self.__client) in self.__node.ranks:
-            self.__write(save)
 
     def around_load_best_model(self, load: Callable[[], None]) -> None:
         if self.elastic_run is None:
