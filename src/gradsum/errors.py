@@ -89,3 +89,7 @@ class NotBuilt(GradsumError, NotImplementedError):
 
 class NonFinite(GradsumError, FloatingPointError):
     """The NaN guard found a gradient that is not finite."""
+
+
+class StrictError(GradsumError):
+    """A result is probably wrong. Without the setting ``strict``, this is a warning."""

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
+from gradsum import strict
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.scheduler.plan.policy import SUM, Policy, normalize_policy, validate_policy
 from gradsum.scheduler.plan.table import TensorSpec
@@ -46,6 +47,7 @@ class Client:
         """The number of calls of each kind; see ``turn``."""
         self._warnings: set[str] = set()
         self._lock = threading.Lock()
+        strict.configure(session.settings.strict)
 
     def declare(self, name: str, policy: Policy | None = None) -> None:
         """Set the policy of a name before its first use; see ``api.declare``."""
@@ -155,11 +157,19 @@ class Client:
 
     def warn_once(self, message: str, *args: object) -> None:
         """Log a warning, unless this rank has logged ``message`` with any arguments in this job."""
+        if self._is_new(message):
+            _LOG.warning(message, *args)
+
+    def warn_of_result_once(self, message: str, *args: object) -> None:
+        """Like ``warn_once``, for a result that is probably wrong; see ``warn_of_result``."""
+        if self._is_new(message):
+            strict.warn_of_result(_LOG, message, *args)
+
+    def _is_new(self, message: str) -> bool:
         with self._lock:
             is_new = message not in self._warnings
             self._warnings.add(message)
-        if is_new:
-            _LOG.warning(message, *args)
+        return is_new
 
     def policy(self, name: str) -> Policy:
         """Return a name's declared policy. By default all ranks contribute and receive."""

@@ -324,6 +324,9 @@ class Settings:
         "name of the machines that share a slow uplink, such as a rack or zone; they sum their "
         "gradients first, so that one copy leaves them; off: none",
     )
+    strict: bool = _option(
+        False, FLAG, "end the job with an error instead of warning that a result is probably wrong"
+    )
 
     @property
     def has_auto_relay(self) -> bool:

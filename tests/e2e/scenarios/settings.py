@@ -32,7 +32,8 @@ from tests.support.process_groups import KEPT
 OF_SESSION = """coordinator job rank world_size local_rank local_size restart_count launcher node
     node_size keys encrypt cipher transport connections io_threads credit_bytes heartbeat suspect
     lease connect_timeout start_timeout stall_warning stall_timeout request_timeout shutdown_timeout
-    log_level log_format flight condense extend_lease auto_relay staging_bytes site""".split()
+    log_level log_format flight condense extend_lease auto_relay staging_bytes site
+    strict""".split()
 """These act below all front ends."""
 OF_ONE_CALL = "behavior compare differentiable drop_in override_backend table_servers".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
