@@ -57,7 +57,6 @@ class Accumulation:
 
     Attributes:
         sizes: The step's operations, tokens, and tokens without padding, on all ranks together.
-        losses: Those of this rank's micro-batches so far, without fillers.
     """
 
     def __init__(
@@ -66,7 +65,7 @@ class Accumulation:
         self._trainer, self.step, self._workers, self._ranks = trainer, step, workers, ranks
         self._queue = list(zip(step.own, batches, strict=True))
         self._calls = trainer.args.gradient_accumulation_steps  # that the Trainer has yet to make
-        self.losses: list[torch.Tensor] = []
+        self._losses: list[torch.Tensor] = []
         sums, args = [0.0] * (4 + workers), trainer.args
         for number, batch in self._queue:
             with set_temporarily(args, "average_tokens_across_devices", False):
@@ -96,7 +95,7 @@ class Accumulation:
         trainer.current_gradient_accumulation_steps = self.step.batches / self._workers
         self._calls -= 1
         loss = torch.zeros((), device=trainer.args.device)
-        for _ in range(len(self._queue) > self._calls if self._calls else len(self._queue)):
+        for _ in range(self._count_due_batches()):
             number, batch = self._queue.pop(0)
             is_real, items = number < self.step.batches, None
             if self._counts is not None:
@@ -108,8 +107,23 @@ class Accumulation:
                 with self._defer_sums(replica) if self._queue else nullcontext():
                     inputs = send_to_device(batch, loss.device, accelerator.non_blocking)
                     loss = training_step(inputs, items)
-            self.losses += [loss] * is_real
+            if is_real:
+                self._losses.append(loss)
         return loss
+
+    def _count_due_batches(self) -> int:
+        if not self._calls:
+            return len(self._queue)
+        return 1 if len(self._queue) > self._calls else 0
+
+    def read_losses(self) -> list[float]:
+        """Return the losses to log: those of this rank's micro-batches so far, without fillers."""
+        if not self._losses:
+            return []
+        losses: list[float] = torch.stack(self._losses).flatten().tolist()
+        if self._trainer.args.logging_nan_inf_filter:
+            return [loss for loss in losses if math.isfinite(loss)]
+        return losses
 
     def _defer_sums(self, replica: Any) -> AbstractContextManager[Any]:
         """Return ``no_sync()``, unless FSDP would then need more memory than in the full job."""

@@ -9,7 +9,6 @@ from typing import Any
 from transformers import PrinterCallback, ProgressCallback, TrainerControl
 from transformers.trainer_callback import CallbackHandler
 
-from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.leader import find_leader
@@ -102,5 +101,5 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         single = copy.copy(self)
         single.callbacks = [callback]
         run = self._trainer.elastic_run  # a callback may log or evaluate on one node alone
-        with set_temporarily(run, "due", set()) if run else nullcontext():
+        with run.phases.enter_callback() if run else nullcontext():
             return CallbackHandler.call_event(single, *arguments, **kwargs)

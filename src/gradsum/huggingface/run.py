@@ -1,4 +1,4 @@
-"""One call of ``train()``: the position in the data, and the decisions that all nodes share.
+"""One call of ``train()``: follows the Trainer's loop, and lets nodes join between its steps.
 
 The Trainer keeps its epoch and step in local variables, which a node that joins cannot set. So it
 is told that an epoch never ends by itself, and the run ends each one with ``should_epoch_stop``.
@@ -14,15 +14,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
-import torch
-from transformers.trainer_utils import has_length, speed_metrics
+from transformers.trainer_utils import has_length
 
 from gradsum.huggingface import resuming
-from gradsum.huggingface.accumulation import Accumulation, set_temporarily, sum_numbers
+from gradsum.huggingface.accumulation import Accumulation, set_temporarily
 from gradsum.huggingface.batches import Batches
+from gradsum.huggingface.logs import JobLogs
+from gradsum.huggingface.phases import Event, Phase, Phases
 from gradsum.huggingface.progress import Progress
 from gradsum.huggingface.saving import Saver
+from gradsum.huggingface.voting import Ballot
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.state import State
@@ -34,8 +35,6 @@ from gradsum.worker.steps.parts import Parts, Resumed
 
 _LOG = logging.getLogger("gradsum.worker")
 
-_STOPS: Final = ("should_training_stop", "should_epoch_stop")
-_FLAGS: Final = (*_STOPS, "should_log", "should_evaluate", "should_save")
 _COMPARED: Final = """per_device_train_batch_size gradient_accumulation_steps dataloader_drop_last
     train_sampling_strategy max_grad_norm average_tokens_across_devices load_best_model_at_end
     metric_for_best_model bf16 fp16""".split()
@@ -60,19 +59,19 @@ class Run(ExitStack):
         self.progress = Progress(trainer)
         self.saver = Saver(client, node, trainer)
         self.accumulation: Accumulation | None = None
-        self.due: set[str] = set()  # the events that all ranks have agreed to reach
-        self._held: set[str] = set()  # stops that wait for the end of the step
+        self.phases = Phases()
+        self._ballot = Ballot()
+        self._logs = JobLogs(client, node, trainer, self.progress)
         self._epoch = -1  # of this rank's last step
-        self._unlogged = 0  # micro-batches of this rank
         self._until_first_step = self.enter_context(ExitStack())
 
     def expect_on_save(self) -> None:
         """Note that all ranks have saved a checkpoint, and so reach ``on_save``."""
-        self.due.add("on_save")
+        self.phases.process(Event.SAVE)
 
     def expect_nothing(self) -> None:
         """Note that no further event is collective, since the job is ending."""
-        self.due.clear()
+        self.phases.process(Event.RESET)
 
     def begin_event(self, event: str, values: dict[str, Any]) -> None:
         """Give the callbacks of an event the values of the whole job."""
@@ -81,31 +80,38 @@ class Run(ExitStack):
             self._trainer.attach_replica()
         elif event == "on_step_end" and self.accumulation is not None:
             self._count_step(self.accumulation)
-        elif event == "on_evaluate" and event in self.due:
-            found = self._gather_numbers(values["metrics"])
-            values["metrics"].update(found[0][0])
+        elif event == "on_evaluate" and self.phases.is_collective(event):
+            self._logs.share_metrics(values["metrics"])
         elif event == "on_log":
-            self._merge_logs(values["logs"])
+            if self.phases.process(Event.MERGE_LOGS):
+                self._logs.average(values["logs"])
+            self._logs.set_token_counts(values["logs"])
 
     def end_event(self, event: str, control: Any) -> None:
         """Turn what the callbacks of an event have decided into one decision for all nodes."""
-        state, source = self._trainer.state, self.batches.source
         if event == "on_evaluate":  # FSDP would stay unsharded on all nodes but the one that saves
             reshard(self._trainer.model)
         if event == "on_train_begin":
             self._join_job()
-        elif event == "on_epoch_end" and self._epoch < 0:  # the checkpoint was the final one
+        elif event == "on_step_end":
+            self.saver.record_boundary()
+            self._vote(control)
+        elif event == "on_epoch_end":
+            self._end_epoch(control)
+        elif self.phases.is_collective(event):
+            self._vote(control)
+        elif self.phases.current is Phase.IN_STEP:
+            self._ballot.hold_stops(control)
+
+    def _end_epoch(self, control: Any) -> None:
+        if self._epoch < 0:  # the checkpoint was the final one
             control.should_log = control.should_evaluate = control.should_save = False
-        elif event in ("on_step_end", "on_epoch_end"):
-            if event == "on_epoch_end" and control.should_epoch_stop:
-                source.set_epoch(self._epoch + 1)
-                control.should_training_stop |= self._epoch + 1 >= state.num_train_epochs
-            self.agree(control)
-        elif event in self.due:
-            self.agree(control)
-        elif self.accumulation is not None:
-            self._held.update(name for name in _STOPS if getattr(control, name))
-            control.should_training_stop = control.should_epoch_stop = False
+            return
+        if control.should_epoch_stop:
+            self.batches.source.set_epoch(self._epoch + 1)
+            if self._epoch + 1 >= self._trainer.state.num_train_epochs:
+                control.should_training_stop = True
+        self._vote(control)
 
     def _join_job(self) -> None:
         trainer, client, session = self._trainer, self._client, self._client.session
@@ -136,7 +142,8 @@ class Run(ExitStack):
         }
         self._state = State(client, parts)
         self.enter_context(self.saver.protect_state(self._state))
-        if joins := session.outside:
+        joins = session.outside
+        if joins:
             self._until_first_step.enter_context(set_temporarily(args, "eval_on_start", False))
         elif trainer.is_world_process_zero():
             total = trainer.get_total_train_batch_size(args)
@@ -149,88 +156,64 @@ class Run(ExitStack):
     def begin_step(self) -> Any:
         """Let nodes join and leave, and return a micro-batch of the next step, if there is one."""
         trainer, state, source = self._trainer, self._trainer.state, self.batches.source
-        self.due.clear()
+        self.phases.process(Event.RESET)
         self._until_first_step.close()
         if state.global_step >= state.max_steps or source.position[0] >= state.num_train_epochs:
             trainer.control.should_training_stop = True
             return None
         if self._epoch >= 0:
             self._state.step = state.global_step
+            self.saver.record_boundary()
             self._state.sync()
+        self.saver.record_boundary()
         step, batches = self.batches.load_step()
         self._epoch = source.position[0]
         self.accumulation = Accumulation(trainer, step, batches, self.workers, source.share[1])
+        self.phases.process(Event.BEGIN_STEP)
         return batches[0]
 
     def _count_step(self, done: Accumulation) -> None:
         trainer, source, sums = self._trainer, self.batches.source, self.progress.sums
         state, (operations, tokens, unpadded) = trainer.state, done.sizes
         source.advance(done.step.samples)
-        state.epoch = self._epoch + -(-source.position[1] // self.batches.width) / self.rounds
+        rounds = math.ceil(source.position[1] / self.batches.width)
+        state.epoch = self._epoch + rounds / self.rounds
         if done.step.ends_epoch:
             source.set_epoch(self._epoch + 1)
-            self._held.add("should_epoch_stop")
+            self._ballot.request_epoch_stop()
         kinds = {"no": 0, "non_padding": unpadded}
         sums["tokens"] += kinds.get(trainer.args.include_num_input_tokens_seen, tokens)
         sums.update(unpadded=unpadded, samples=done.step.samples, steps=1)
         state.num_input_tokens_seen = int(sums["tokens"])
         state.total_flos += operations
 
-    def agree(self, control: Any) -> None:
-        """Set each flag that any rank has set, and sum the loss of a step that has just ended."""
+    def _vote(self, control: Any) -> None:
+        """Agree on the flags of ``control``, and sum the loss of a step that has just ended."""
         done, self.accumulation = self.accumulation, None
-        losses = torch.stack(done.losses).flatten().tolist() if done and done.losses else []
-        if self._trainer.args.logging_nan_inf_filter:
-            losses = list(filter(math.isfinite, losses))
-        own = [bool(getattr(control, name)) or name in self._held for name in _FLAGS]
-        loss, count, *votes = sum_numbers("decisions", [sum(losses), len(losses), *own])
-        vars(control).update(zip(_FLAGS, map(bool, votes), strict=True))
-        self._held.clear()
-        self.due.discard("on_save")
-        self.due.update(["on_evaluate"] * control.should_evaluate, ["log"] * control.should_log)
+        losses = [] if done is None else done.read_losses()
+        loss, count = self._ballot.vote(control, [sum(losses), len(losses)])
+        self.phases.process_vote(log=control.should_log, evaluate=control.should_evaluate)
         if done is not None and count:
-            loss *= done.step.batches / count / self.workers
-            self.progress.sums.update(loss=loss, losses=1, train_loss=loss, train_losses=1)
-            self._unlogged += len(losses)
+            self._logs.add_step(loss * (done.step.batches / count / self.workers), len(losses))
 
     def log(self, logs: dict[str, Any], write: Callable[[], None]) -> None:
         """Call ``write``, with the job's loss in ``logs`` if they are the Trainer's own."""
-        trainer, sums = self._trainer, self.progress.sums
-        if is_due := "log" in self.due and {"loss", "learning_rate"} <= logs.keys():
-            logs["loss"] = sums.pop("loss", math.nan) / sums.pop("losses", 1)
-            self.due ^= {"log", "merge"}
-        elif {"train_loss", "total_flos"} <= logs.keys():
-            self.due.clear()
-            logs["train_loss"] = sums["train_loss"] / max(1, sums["train_losses"])
-            logs |= speed_metrics("train", self.progress.start, sums["samples"], sums["steps"])
-            best = trainer.state.best_model_checkpoint
-            deletes = trainer.is_world_process_zero() or trainer.args.save_on_each_node
-            if not (deletes and best and Path(best).exists()):  # all but the best checkpoint
-                self.enter_context(set_temporarily(trainer.args, "save_total_limit", None))
+        if {"loss", "learning_rate"} <= logs.keys() and self.phases.process(Event.BEGIN_LOG):
+            self._logs.set_loss(logs)
+            write()
+            if self.phases.process(Event.MERGE_LOGS):  # a subclass has logged on process zero only
+                self._logs.average({})
+            self._vote(self._trainer.control)
+            return
+        if {"train_loss", "total_flos"} <= logs.keys():
+            self.phases.process(Event.RESET)
+            self._logs.set_summary(logs)
+            self._limit_final_deletion()
         write()
-        if is_due:
-            self._merge_logs({})  # if a subclass has logged only on process zero
-            self.agree(trainer.control)
 
-    def _merge_logs(self, logs: dict[str, Any]) -> None:
-        """Replace what a subclass has measured on its node, as TRL's do, with the job's mean."""
-        merged: dict[str, float] = {}
-        if "merge" in self.due:
-            self.due.remove("merge")
-            found, self._unlogged = self._gather_numbers(logs), 0
-            for key in logs:
-                pairs = [(each[key], weight) for each, weight in found if weight and key in each]
-                if any(value != logs[key] for value, _ in pairs):
-                    merged[key] = sum(v * w for v, w in pairs) / sum(w for _, w in pairs)
-        if any(base.__module__.startswith("trl.") for base in type(self._trainer).__mro__):
-            counts = logs.keys() & {"num_tokens", "eval_num_tokens"}
-            merged |= dict.fromkeys(counts, self.progress.sums["unpadded"])
-        for entry in (logs, *self._trainer.state.log_history[-1:]):
-            entry.update(merged)
-
-    def _gather_numbers(self, values: dict[str, Any]) -> list[tuple[dict[str, float], int]]:
-        plain = {k: v.item() if isinstance(v, np.number) else v for k, v in values.items()}
-        own = {key: value for key, value in plain.items() if type(value) in (int, float)}
-        offer = None if self._node.local_rank else (own, self._unlogged)
-        found = self._client.session.gather("Trainer's metrics", offer)
-        return [found[rank] for rank in sorted(found) if found[rank]]
+    def _limit_final_deletion(self) -> None:
+        """Let the Trainer delete all checkpoints but the best one only where that one exists."""
+        trainer, best = self._trainer, self._trainer.state.best_model_checkpoint
+        deletes = trainer.is_world_process_zero() or trainer.args.save_on_each_node
+        if not (deletes and best and Path(best).exists()):
+            self.enter_context(set_temporarily(trainer.args, "save_total_limit", None))

@@ -83,6 +83,12 @@ class Saver:
         )
         run.expect_on_save()
 
+    def record_boundary(self) -> None:
+        """Remember what changes within a step, now that this rank is between two steps."""
+
+    def rescue_state(self, error: Exception) -> None:
+        """Save the last step boundary if ``error`` means that the job cannot go on."""
+
     def _save_before_leaving(self) -> None:
         trainer, run = self._trainer, self._trainer.elastic_run
         if run.progress.sums["saved"] != trainer.state.global_step:

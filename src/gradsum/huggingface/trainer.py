@@ -72,7 +72,11 @@ class ElasticTrainer(SavingTrainer):
         with Run(self.__client, self.__node, self, entry or {}) as run:
             run.batches = Batches(self.__client, self, super().get_train_dataloader(), run.workers)
             with set_temporarily(self, "elastic_run", run):
-                output = super().train(None if joins else path, *args, **kwargs)
+                try:
+                    output = super().train(None if joins else path, *args, **kwargs)
+                except Exception as error:
+                    run.saver.rescue_state(error)
+                    raise
         self.has_finished_training = True
         return output and output._replace(training_loss=output.metrics["train_loss"])
 
