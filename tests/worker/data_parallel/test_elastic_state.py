@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from gradsum.errors import PeerLost, UsageError
-from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic import stream
 from gradsum.worker.data_parallel.elastic.state import State
 from tests.worker.naive import NaiveCluster
 
@@ -28,29 +28,29 @@ def test_the_next_rank_sends_the_state_if_the_sender_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Rank 1 did not get everything of rank 0, rank 2 did."""
-    real = broadcast.value
+    real = stream.receive_chunks
 
-    def value(client, mine, root, name, ranks, **options):
-        found = real(client, mine, root, name, ranks, **options)
-        if root == 0 and client.session.rank == 1:
+    def receive_chunks(client, route, device):
+        chunks = list(real(client, route, device))
+        if route.root == 0 and client.session.rank == 1:
             raise PeerLost("rank 0 has left the job")
-        return found
+        yield from chunks
 
-    monkeypatch.setattr(broadcast, "value", value)
+    monkeypatch.setattr(stream, "receive_chunks", receive_chunks)
     assert NaiveCluster(3).run(begin) == [(11, [0, 1, 2])] * 3
 
 
 def test_senders_that_are_lost_together_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ranks 0 and 1 were on one machine: the plan without them is in force when 1 is asked."""
-    real, left = broadcast.value, (2, 3)  # ranks that the plan has by then
+    """Ranks 0 and 1 were on one machine."""
+    real = stream.receive_chunks
 
-    def value(client, mine, root, name, ranks, **options):
-        if root == 0:
-            monkeypatch.setattr(client.session, "ranks", left)
-            raise PeerLost("rank 0 has left the job")
-        return real(client, mine, root, name, ranks, **options)
+    def receive_chunks(client, route, device):
+        chunks = list(real(client, route, device))
+        if route.root < 2:
+            raise PeerLost(f"rank {route.root} has left the job")
+        yield from chunks
 
-    monkeypatch.setattr(broadcast, "value", value)
+    monkeypatch.setattr(stream, "receive_chunks", receive_chunks)
     assert NaiveCluster(4).run(begin) == [(12, [0, 1, 2])] * 4
 
 
@@ -85,3 +85,14 @@ def test_tensors_are_plain_values() -> None:
         assert state.scale is scale, "an optimizer may hold it"
 
     NaiveCluster(2).run(work)
+
+
+def test_the_start_raises_the_errors_of_the_parts_themselves() -> None:
+    with pytest.raises(TypeError, match=r"cannot send .*'file'.* of type builtins.object"):
+        NaiveCluster(2).run(lambda client: State(client, {"file": object()}).sync())
+    with pytest.raises(UsageError, match="has b, epoch, step here, but the state being restored"):
+        NaiveCluster(2).run(lambda client: State(client, {"ab"[client.session.rank]: 1}).sync())
+    with pytest.raises(RuntimeError, match="size mismatch for weight"):
+        NaiveCluster(2).run(
+            lambda c: State(c, {"m": torch.nn.Linear(1 + c.session.rank, 1)}).sync()
+        )

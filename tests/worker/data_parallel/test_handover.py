@@ -1,5 +1,7 @@
 """The State of nodes of one rank: what is streamed, where it arrives, and which node sends it."""
 
+import contextlib
+
 import pytest
 import torch
 
@@ -7,6 +9,7 @@ from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.data_parallel.elastic import stream
 from gradsum.worker.data_parallel.elastic.handover import Handover, Standing
+from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
 from gradsum.worker.features.nodes import Node
@@ -123,3 +126,68 @@ def test_loaded_weights_that_a_broadcast_has_replaced_are_refused():
 
     with pytest.raises(MismatchError, match="node 1 has loaded the newest checkpoint, but"):
         run_nodes(2, work)
+
+
+@pytest.mark.parametrize("difference", [None, "weights", "data", "optimizer", "ignored", "local"])
+def test_nodes_that_resume_one_step_keep_their_own_state_only_if_it_is_alike(difference, caplog):
+    def work(client, rank):
+        model, sampler = torch.nn.Linear(1, 1), ElasticSampler(range(8))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=0.9)
+        state = State(
+            client, {"model": model, "optimizer": optimizer, "sampler": sampler, "mark": rank}
+        )
+        if difference != "optimizer" or rank:
+            model(torch.ones(1)).sum().backward()
+            optimizer.step()
+        with contextlib.ExitStack() as stack:
+            if difference == "local":
+                stack.enter_context(LocalSteps(client, model, optimizer, 2))
+            model._ddp_params_and_buffers_to_ignore = ["bias"] * (difference == "ignored")
+            model.weight.data.fill_(1)
+            model.bias.data.fill_(rank * (difference in ("weights", "ignored", "local")))
+            sampler.advance(2 + rank * (difference == "data"))
+            state.step = 3
+            state.load_state_dict(state.state_dict())
+            state.sync()
+            return (
+                state.mark,
+                model.bias.item(),
+                sampler.state_dict()["cursor"],
+                len(optimizer.state),
+            )
+
+    marks, biases, cursors, states = zip(*run_nodes(2, work), strict=True)
+    expected = {"weights": (0, 0), "data": (0, 0), "optimizer": (1, 1)}
+    assert marks == expected.get(difference, (0, 1))
+    assert biases == (0, difference in ("ignored", "local"))
+    assert (cursors, states) == ((2, 2), (2, 2))
+    assert ("whose state all nodes now get" in caplog.text) == (difference in expected)
+
+
+def test_a_node_with_its_optimizer_is_preferred_to_one_with_only_the_model():
+    """The Trainer loads its own checkpoints, and tells the State only their step."""
+
+    def work(client, rank):
+        state = State(client, build_parts(rank) | {"step": 5})
+        state.sync()
+        return state.best.item(), len(state.optimizer.state)
+
+    assert run_nodes(3, work) == [(2.0, 5)] * 3
+
+
+def test_nodes_start_alike_if_the_first_sender_has_reached_only_some(monkeypatch):
+    real = stream.receive_chunks
+
+    def receive_chunks(client, route, device):
+        chunks = list(real(client, route, device))
+        if (route.root, client.session.rank) == (0, 1):
+            raise PeerLost("rank 0 has left the job")
+        yield from chunks
+
+    def work(client, rank):
+        state = State(client, {"mark": rank})
+        state.sync()
+        return state.mark
+
+    monkeypatch.setattr(stream, "receive_chunks", receive_chunks)
+    assert run_nodes(3, work) == [1, 1, 1]

@@ -8,59 +8,41 @@
 - A node that cannot take the state leaves the job with the error, and the others go on.
 - The job's weights are those of most nodes or, in a tie, of the one that has been there longest.
   A node with other weights leaves too, or receives the state if the job is too small without it.
-- At a join, a single worker counts as a node of one rank.
+- A single worker counts as a node of one rank, and so does each rank of a split model. At the
+  start, each keeps its own shards, and an error is raised as it is, on the rank that meets it.
 """
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
-from gradsum.errors import MismatchError, PeerLost, UsageError
+from gradsum.errors import PeerLost, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import HANDOVER
 from gradsum.worker.calls import counterparts
-from gradsum.worker.calls.agreement import describe_error, format_by_rank, rebuild_error
+from gradsum.worker.calls.agreement import describe_error, rebuild_error
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.elastic import stream
+from gradsum.worker.data_parallel.elastic import split_parts, stream
 from gradsum.worker.data_parallel.elastic.arrival import leave_job
 from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
-from gradsum.worker.data_parallel.elastic.snapshot import Half, Snapshot
+from gradsum.worker.data_parallel.elastic.snapshot import Half, Snapshot, StartSnapshot
+from gradsum.worker.data_parallel.elastic.standings import (
+    Standing,
+    choose_node_roots,
+    choose_worker_roots,
+    find_whole_node,
+    name_parameters,
+    require_shards,
+)
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts
-
-_LOG = logging.getLogger("gradsum.worker")
-
-
-class Standing(NamedTuple):
-    """What a rank tells the others at a fence.
-
-    Attributes:
-        begins: Whether its State has yet to get the job's.
-        joins: Whether it has just been admitted to a running job.
-        position: Its step and epoch, and whether they are from a checkpoint.
-        has_own: Whether that checkpoint had this rank's own state.
-        weights: The ``digest_weights`` of a rank that starts the job.
-        was_written: Whether those differ from the weights that it had loaded.
-        has_frozen: Whether it has hashes of frozen tensors.
-        has_drifted: See ``History``.
-    """
-
-    begins: bool
-    joins: bool
-    position: tuple[int, int, bool]
-    has_own: bool
-    weights: bytes = b""
-    was_written: bool = False
-    has_frozen: bool = False
-    has_drifted: bool = False
 
 
 @dataclass
@@ -75,16 +57,6 @@ class History:
     frozen: FrozenTensors
     since: int = -1
     has_drifted: bool = False
-
-
-def digest_weights(client: Client, parts: Parts) -> bytes:
-    """Return a hash of this rank's parameters."""
-    checksums = counterparts.compute_checksums(client, _name_parameters(parts), own=True)
-    return counterparts.digest_checksums(checksums)
-
-
-def _name_parameters(parts: Parts) -> list[tuple[str, torch.Tensor]]:
-    return [pair for name, part in parts.modules.items() for pair in part.named_parameters(name)]
 
 
 class Handover:
@@ -104,7 +76,9 @@ class Handover:
         self._ranks: tuple[int, ...] = ()
         self._starts = self._compares_frozen = False
         self._history = history or History(FrozenTensors(client))
-        self._noun = "node" if client.features.find(Node) else "rank"
+        self._has_nodes = find_whole_node(client) is not None
+        self._noun = "node" if self._has_nodes else "rank"
+        self._kept: list[str] | None = None  # the parts that stay, at a start without nodes
 
     def run(self, own: Standing) -> tuple[int, ...]:
         """Send or receive the state if any node lacks it, and return the job's ranks. Collective.
@@ -119,25 +93,48 @@ class Handover:
         self._starts = not running
         self._compares_frozen = all(s.has_frozen for s in standings.values() if s.begins)
         history.has_drifted = any(standing.has_drifted for standing in standings.values())
-        waiting = [n for n in node.list_nodes(standings) if n not in node.list_nodes(running)]
+        waiting = sorted(set(node.list_nodes(standings)) - set(node.list_nodes(running)))
         if not waiting:
             return self._ranks
-        roots = running[:: node.size] or self._choose_roots(standings)
-        if not roots:
-            return self._ranks
-        if not own.begins:
-            for stepper in self._client.features.select(LocalStepper):
+        if running:
+            for stepper in () if own.begins else self._client.features.select(LocalStepper):
                 stepper.apply_pending()
-        holders = node.list_nodes(roots)
-        for root in roots:  # which grows, since a node that has the state can pass it on
-            if not self._starts and root // node.size in waiting:
+            self._serve(running[:: node.size], waiting)
+        elif not self._has_nodes:
+            self._start_workers(standings)
+        elif roots := choose_node_roots(node, self._parts, standings):
+            self._serve(roots, waiting)
+        return self._ranks
+
+    def _start_workers(self, standings: dict[int, Standing]) -> None:
+        """Give ranks without a node the same state, unless each has loaded its own."""
+        client, parts = self._client, self._parts
+        if not (roots := choose_worker_roots(standings)):
+            return
+        split = split_parts.list_split_parts(client, parts)
+        self._kept, self._compares_frozen = parts.list_sharded() + split, False
+        if not client.features.select(LocalStepper):  # they broadcast shards between replicas
+            require_shards(self._kept, standings)
+        self._serve(roots, list(standings))
+        split_parts.align_split_parts(client, parts, split, roots[0])
+
+    def _serve(self, roots: list[int], waiting: list[int]) -> None:
+        """Send the state to the nodes ``waiting``, from each of ``roots`` until all have it."""
+        node, roots = self._node, list(roots)
+        holders, candidates = node.list_nodes(roots), len(roots)
+        for index, root in enumerate(roots):  # a node that gets the state can pass it on
+            if root not in self._ranks:
                 continue
+            if root // node.size in waiting:
+                if not self._starts or index >= candidates:
+                    continue
+                waiting = node.list_nodes(self._ranks)  # also those with an earlier root's state
             served, drifted = self._send_from(root, waiting)
             present = node.list_nodes(self._ranks)
             waiting = [n for n in (*waiting, *drifted) if n in present and n not in served]
             roots += [n * node.size for n in (present if drifted else served) if n not in waiting]
             if not waiting:
-                return self._ranks
+                return
         raise PeerLost(
             f"all {self._noun}s that held the job's state were lost "
             f"({self._noun} {format_ranges(holders)}) "
@@ -157,45 +154,6 @@ class Handover:
         self._ranks = tuple(values)
         return values
 
-    def _choose_roots(self, standings: dict[int, Standing]) -> list[int]:
-        """Return the ranks from which a job can start, best first; none if all have resumed."""
-        node, positions = self._node, {r: s.position for r, s in standings.items()}
-        if len(set(positions.values())) == 1 and all(s.has_own for s in standings.values()):
-            return []
-        if all(standing.joins for standing in standings.values()):
-            if not any(map(any, positions.values())):
-                raise PeerLost(
-                    "all nodes that held the job's state were lost before node "
-                    f"{format_ranges(node.list_nodes(standings))} could receive it",
-                    hint="start the job again from its last checkpoint",
-                )
-            _LOG.warning("all nodes that held the job's state were lost: resuming a checkpoint")
-        usable = dict(positions)
-        if sharded := self._parts.list_sharded():
-            torn = node.list_nodes(r for r in usable if usable[r] != usable[r - r % node.size])
-            usable = {r: position for r, position in usable.items() if r // node.size not in torn}
-            if torn and not any(map(any, usable.values())):
-                steps = {rank: f"step {position[0]}" for rank, position in positions.items()}
-                raise MismatchError(
-                    f"{sharded[0]!r} is sharded, but the ranks of node {torn[0]} have not loaded "
-                    f"the same checkpoint: {format_by_rank(steps)}",
-                    hint="use gradsum.save_checkpoint, which is atomic for a whole node",
-                )
-        newest = max(usable.values())
-        older = {s.weights for s in standings.values() if s.position < newest}
-        for rank, standing in standings.items():
-            if standing.position == newest and standing.was_written and standing.weights in older:
-                raise MismatchError(
-                    f"node {rank // node.size} has loaded the newest checkpoint, but its weights "
-                    "were then replaced with those of a node that has not",
-                    hint="load the checkpoint after attach() and broadcast_parameters()",
-                )
-        best: dict[int, int] = {}
-        for rank in sorted(usable, key=lambda rank: (not standings[rank].has_own, rank)):
-            if usable[rank] == newest:
-                best.setdefault(rank // node.size, rank)
-        return list(best.values())
-
     def _send_from(self, root: int, waiting: list[int]) -> tuple[list[int], list[int]]:
         """Serve the waiting nodes from the node of ``root``.
 
@@ -203,7 +161,10 @@ class Handover:
             The waiting nodes that now have the state, and the other nodes that have drifted.
         """
         node, sender = self._node, root // self._node.size
-        snapshot = Snapshot(self._client, self._parts, self._assign)
+        if self._kept is None:
+            snapshot = Snapshot(self._client, self._parts, self._assign)
+        else:
+            snapshot = StartSnapshot(self._client, self._parts, self._assign, self._kept)
         halves: tuple[Half | None, ...] = ()
         failure, frozen, common = None, self._history.frozen, set()
         if self._compares_frozen:
@@ -212,6 +173,8 @@ class Handover:
         try:
             halves = snapshot.pack_halves(common) if node.number == sender else ()
         except (TypeError, UsageError) as error:
+            if self._kept is not None:
+                raise
             failure = describe_error(error)
         offers = self._gather(
             f"{HANDOVER}state", (failure, [half and half.sizes for half in halves])
@@ -269,7 +232,7 @@ class Handover:
             return False
         except Exception as error:
             self._session.check()
-            if node.number == sender and not self._starts:
+            if self._kept is not None or (node.number == sender and not self._starts):
                 raise
             prefix = f"{self._noun} {node.number} cannot take the state of {self._noun} {sender}: "
             leave_job(self._session, rebuild_error(describe_error(error), prefix), error)
@@ -289,7 +252,7 @@ class Handover:
     ) -> tuple[list[int], list[int]]:
         """Remove the nodes whose parameters are not the job's. Returns as ``_send_from`` does."""
         client, node = self._client, self._node
-        named = [] if self._starts or not succeeded else _name_parameters(self._parts)
+        named = [] if self._starts or not succeeded else name_parameters(self._parts)
         checksums = counterparts.compute_checksums(client, named)
         digest = counterparts.digest_checksums(checksums) if succeeded else None
         outcomes = self._gather(subject, (digest, self._history.since))

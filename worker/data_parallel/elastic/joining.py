@@ -10,9 +10,10 @@ from gradsum.settings.table import BEFORE_0_4
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Arrival
 from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
-from gradsum.worker.data_parallel.elastic.handover import Handover, History, Standing
+from gradsum.worker.data_parallel.elastic.handover import Handover, History
 from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck, Source
 from gradsum.worker.data_parallel.elastic.plain_values import PlainValues
+from gradsum.worker.data_parallel.elastic.standings import Standing, find_whole_node
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts
@@ -53,16 +54,6 @@ class Joining:
             session.declare_newcomer(True)
             self.arrival.begin_solo(get_parts())
 
-    def describe_values(self, parts: Parts) -> tuple[Any, ...]:
-        """Return what the ranks that receive this one's State pass to ``begin_receiving``."""
-        return self.values.list_originals(parts), self.overwrites.describe_source(parts)
-
-    def begin_receiving(self, parts: Parts, description: tuple[Any, ...]) -> None:
-        """Prepare for the State of another rank."""
-        originals, source = description
-        self.values.begin_filling(parts, originals)
-        self.overwrites.begin_receiving(parts, Source(*source))
-
     def hand_over(
         self, parts: Parts, assign: Callable[[str, Any], None], standing: Standing, *, in_step: bool
     ) -> tuple[int, ...]:
@@ -85,7 +76,7 @@ class Joining:
 
     def _open(self, parts: Parts, assign: Callable[[str, Any], None]) -> Handover:
         client, session = self._client, self._client.session
-        node = client.features.find(Node) or Node(session.rank, 1, session.places)
+        node = find_whole_node(client) or Node(session.rank, 1, session.places)
         return Handover(client, node, parts, assign, self._history)
 
 
@@ -98,10 +89,13 @@ class _Notes:
 
     def state_dict(self) -> Any:
         loops, compared = self._arrival.describe_loops()
-        values = self._joining.describe_values(self._parts)
+        joining, parts = self._joining, self._parts
+        values = joining.values.list_originals(parts), joining.overwrites.describe_source(parts)
         return values, ({} if self._in_step else loops, compared)
 
     def load_state_dict(self, state_dict: Any) -> None:
-        self._joining.begin_receiving(self._parts, state_dict[0])
+        originals, source = state_dict[0]
+        self._joining.values.begin_filling(self._parts, originals)
+        self._joining.overwrites.begin_receiving(self._parts, Source(*source))
         if self._joins:
             self._arrival.await_loops(state_dict[1])

@@ -113,7 +113,7 @@ class Snapshot:
             self._received = {}
         unpacker = Unpacker(self._templates, self.device)
         for name, manifest in manifests.items():
-            own = self._save_part(name) if name in self._parts.trained else None
+            own = self._find_targets(name)
             state = unpacker.unpack(manifest, self._get_loading(name), own)
             if own is not None and name in self._parts.modules:  # whose shards arrive separately
                 self.unchanged |= {(name, k) for k, v in manifest[1].items() if v[0] == "unchanged"}
@@ -136,6 +136,10 @@ class Snapshot:
                     self._load_part(name, received[name])
         for name in filter(received.__contains__, self._steppers):
             self._steppers[name].restore(received[name])
+
+    def _find_targets(self, name: str) -> Any:
+        """Return the state whose tensors receive those of a part in place, if any."""
+        return self._save_part(name) if name in self._parts.trained else None
 
     def _get_loading(self, name: str) -> Loading:
         if name in self._parts.trained:
@@ -196,6 +200,51 @@ class Snapshot:
                     f"{key} is {here} here, but {there} there",
                     hint="build the same model, mesh, optimizer and State on every node",
                 )
+
+
+class StartSnapshot(Snapshot):
+    """The snapshot at the start of a job without nodes, whose ranks have no counterparts.
+
+    It has no sharded half. Nothing arrives in place, so a rank can still send its own state if the
+    sender is lost.
+
+    Args:
+        kept: The names of the parts of which each rank keeps its own shard.
+    """
+
+    def __init__(
+        self, client: Client, parts: Parts, assign: Callable[[str, Any], None], kept: list[str]
+    ) -> None:
+        super().__init__(client, Parts({n: p for n, p in parts.items() if n not in kept}), assign)
+        self._names = ", ".join(name for name in parts if name[0] != "_")
+        self.device = torch.device("cpu")
+
+    def pack_halves(self, common: Collection[tuple[str, str]] = ()) -> tuple[Half, Half | None]:
+        states = {_TURNS: dict(self._session.turns)}
+        states |= {name: self._save_part(name) for name in self._parts}
+        shared = {n: s for n, s in states.items() if not any(map(is_shard, tree_leaves(s)))}
+        steps = {name: stepper.state() for name, stepper in self._steppers.items()}
+        return self._pack(shared | steps, self._describe()), None
+
+    def _find_targets(self, name: str) -> Any:
+        return None
+
+    def _get_loading(self, name: str) -> Loading:
+        return Loading.WEIGHTS if name in self._parts.modules else Loading.OTHER
+
+    @contextlib.contextmanager
+    def _hide_local_steps(self) -> Iterator[None]:
+        yield  # an optimizer's state dict has the step counts of the sender's checkpoint
+
+    def _describe(self) -> dict[str, str]:
+        return {"parts": self._names}
+
+    def _require_same(self, theirs: dict[str, str]) -> None:
+        if theirs["parts"] != self._names:
+            raise UsageError(
+                f"State has {self._names} here, but the state being restored has {theirs['parts']}",
+                hint="build the same State on every rank",
+            )
 
 
 def _describe_parameter(parameter: Any) -> str:

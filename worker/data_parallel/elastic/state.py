@@ -6,7 +6,7 @@
 - A new rank receives all parts from the lowest existing rank, and never sends its own initial
   weights. All ranks then compare their parameters bitwise. Buffers, such as running means, remain
   per rank.
-- With a ``Node``, whole nodes send and receive them instead (handover.py).
+- With a ``Node``, whole nodes send and receive them instead. handover.py does both.
 - The other ranks do not wait for a lost rank, and keep its earlier contributions (E3).
 """
 
@@ -19,33 +19,34 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, runtime_checkable
 import torch
 from torch.utils.data import DataLoader
 
-from gradsum.errors import MismatchError, PeerLost, UsageError
-from gradsum.worker.calls import broadcast
-from gradsum.worker.calls.agreement import format_by_rank
+from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import describe_loader
 from gradsum.worker.data_parallel.elastic.autosave import Autosave
 from gradsum.worker.data_parallel.elastic.checkpoint import (
-    SHARD_HINT,
     load_parts,
     read_changed,
     read_originals,
     save_parts,
 )
 from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_stream
-from gradsum.worker.data_parallel.elastic.handover import Standing, digest_weights
 from gradsum.worker.data_parallel.elastic.joining import Joining
 from gradsum.worker.data_parallel.elastic.leader import follow_leader
 from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck
+from gradsum.worker.data_parallel.elastic.standings import (
+    Standing,
+    count_restored,
+    digest_replica,
+    digest_weights,
+    find_whole_node,
+)
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
-from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.steps.drift import DriftCheck
 from gradsum.worker.steps.events import find_last_scaler
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.outcomes import Outcomes
 from gradsum.worker.steps.parts import PROCESS_ITEMS, Parts, Resumed
-from gradsum.worker.steps.split_state import find_split_state
 from gradsum.worker.steps.tracker import Step, StepListener, StepTracker
 
 _COUNTERS = {"step": 0, "epoch": 0}
@@ -145,7 +146,6 @@ class State:
         self._resumed = self._has_inner_loop = False
         self._joining = Joining(client, self._parts(), overwrites)
         self._loaded_weights = b""  # their hash, in a job of nodes
-        self._split: list[str] = []  # the parts that are split over the ranks
 
     def state_dict(self, *, exclude: Sequence[object] = ()) -> dict[str, Any]:
         """Return everything that this rank needs to resume, including its random number generators.
@@ -365,13 +365,9 @@ class State:
                 self._autosave.pass_fence_point((self.step, self.epoch))
             roster = session.roster
             if roster.fence != self._fence:
-                if node is None or client.split:
-                    ranks = self._sync_ranks(roster, starts=begins and not joins)
-                else:
-                    standing = self._describe_standing(begins, joins)
-                    ranks = self._hand_over(standing)
-                    if joins:  # the generators of its checkpoint belong to an earlier step
-                        self._loaded = {}
+                ranks = self._hand_over(self._describe_standing(begins, joins))
+                if joins and node is not None:  # its checkpoint's generators are of an earlier step
+                    self._loaded = {}
                 self._divide(ranks)
                 self._restart_drift_checks(roster.fence)
             self._fence = roster.fence
@@ -383,23 +379,20 @@ class State:
                 check.begin_step()
 
     def _describe_standing(self, begins: bool, joins: bool) -> Standing:
-        position = int(self.step), int(self.epoch), self._resumed
-        weights = digest_weights(self._client, self._parts()) if begins and not joins else b""
-        was_written = bool(weights) and self._loaded_weights not in (b"", weights)
-        return Standing(begins, joins, position, bool(self._loaded), weights, was_written)
-
-    def _sync_ranks(self, roster: JobRanks, *, starts: bool) -> tuple[int, ...]:
-        """Give all ranks of a job without nodes the same state after a fence, and return them."""
-        # After a loss the new plan reaches ranks at different times; a gather gives one answer.
-        resumed = f"step {self.step}, epoch {self.epoch}" if self._loaded else None
-        seen = self._client.session.gather(f"ranks at fence {roster.fence}", resumed)
-        ranks = tuple(sorted(seen))
-        if starts:
-            self._start(roster.fence, seen)
-        elif set(ranks) & set(roster.joined) and set(ranks) - set(roster.joined):
-            joins = self._client.session.rank in roster.joined
-            return self._hand_over(Standing(joins, joins, (0, 0, False), False))
-        return ranks
+        client, parts = self._client, self._parts()
+        has_nodes = find_whole_node(client) is not None
+        counters = (int(self.step), int(self.epoch)) if has_nodes or self._loaded else (0, 0)
+        standing = Standing(begins, joins, (*counters, self._resumed), bool(self._loaded))
+        if not (has_nodes and begins):
+            return standing
+        if not joins:
+            weights = digest_weights(client, parts)
+            was_written = self._loaded_weights not in (b"", weights)
+            standing = standing._replace(weights=weights, was_written=was_written)
+        if any(standing.position):
+            replica, restored = digest_replica(client, parts), count_restored(parts)
+            standing = standing._replace(replica=replica, restored=restored)
+        return standing
 
     def _require_scalers(self) -> None:
         """Raise UsageError if an optimizer has a GradScaler that a new node would not get."""
@@ -425,82 +418,9 @@ class State:
             if self._client.session.elastic
         ]
 
-    def _start(self, fence: int, resumed: dict[int, str | None]) -> None:
-        """Broadcast the initial state, unless every rank has loaded its own checkpoint data."""
-        loaded = {rank: where for rank, where in resumed.items() if where is not None}
-        if len(set(loaded.values())) > 1:
-            raise MismatchError(
-                f"ranks have loaded different checkpoints: {format_by_rank(loaded)}",
-                hint="load the newest one that all ranks have saved, or one rank's on all of them",
-            )
-        if len(loaded) < len(resumed):
-            parts = self._parts()
-            self._split = [n for n in parts.trained if self._client.is_split(parts.list_tensors(n))]
-            if self._client.split and (label := find_split_state(self._snapshot())):
-                raise UsageError(
-                    f"State would overwrite each rank's copy of the split tensor {label!r} with "
-                    "that of one rank",
-                    hint="keep copies, such as a moving average, in copy.deepcopy(model)",
-                )
-            if loaded and not self._list_steppers():  # local SGD broadcasts shards between replicas
-                self._require_shards(fence)
-            ranks = sorted(resumed, key=lambda rank: (rank not in loaded, rank))
-            self._share(fence, ranks, ranks)
-            for name in self._split:
-                if name in parts.modules:
-                    broadcast.parameters(self._client, parts.save_part(name), ranks[0], f"{name}.")
-                else:
-                    broadcast.optimizer_state(self._client, parts[name], ranks[0])
-
-    def _require_shards(self, fence: int) -> None:
-        """Raise MismatchError if a rank has not loaded its shards, which no other rank can send."""
-        sharded = self._parts().list_sharded() + self._split
-        if not sharded:
-            return
-        resumed = self._client.session.gather(f"shards at fence {fence}", self._resumed)
-        if missing := sorted(rank for rank, loaded in resumed.items() if not loaded):
-            raise MismatchError(
-                f"{sharded[0]!r} is sharded, but ranks {missing} have not loaded the checkpoint",
-                hint=SHARD_HINT,
-            )
-
     def _hand_over(self, standing: Standing) -> tuple[int, ...]:
         in_step = self._step.running
         return self._joining.hand_over(self._parts(), self._assign, standing, in_step=in_step)
-
-    def _share(self, fence: int, senders: Sequence[int], receivers: Sequence[int]) -> None:
-        """Send the state from the first sender to all receivers, trying the next if it is lost."""
-        session = self._client.session
-        for root in senders:
-            ranks = (root, *(rank for rank in receivers if rank != root))
-            succeeded = session.rank not in ranks or self._transfer(root, ranks)
-            if all(session.gather(f"state {fence}.{root}", succeeded).values()):
-                return
-        raise PeerLost("all ranks that held the job's state were lost", hint="start the job again")
-
-    def _transfer(self, root: int, ranks: tuple[int, ...]) -> bool:
-        """Broadcast the state from ``root`` to ``ranks``. Return False if the sender was lost."""
-        session = self._client.session
-        if root not in session.ranks:
-            return False  # lost together with the previous sender
-        mine = None
-        if session.rank == root:
-            alone = {steps.name: steps.state() for steps in self._list_steppers()}
-            values = self._joining.describe_values(self._parts())
-            mine = (session.turns, values, self._snapshot(), *([alone] if alone else []))
-        try:
-            turns, values, snapshot, *outer = broadcast.value(
-                self._client, mine, root, "state", ranks, sparse=True
-            )
-        except PeerLost:
-            return False
-        if session.rank != root:
-            session.turns = turns
-            self._joining.begin_receiving(self._parts(), values)
-            self._restore(snapshot)
-            for steps in self._list_steppers():
-                steps.restore(outer[0][steps.name])
-        return True
 
     def _list_steppers(self) -> list[LocalStepper]:
         return self._client.features.select(LocalStepper)
@@ -508,26 +428,6 @@ class State:
     def _parts(self, exclude: Sequence[object] = ()) -> Parts:
         parts = {name: getattr(self, name) for name in self._names}
         return Parts({n: part for n, part in parts.items() if not any(part is e for e in exclude)})
-
-    def _snapshot(self) -> dict[str, Any]:
-        parts = self._parts()
-        kept = parts.list_sharded() + self._split  # each rank keeps its own shard
-        return {name: None if name in kept else parts.save_shared(name) for name in parts}
-
-    def _restore(self, snapshot: dict[str, Any]) -> None:
-        parts = self._parts()
-        if snapshot.keys() != parts.keys():
-            raise UsageError(
-                f"State has {', '.join(parts)} here, but the state being restored has "
-                f"{', '.join(sorted(snapshot))}",
-                hint="build the same State on every rank",
-            )
-        kept = parts.list_sharded() + self._split
-        for name in parts:
-            if name in parts.plain:
-                self._assign(name, snapshot[name])
-            elif name not in kept:
-                parts.load_shared(name, snapshot[name], self._client.session.rank)
 
     def _assign(self, name: str, value: Any) -> None:
         """Set a plain value, in place if its source has kept the original object too."""
