@@ -14,7 +14,7 @@ pytestmark = pytest.mark.timeout(1200)
 )
 def test_gradients_equal_those_of_one_process(tmp_path, gpus, last):
     job = run_job(tmp_path / "job", "run", gpus, [f"unusual-ddp-{last}"], 300.0 * gpus)
-    assert {rank["cases"] for rank in job.read(f"unusual-ddp-{last}")} == {29}
+    assert {rank["cases"] for rank in job.read(f"unusual-ddp-{last}")} == {30}
     assert job.exit_codes == [0, 0], job.log[-8000:]
 
 

@@ -198,12 +198,13 @@ def find_fsdp_group() -> Any:
 
 
 def is_fsdp_result_read() -> bool:
-    """Return whether FSDP2 may divide the running all-reduce's result, or pass it to a hook."""
+    """Return whether FSDP2 may divide or cast the running all-reduce's result, or call a hook."""
     for frame in islice(_walk(), 2 * _DEPTH):
         if frame.f_code.co_name == "foreach_reduce":
             values = frame.f_locals
             divides = values.get("postdivide_factor", 0) not in (None, 1)
-            return divides or values.get("all_reduce_hook") is not None
+            casts = values.get("orig_dtype") not in (None, values.get("reduce_dtype"))
+            return divides or casts or values.get("all_reduce_hook") is not None
     return True
 
 

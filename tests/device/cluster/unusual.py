@@ -21,6 +21,7 @@ from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.compat.autograd import call_after_backward
 from tests.device import simulator
 from tests.device.cluster.blocks import WIDTH, Blocks, compare_step, compute_loss, draw, shard
+from tests.device.cluster.changed_reduction import hsdp_whose_reduction_changes
 from tests.device.cluster.hooks import hooks
 from tests.device.simulator import nccl
 
@@ -254,7 +255,7 @@ def unusual(place, last):
     cases = [partial(case, wrap) for case in WRAPPED for wrap in wrappers.values()]
     cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
     cases += [hsdp_that_changes_its_habits, hsdp_with_a_callback_that_scales_the_gradients]
-    cases += [partial(hooks, place), a_few_trained_parameters]
+    cases += [hsdp_whose_reduction_changes, partial(hooks, place), a_few_trained_parameters]
     cases += [models_that_come_and_go, a_communication_hook]
     for case in *cases, partial(the_join_of_gradsum, wrappers[last]):
         print(case, flush=True)
