@@ -6,6 +6,8 @@ inside gradsum is a bug.
 
 from __future__ import annotations
 
+from typing import Final
+
 from gradsum.advice import adapt_advice
 from gradsum.long_text import shorten
 
@@ -93,3 +95,8 @@ class NonFinite(GradsumError, FloatingPointError):
 
 class StrictError(GradsumError):
     """A result is probably wrong. Without the setting ``strict``, this is a warning."""
+
+    PREFIX: Final = "the result is probably wrong (GRADSUM_STRICT): "
+    """Begins the message. The coordinator recognizes it in a worker's report of its failure."""
+
+    HINT: Final = "correct the cause; without the setting strict, this is only a warning"

@@ -47,7 +47,7 @@ class Client:
         """The number of calls of each kind; see ``turn``."""
         self._warnings: set[str] = set()
         self._lock = threading.Lock()
-        strict.configure(session.settings.strict)
+        strict.follow_session(session)
 
     def declare(self, name: str, policy: Policy | None = None) -> None:
         """Set the policy of a name before its first use; see ``api.declare``."""

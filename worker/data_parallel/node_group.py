@@ -20,7 +20,6 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import describe_unlike_node
 from gradsum.settings import node_files
 from gradsum.settings.table import Settings
-from gradsum.system.paths import is_memfd
 from gradsum.system.private_directory import has_room, restore
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, FileStore, HashStore, Store
@@ -50,7 +49,7 @@ def init_node_group(client: Client, backend: str | None, options: dict[str, Any]
     store: Store = HashStore()
     folder = None if session.settings.node is None else Path(session.settings.node)
     if folder is not None and session.elastic:
-        _leave_marker(folder, node_files.ELASTIC)
+        node_files.leave_marker(folder, node_files.ELASTIC)
         for watch in (_report_eviction, _report_failure):
             thread = threading.Thread(target=watch, args=(session, folder), name="gradsum-node")
             thread.daemon = True
@@ -135,19 +134,10 @@ def _open_store(path: Path, size: int) -> Store:
     return store
 
 
-def _leave_marker(folder: Path, name: str) -> None:
-    if is_memfd(notes := Path(os.environ.get(node_files.NOTES_VARIABLE, ""))):
-        with suppress(OSError), notes.open("ab") as file:
-            file.write(bytes(folder / name) + b"\0")
-    with suppress(OSError):
-        restore(folder)
-        (folder / name).touch()
-
-
 def _report_eviction(session: Session, folder: Path) -> None:
     """Tell the launcher if the job evicts this rank, which may be blocked on a hung one."""
     if isinstance(session.wait_for_end(), Evicted):
-        _leave_marker(folder, node_files.EVICTED)
+        node_files.leave_marker(folder, node_files.EVICTED)
 
 
 def _report_failure(session: Session, folder: Path) -> None:

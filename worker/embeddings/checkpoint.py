@@ -22,6 +22,7 @@ from numpy.lib import format as npy
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.proto.tables import Positions, TableSpec, Values
+from gradsum.strict import warn_of_result
 from gradsum.system.archives import check_archive
 from gradsum.system.durability import replace_file
 from gradsum.worker.embeddings.collective import Work, run_on_root
@@ -142,7 +143,7 @@ def _verify(spec: TableSpec, path: Path) -> Work:
         )
     if arrays != spec.fields and step:
         text = "table %r: %s has no state for %s, so its optimizer starts afresh"
-        _log.warning(text, spec.name, path, spec.optimizer)
+        warn_of_result(_log, text, spec.name, path, spec.optimizer)
     return (step or 0, origin, arrays) if arrays == spec.fields else (0, None, arrays)
 
 

@@ -18,6 +18,7 @@ from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward, get_backward_id, get_running_node
@@ -146,7 +147,7 @@ class TableGradient(StepListener):
         elif self._consumed == get_version(self.anchor.grad) and not self._has_warned:
             self._has_warned = True
             text = "a step resets the gradient of table %r, even though zero_grad() was not called"
-            _log.warning(text, self.name)
+            warn_of_result(_log, text, self.name)
 
     def _accumulate(self, _: Tensor) -> None:
         """Keep the parts of this backward pass. ``torch.autograd.grad`` does not get here."""
@@ -175,7 +176,8 @@ class TableGradient(StepListener):
             return
         if grad is not expected[0] or get_version(grad) != expected[1]:
             self._has_reported_change = True
-            _log.warning(
+            warn_of_result(
+                _log,
                 "the gradient of table %r was modified through its anchor's .grad, which does not "
                 "affect the rows: scale the loss instead, or use clip_grad_norm_ or zero_grad()",
                 self.name,
@@ -308,7 +310,8 @@ class TableGradient(StepListener):
         if penalty is not None and not self._has_reported_penalty:
             if 0 < abs(penalty.item()) < math.inf:  # it came to the host with the rows
                 self._has_reported_penalty = True
-                _log.warning(
+                warn_of_result(
+                    _log,
                     "the loss depends on the anchor of table %r, but a penalty on parameters() "
                     "does not reach the rows: apply it to the table's output, and leave the "
                     "anchor out",

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from gradsum.errors import MismatchError
+from gradsum.strict import warn_of_result
 from gradsum.worker.embeddings.table import ORIGIN_BITS, Table
 from gradsum.worker.tensors.stream_copies import Download
 
@@ -81,7 +82,8 @@ class RowIdentity:
         self._required = None
         if is_other_run and behavior is None and not self._has_reported_run:
             self._has_reported_run = True
-            _log.warning(
+            warn_of_result(
+                _log,
                 "the model's state dict is from step %d of table %r, but the table has the rows of "
                 "another run: also call its load(), or use gradsum.load_checkpoint(). Set "
                 "GRADSUM_BEHAVIOR=0.4 if this is intended",
@@ -103,7 +105,8 @@ class RowIdentity:
         is_exported, self._is_exported = self._is_exported, False
         if is_exported and self._is_unsaved and not self._has_reported_export:
             self._has_reported_export = True
-            _log.warning(
+            warn_of_result(
+                _log,
                 "state_dict() does not include the rows of table %r: for a checkpoint, also call "
                 "its save(), or use gradsum.save_checkpoint()",
                 self._name,
@@ -112,7 +115,8 @@ class RowIdentity:
     def warn_if_changed(self) -> None:
         """Warn, for ``reset_parameters``, unless the table has its initial rows."""
         if self._table.updates or self._table.history != self._initial:
-            _log.warning(
+            warn_of_result(
+                _log,
                 "reset_parameters() does not reset the rows of table %r: create the table again, "
                 "or call its load() on all ranks",
                 self._name,
@@ -151,7 +155,8 @@ class RowIdentity:
 
     def _report_write(self) -> None:
         self._has_reported_write = True
-        _log.warning(
+        warn_of_result(
+            _log,
             "the anchor of table %r was overwritten, as by a moving average, a restored copy or "
             "an initialization of the parameters, but its rows have not changed: read and write "
             "them with the table's fetch_weight() and load(), and leave the anchor out",

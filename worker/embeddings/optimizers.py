@@ -18,6 +18,7 @@ from torch.optim.optimizer import (
 )
 
 from gradsum.proto.tables import TableSpec
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.optimizer.gradients import Gradients
@@ -87,7 +88,7 @@ class RuleCheck:
         self._has_state = False
 
     def _warn(self, text: str) -> None:
-        _log.warning("table %r %s", self._spec.name, text)
+        warn_of_result(_log, "table %r %s", self._spec.name, text)
 
 
 def _describe_other_rule(
@@ -207,7 +208,8 @@ class IdleCheck:
     def _warn(self, reason: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            _log.warning(
+            warn_of_result(
+                _log,
                 "table %r does not train, since %s: put its parameters() in an optimizer that "
                 "steps, even if it has its own optimizer= and lr=, or call requires_grad_(False)",
                 self._name,

@@ -18,6 +18,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from gradsum.errors import MismatchError, UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.checkpoint.state_dict import unwrap_model
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed
@@ -357,7 +358,8 @@ class AutoFreeze(StepListener):
                 )
             if self._trace.is_parallel:
                 inside = self._prefix.list_inner_paths()
-                _log.warning(
+                warn_of_result(
+                    _log,
                     "AutoFreeze freezes blocks=%r from the first one on, but they do not run one "
                     "after another: pass %s",
                     self._prefix.path,

@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from gradsum.errors import UsageError
+from gradsum.strict import fail_if_strict
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import is_transformed
 from gradsum.worker.compat.modules import get_compiled_call, get_forward_pre_hooks
@@ -383,11 +384,14 @@ class FeatureCache:
         """Delete the features of these blocks, and turn off for good."""
         self._store.discard(hashlib.sha256(b"".join(digests)).digest())
         effect = f", so up to {unverified} earlier batches had wrong features" * bool(unverified)
-        self._warn(
+        text = (
             f"turned off: stored features differ from recomputed ones{effect}; make the values "
             "that the frozen blocks read their attributes or arguments"
         )
         self._max_depth, self._findings.is_off, self.stats.enabled = 0, True, False
+        if unverified:
+            fail_if_strict(f"FeatureCache: {text}")
+        self._warn(text)
 
     def _find_unproven_masks(self, hidden: Tensor) -> list[Tensor]:
         """Return the attention mask in a list, if keys have padding only for lack of gradients."""

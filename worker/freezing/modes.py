@@ -16,6 +16,7 @@ from typing import Any
 from torch.nn import Module, Parameter
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from gradsum.strict import warn_of_result
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.freezing.behavior import Behavior
@@ -121,7 +122,8 @@ def _check_released(optimizer: Optimizer, *_: object) -> None:
             if unit in unfrozen:
                 _restore(module, unit)
         if any(unit.mode and not isinstance(unit, EncoderUnit) for unit in unfrozen):
-            _log.warning(
+            warn_of_result(
+                _log,
                 "blocks that AutoFreeze had frozen have trained for one step in eval mode: "
-                "call model.train() after unfreezing them"
+                "call model.train() after unfreezing them",
             )

@@ -20,6 +20,7 @@ from gradsum.errors import UsageError
 from gradsum.integers import require_int
 from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.settings.table import Settings
+from gradsum.strict import raise_recorded_error
 from gradsum.worker.calls import broadcast, join_call, pushpull, sparse_pushpull
 from gradsum.worker.calls import differentiable as autograd
 from gradsum.worker.calls.auto_compression import resolve_compression
@@ -90,8 +91,12 @@ def shutdown() -> None:
 
     Raises:
         MismatchError: With the setting ``drift="error"``, if replicas differ.
+        StrictError: With the setting ``strict``, if a result of this job is probably wrong.
     """
+    was_initialized = is_initialized()
     default.close()
+    if was_initialized:
+        raise_recorded_error()
 
 
 def is_initialized() -> bool:

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from gradsum.strict import fail_if_strict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_sharded_by_torch
 from gradsum.worker.compat.tensors import get_sparse_values
@@ -142,6 +143,8 @@ class BypassCheck:
                 name = next(iter(self._replicas.values()), self._name)
                 rank = self._client.session.rank
                 text = message.format(unencrypted=note, name=name, steps=steps, rank=rank)
+                if message not in (_SHARDED, _OWN_BACKEND):  # these sum them by other means
+                    fail_if_strict(text)
                 _LOG.warning("%s", text)
 
     def _has_front_end(self) -> bool:

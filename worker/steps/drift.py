@@ -79,7 +79,8 @@ class _Reporter(Resource):
         self.queue: deque[tuple[str, str, int, _Sample]] = deque()  # point, model and step
         self._session = cast(ReportingSession, client.session)
         settings = client.session.settings
-        self._fatal, self._timeout = settings.drift == "error", settings.shutdown_timeout
+        self._fatal = settings.drift == "error" or settings.strict
+        self._timeout = settings.shutdown_timeout
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
     def _after_update(self, *_: object) -> None:

@@ -143,7 +143,7 @@ class NanGuard(Resource):
         rank = self._client.session.rank
         if not self._only_warns:
             raise describe_nonfinite(name, rank)
-        self._client.warn_once(
+        self._client.warn_of_result_once(
             "nan_guard: on rank %d, the gradient of %r is not finite; with GRADSUM_BEHAVIOR=%s, "
             "this optimizer is not stopped from applying it",
             rank,

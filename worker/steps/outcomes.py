@@ -96,6 +96,7 @@ class Outcomes(Resource):
         """By check and optimizer. The last ones are sent at the end, when a model may be gone."""
         self.queue: deque[tuple[Sequence[Download], Callable[[], None]]] = deque()
         self._session = cast(ReportingSession, client.session)
+        self._is_fatal = client.session.settings.strict
         self.has_loop = False
 
     def begin_iteration(self) -> None:
@@ -111,8 +112,8 @@ class Outcomes(Resource):
         self.send_ready()
 
     def send(self, kind: Outcome, point: str, step: int, prints: Sequence[Fingerprint]) -> None:
-        """Send a report. It is never fatal: if the weights differ too, that check decides."""
-        message = Fingerprints(f"{kind} {point}", kind.value, step, False, tuple(prints))
+        """Send a report. Only ``strict`` makes it fatal; ``drift`` decides about the weights."""
+        message = Fingerprints(f"{kind} {point}", kind.value, step, self._is_fatal, tuple(prints))
         self._session.report_fingerprints(message)
 
     def send_ready(self) -> None:

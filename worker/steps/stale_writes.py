@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from torch import Tensor
 
+from gradsum.strict import warn_of_result
 from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.tensors.checksums import Checksums, can_checksum
 
@@ -31,7 +32,8 @@ class StaleWrites:
             name, before, after = self._pairs.pop()
             if before.read() != after.read() and not self._has_warned:
                 self._has_warned = True
-                _log.warning(
+                warn_of_result(
+                    _log,
                     "%r was modified before its delayed step() was applied (cross_barrier=True), "
                     "so the two happened in the wrong order: call optimizer.flush() before you "
                     "write to parameters",

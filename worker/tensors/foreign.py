@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from gradsum.errors import UsageError
+from gradsum.strict import fail_if_strict
 from gradsum.worker.compat.stack import C10D, find_loaded_tensor, list_first_arguments
 from gradsum.worker.compat.tensors import (
     FOREACH_PREFIX,
@@ -216,8 +217,10 @@ def recover_own(value: Any) -> Any:
 
 
 @functools.cache
-def warn_once(text: str) -> None:
-    """Log a warning that ends with the way to get the whole model."""
+def warn_once(text: str, *, is_wrong: bool = True) -> None:
+    """Log a warning that ends with the way to get the whole model, or fail with ``strict``."""
+    if is_wrong:
+        fail_if_strict(f"{text} {WHOLE_HINT}")
     _log.warning("%s %s", text, WHOLE_HINT)
 
 
@@ -447,7 +450,7 @@ def _get_summand(tensor: ForeignTensor) -> Tensor:
     if not is_absent or tensor._is_mixed or tensor._with_zeros is None or tensor.behavior == "0.2":
         return values
     if tensor.behavior is None and (not values.is_cpu or values.any()):
-        warn_once(_DERIVED)
+        warn_once(_DERIVED, is_wrong=False)
     return values.new_zeros((), requires_grad=values.requires_grad).expand(values.shape)
 
 

@@ -1,12 +1,29 @@
 """The files in the directory of the setting ``node``, which a launcher shares with its workers."""
 
+import os
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
+
+from gradsum.system.paths import is_memfd
+from gradsum.system.private_directory import restore
 
 STORE: Final = "store"  # where the node's process group meets
 ELASTIC: Final = "elastic"  # the workers are a node of an elastic job
 EVICTED: Final = "evicted"  # the job continues without them
 INTACT: Final = "intact"  # a named pipe, which the launcher closes when a worker has failed
 TERMINATING: Final = "terminating"  # the grace period, written before the launcher sends SIGTERM
+WRONG_RESULT: Final = "wrong-result"  # a worker has had a StrictError, which no restart may hide
 
 NOTES_VARIABLE: Final = "_GRADSUM_NODE_NOTES"
 """Names a memfd that lists the workers' markers too, since their directory may be emptied."""
+
+
+def leave_marker(folder: Path, name: str) -> None:
+    """Leave a marker for the launcher, even if its directory is full or has been removed."""
+    if is_memfd(notes := Path(os.environ.get(NOTES_VARIABLE, ""))):
+        with suppress(OSError), notes.open("ab") as file:
+            file.write(bytes(folder / name) + b"\0")
+    with suppress(OSError):
+        restore(folder)
+        (folder / name).touch()

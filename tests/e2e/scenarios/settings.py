@@ -32,8 +32,7 @@ from tests.support.process_groups import KEPT
 OF_SESSION = """coordinator job rank world_size local_rank local_size restart_count launcher node
     node_size keys encrypt cipher transport connections io_threads credit_bytes heartbeat suspect
     lease connect_timeout start_timeout stall_warning stall_timeout request_timeout shutdown_timeout
-    log_level log_format flight condense extend_lease auto_relay staging_bytes site
-    strict""".split()
+    log_level log_format flight condense extend_lease auto_relay staging_bytes site""".split()
 """These act below all front ends."""
 OF_ONE_CALL = "behavior compare differentiable drop_in override_backend table_servers".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
@@ -53,7 +52,7 @@ OF_SERVICE = {
 }
 JOBS = (
     {"share_gradients": True, "drift": "error", "checksum": True, "nan_guard": True},
-    {"compression": "bf16"},
+    {"compression": "bf16", "strict": True},
     {"local": "group", "schedule": "fifo", "trace": "traces"},
 )
 """The settings that depend on the front end, in groups that do not affect each other."""

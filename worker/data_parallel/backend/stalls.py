@@ -16,7 +16,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from gradsum.errors import GradsumError, MismatchError
+from gradsum.errors import GradsumError, MismatchError, StrictError
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.backend.work import PendingSums, SumWork
@@ -80,7 +81,8 @@ class StallMonitor:
 
     def _run(self) -> None:
         while not self._stopped.wait(INTERVAL) and self._pending.list_open():
-            with suppress(RuntimeError):  # the store's host has exited, which the job reports
+            # The job reports both: a store whose host has exited, and a StrictError.
+            with suppress(RuntimeError, StrictError):
                 self.check_oldest(time.monotonic())
         self._running.release()
         if self._pending.list_open():
@@ -114,7 +116,7 @@ class StallMonitor:
             self._store.set(_VERDICT, verdict)
         elif difference and not self._has_warned:
             self._has_warned = True
-            log.warning("%s; %s", difference, _HINT)
+            warn_of_result(log, "%s; %s", difference, _HINT)
 
     def _compare(self, state: str, number: int, kind: str) -> str | None:
         """Describe how a call differs from that of the first rank that has reached ``state``."""

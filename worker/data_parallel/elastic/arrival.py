@@ -22,6 +22,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.compat.tensors import get_version, tree_leaves
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
@@ -135,14 +136,15 @@ class Arrival:
                 )
                 if key not in _ADVISORY:
                     leave_job(self._session, MismatchError(text, hint=hint))
-                _LOG.warning("%s; %s", text, hint)
+                warn_of_result(_LOG, "%s; %s", text, hint)
 
     def _compare_layouts(self, own: dict[str, Any]) -> None:
         seen = self._session.gather("loader layout", own)
         for key in own if self._session.rank == min(seen) else ():
             values = {rank: layout.get(key) for rank, layout in seen.items()}
             if len(set(values.values())) > 1:
-                _LOG.warning(
+                warn_of_result(
+                    _LOG,
                     "the ranks' loaders differ in their %s (%s), so samples may be repeated or "
                     "skipped: build the same DataLoader and sampler on every rank",
                     key,
@@ -178,7 +180,8 @@ class Received:
                     else:
                         group[key] = value
         if changed := [name for name, mark in self._marks.items() if _mark(parts[name]) != mark]:
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "rank %d has %s within an epoch or loop, and has then changed state.%s in code "
                 "that %s had already passed. If all ranks need the same value, %s",
                 rank,

@@ -187,7 +187,7 @@ def warn_if_stream(client: Client, name: str, part: object) -> None:
     """Warn if an undivided part of a State holds a position in a stream."""
     dataset = part.dataset if isinstance(part, DataLoader) else part
     if client.session.elastic and isinstance(dataset, IterableDataset):
-        client.warn_once(
+        client.warn_of_result_once(
             "the State's part %r is an IterableDataset that is not divided again when ranks "
             "change, so a rank that joins may repeat samples: %s",
             name,

@@ -21,6 +21,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.leaves import (
     ABSENT,
@@ -237,7 +238,7 @@ class OverwriteCheck(Component):
             names = ", ".join(labels[:_MAX_NAMES])
             if len(labels) > _MAX_NAMES:
                 names += f" and {len(labels) - _MAX_NAMES} more"
-            _LOG.warning(message, names)
+            warn_of_result(_LOG, message, names)
 
 
 def _list_plain_leaves(parts: Parts) -> dict[str, Any]:

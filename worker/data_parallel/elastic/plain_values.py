@@ -17,6 +17,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.steps.parts import Parts
 from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.serialization import encode
@@ -94,7 +95,8 @@ class PlainValues:
             return own
         if _is_equal(own, value):
             return own
-        _LOG.warning(
+        warn_of_result(
+            _LOG,
             "state.%s cannot be filled in place, since it is read-only or has another type or "
             "shape, and was replaced: use it through the State, not through another variable",
             path,

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import MismatchError, UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.compat.modules import get_unsaved_buffers
 from gradsum.worker.data_parallel.local_sgd.fragment import Fragment
 from gradsum.worker.data_parallel.local_sgd.outer_optimizer import OuterOptimizer
@@ -252,9 +253,10 @@ class RoundSynchronizer(Synchronizer):
         steps, loads, announced = zip(*self.group.gather("last step", mine), strict=True)
         loaded = self._loaded.intersection(*loads)
         if any(announced) and not loaded:
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "only some ranks have loaded weights since the last step, so these count as a "
-                "local update and do not stay: load them on all ranks, or after the block"
+                "local update and do not stay: load them on all ranks, or after the block",
             )
         proposals = self._votes.state_dict()
         if loaded:  # ranks that are further ahead have voted on the skipped steps without them
@@ -285,9 +287,10 @@ class RoundSynchronizer(Synchronizer):
         common = digest(repr(_hash_rows(sample_weights(c for _, c in self.shared()))).encode())
         seen = self.group.gather("unsent parameters", (own, self.group.shard, common))
         if any(shard == self.group.shard and other != common for _, shard, other in seen):
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "the global parameters differ between ranks: give the outer optimizer the same "
-                "learning rate, state and type of device on all ranks, and load one checkpoint"
+                "learning rate, state and type of device on all ranks, and load one checkpoint",
             )
         unsent = {index for indices, *_ in seen for index in indices}
         for fragment in self._fragments:
@@ -313,9 +316,10 @@ class RoundSynchronizer(Synchronizer):
             )
         self.inspect_parameters()
         if self._load_was_announced:
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "weights were loaded directly before join(), whose last round may still change "
-                "them: load them after join()"
+                "them: load them after join()",
             )
         waiting = [fragment for fragment in self._fragments if fragment.trained]
         while waiting:

@@ -78,7 +78,7 @@ class UncoveredParameters:
             if self._client.session.settings.drift == "error":
                 raise error
             self._has_warned = True
-            self._client.warn_once("local steps: %s", error)
+            self._client.warn_of_result_once("local steps: %s", error)
 
     def close(self) -> None:
         """Remove the autograd hooks."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 import torch
 
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
@@ -148,7 +149,8 @@ class LearningRateCheck:
         self._answer = None
         rates = {rank: ", ".join(dict.fromkeys(texts)) for rank, texts in seen.items()}
         if len(set(rates.values())) > 1 and self._session.rank == min(rates):
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "learning rates of %s differ, so weights drift apart: %s; give schedulers values "
                 "that are equal on all ranks, such as push_pull(loss, name='loss')",
                 self._group,

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gradsum.strict import fail_if_strict
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.huggingface import (
@@ -108,11 +109,12 @@ def use_global_balance_loss(model: nn.Module, sharding: Sharding) -> None:
             source = sys.modules.get(cls.__module__)
             name = patches.BALANCE_LOSS.name
             if hasattr(source, name) and not redirect_balance_loss(_choose_loss, source):
-                warnings.warn(
+                text = (
                     f"{cls.__module__}.{name} has an unknown signature, so the balance loss "
-                    "covers each rank's own tokens instead of the global batch",
-                    stacklevel=4,
+                    "covers each rank's own tokens instead of the global batch"
                 )
+                fail_if_strict(text)
+                warnings.warn(text, stacklevel=4)
 
 
 @untraced

@@ -121,7 +121,7 @@ def _shard_layer(model: nn.Module, name: str, sharding: Sharding) -> None:
 def _warn_of_whole_copies(client: Client, kinds: set[type]) -> None:
     """Warn of unsharded experts, whose shapes would not reveal that they are paired wrongly."""
     if any(type(referrer) in kinds for referrer in gc.get_referrers(*kinds)):
-        client.warn_once(
+        client.warn_of_result_once(
             "another model has experts that are not sharded. If it is a moving average of this "
             "one, shard it too, or its experts would follow the wrong ones"
         )

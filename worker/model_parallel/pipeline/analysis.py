@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.model_parallel.pipeline.chain import (
     Batch,
     Chain,
@@ -69,7 +70,8 @@ def analyze(
 def warn_of_python_values(info: ModelInfo) -> None:
     """Warn of a number that may bypass the blocks, although it does not change the loss yet."""
     if place := next(iter(info.dataflows.values())).first_read:
-        logging.getLogger("gradsum.worker").warning(
+        warn_of_result(
+            logging.getLogger("gradsum.worker"),
             "Pipeline: %s reads a tensor as a Python number, as item() does, and later stages do "
             "not get it. If later blocks or the loss use it, return it from the block as a tensor",
             place,

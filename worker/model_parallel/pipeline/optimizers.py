@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradsum.errors import MismatchError, UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.compat.optimizers import (
     get_optimizer_load_hooks,
     get_optimizer_load_pre_hooks,
@@ -148,7 +149,8 @@ class CombinedOptimizer(Optimizer):
     def _warn_of_partial_save(self, optimizer: Optimizer) -> None:
         if not (self._is_saving or self._has_warned):
             self._has_warned = True
-            _log.warning(
+            warn_of_result(
+                _log,
                 "the state dict of %s alone lacks any state of compression, waves and AutoFreeze: "
                 "save pipe.optimizer, which includes all of pipe.optimizers",
                 type(optimizer).__name__,

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.model_parallel.pipeline.chain import Batch, Chain
 from gradsum.worker.model_parallel.pipeline.dataflow import measure_block_inputs
 from gradsum.worker.model_parallel.pipeline.images import find_placeholder_tokens, locate_images
@@ -74,7 +75,8 @@ class Splitter:
             was_split = is_one_row and self.count_rows(batch) > 1  # by release 0.2
             if was_split and self._behavior == "0.2":
                 is_one_row = False
-                _log.warning(
+                warn_of_result(
+                    _log,
                     "with GRADSUM_BEHAVIOR=0.2, Pipeline splits a batch with these sizes in "
                     "dimension 0, which is wrong if it is one packed row: %s; %s",
                     sizes,

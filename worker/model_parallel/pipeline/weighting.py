@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.compat.modules import BatchNorm
 from gradsum.worker.exchange import Exchange
 from gradsum.worker.model_parallel.pipeline.chain import Batch
@@ -177,7 +178,8 @@ class WeightingProbe:
         """Warn once if the loss may mask terms, in a situation that no step would detect."""
         if self.rule.has_own_mask and self._loop.is_last and not self._has_warned:
             self._has_warned = True
-            _log.warning(
+            warn_of_result(
+                _log,
                 "the loss seems to have its own mask, and Pipeline cannot check its denominator "
                 "%s. If micro-batches differ in their masks, they are weighted wrongly: %s",
                 where,
@@ -317,14 +319,15 @@ class WeightingProbe:
                     hint=f"{READY_MADE_HINT}; or {_HINT}. A script written for gradsum 0.2, which "
                     "split it anyway, runs as before with GRADSUM_BEHAVIOR=0.2",
                 )
-            _log.warning("Pipeline: %s; %s", problem, READY_MADE_HINT)
+            warn_of_result(_log, "Pipeline: %s; %s", problem, READY_MADE_HINT)
         return rule
 
     def _compare_split(self, batches: list[Batch], seen: list[Observation]) -> None:
         """Check that two micro-batches of the example give the gradient of both together."""
         *parts, whole, swapped = seen
         if any(run.failure or run.is_random for run in seen):
-            _log.warning(
+            warn_of_result(
+                _log,
                 "Pipeline cannot verify that the loss allows splitting a batch in dimension 0, "
                 "since %s. If it relates rows to each other, %s",
                 next(filter(None, (e.failure[:200] for e in seen)), "it draws random numbers"),
@@ -334,14 +337,16 @@ class WeightingProbe:
         if not self._differ(parts, [count / (sum(counts) or 1) for count in counts], whole):
             return
         if self._differ([swapped], [1], whole):
-            _log.warning(
+            warn_of_result(
+                _log,
                 "Pipeline: the loss pairs rows by their positions, and pairs other rows in a "
                 "micro-batch than in the batch. Training is wrong unless the rows are arranged "
                 "for each micro-batch, or any partner will do; %s",
                 READY_MADE_HINT,
             )
             return
-        _log.warning(
+        warn_of_result(
+            _log,
             "Pipeline: the micro-batches' gradients, weighted by count_fn, do not add up to that "
             "of their batch. A loss that compares samples sees one micro-batch at a time; %s",
             READY_MADE_HINT,

@@ -117,7 +117,7 @@ def _load_stage(
                 warn_once(_LOADED_ZEROS)
             continue
         if not is_foreign(tensor):
-            warn_once(_LOADED_STAGE)
+            warn_once(_LOADED_STAGE, is_wrong=False)
             discard_values(tensor, key)
             split_modules.add(module)
             _guard_saving()

@@ -13,6 +13,7 @@ from typing import Final
 from torch import Tensor
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.tensors.holders import find_holders
 
 log = logging.getLogger("gradsum.worker")
@@ -56,7 +57,8 @@ def _has_name(cls: type, names: str) -> bool:
 
 @functools.cache
 def _warn_once(name: str) -> None:
-    log.warning(
+    warn_of_result(
+        log,
         "%s is not known to be elementwise, and sees only this rank's part of a split model. If it "
         "computes statistics across parameters or stacked experts, they are wrong: %s",
         name,

@@ -17,6 +17,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 from gradsum.errors import UsageError
+from gradsum.strict import fail_if_strict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.checkpoint.state_dict import Entry, gather_state_dict, list_entries
@@ -58,11 +59,12 @@ def _check_balance_loss(original: Any, trainer: Any, *args: Any, **kwargs: Any) 
         and getattr(getattr(trainer.model, "config", None), "output_router_logits", False)
         and is_split(trainer.model)
     ):
-        warnings.warn(
+        text = (
             f"Trainer multiplies the balance loss by the number of ranks, {trainer.args.world_size}"
-            ": set average_tokens_across_devices=False, or divide router_aux_loss_coef by it",
-            stacklevel=1,
+            ": set average_tokens_across_devices=False, or divide router_aux_loss_coef by it"
         )
+        fail_if_strict(text)
+        warnings.warn(text, stacklevel=1)
     return original(trainer, *args, **kwargs)
 
 
