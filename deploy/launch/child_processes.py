@@ -39,6 +39,7 @@ _SHELLS = frozenset(
 )
 _CODES = {"ConfigError": 2, "Unreachable": 3, "PeerLost": 4, "Evicted": 4}  # as gradsum's commands
 _LOST = re.compile(r"\bPeerLost: ")  # also inside the text of a RuntimeError raised by torch
+_UNREACHABLE = re.compile(r"\bUnreachable: ")
 _STOPPED = re.compile(r"GradsumError: job .* was stopped by the command gradsum stop")
 _READY = re.compile(rb"coordinator ready on (\S+) ")
 _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ERROR \S+: (.*)")
@@ -120,6 +121,11 @@ class Child:
         if self.daemon:  # 1: the job has failed, 4: a peer was lost
             return self.code == 4 or (self.code == 1 and not self.crashed)
         return self.code == 4 or any(map(_LOST.search, self.tail))
+
+    @property
+    def has_lost_job(self) -> bool:
+        """Whether the worker failed because it lost the coordinator, or peers that it needs."""
+        return not self.daemon and (self.victim or any(map(_UNREACHABLE.search, self.tail)))
 
     @property
     def stopped(self) -> bool:

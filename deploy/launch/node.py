@@ -5,6 +5,7 @@ Its file system may be full, and it may be removed at any time. Neither fails th
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
 from contextlib import suppress
@@ -12,7 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from gradsum.proto.shm import memfd
-from gradsum.settings.node_files import ELASTIC, EVICTED, INTACT, NOTES_VARIABLE, TERMINATING
+from gradsum.settings.node_files import (
+    ELASTIC,
+    EVICTED,
+    INTACT,
+    NOTES_VARIABLE,
+    SAVING,
+    TERMINATING,
+)
 from gradsum.system.private_directory import has_room, restore
 from gradsum.system.progress_file import count_all_steps, write_earlier_steps
 
@@ -44,7 +52,7 @@ class NodeDirectory:
     def open_notes(self) -> dict[str, str]:
         """Return the variable by which the workers' markers arrive without the directory."""
         try:
-            self._notes = Path(memfd.create_path())
+            self._notes = self._notes or Path(memfd.create_path())
         except OSError:
             return {}
         return {NOTES_VARIABLE: str(self._notes)}
@@ -96,7 +104,21 @@ class NodeDirectory:
     @property
     def is_elastic(self) -> bool:
         """Whether the workers form a node of an elastic job, and so fail and restart together."""
-        return self._was_elastic or self._has_marker(ELASTIC)
+        return self._was_elastic or self.has_joined
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether the workers that are running have joined an elastic job as a node."""
+        return self._has_marker(ELASTIC)
+
+    def is_saving(self) -> bool:
+        """Return whether a worker is saving after a failure of the job."""
+        try:
+            with (self.path / SAVING).open("r+") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     def is_stuck(self) -> bool:
         """Return whether the job has evicted the node, and its workers have had time to exit."""

@@ -14,6 +14,7 @@ from gradsum.deploy.launch.service import (
     DAEMON,
 )
 from gradsum.errors import ConfigError
+from gradsum.proto.address import Address
 from gradsum.settings.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
 from gradsum.settings.table import Settings
 
@@ -53,6 +54,8 @@ class Launch:
         None  # with --serve, the settings of this machine's part of the service
     )
     site_settings: Settings | None = None  # if this machine is in a site, those of its relay
+    stall_timeout: float = 1800.0  # for workers to save after a failure of the job
+    failover: tuple[Address, ...] = ()  # the machines that may run the coordinator
 
     @property
     def site(self) -> str | None:

@@ -293,6 +293,7 @@ def _launch(args: argparse.Namespace) -> int:
             leave_exit_code=args.leave_exit_code,
             finished_file=args.finished_file,
             serve=settings if args.serve else None,
+            stall_timeout=settings.stall_timeout,
         )
     )
 

@@ -1,0 +1,502 @@
+"""Runs a job's workers on this host, and the daemons beside them.
+
+Rules for failures:
+
+- If the job can continue without a failed child, it does. The child is restarted, unless that has
+  happened ``max_restarts`` times already. Any other failure ends the job, with the child's exit
+  code.
+- The workers of an elastic node (``init_node_group``) are killed as soon as one of them fails, and
+  restarted together, which counts as one restart. This does not apply to a worker that fails in
+  the node's collective because another one has left on request.
+- While workers save after a failure of the job, none of them is killed for the exit of another.
+- Table servers, relays and the daemons of --serve follow the rules of ``service`` instead.
+- Some children fail only because another one has. The launcher waits ROOT_CAUSE_TIMEOUT seconds for
+  the root cause, and reports that.
+
+Rules for the end of a job:
+
+- Workers are terminated before daemons, which they may need to finish a step and save. With
+  --serve or a site, the daemons also stay for the workers of other machines.
+- A worker is terminated before its own children: a clean exit may need them, for example to load
+  data.
+- After ``grace`` seconds all remaining processes are killed, also those that a script has left in
+  the background.
+
+The first worker gets the launcher's standard input.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from gradsum.deploy.launch import leftovers, spares, unmodified_scripts, worker_environment
+from gradsum.deploy.launch.child_processes import (
+    Child,
+    descendants,
+    send,
+    spawn,
+    start_process,
+    tree_roots,
+)
+from gradsum.deploy.launch.events import ChildMonitor
+from gradsum.deploy.launch.node import NodeDirectory
+from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.planning import make_relay_variables
+from gradsum.deploy.launch.service import (
+    COORDINATOR,
+    RELAY,
+    TABLE,
+    Service,
+    ServicePlan,
+    fetch_status,
+)
+from gradsum.errors import ConfigError
+from gradsum.proto.transport.ports import find_lasting_port
+from gradsum.system.service_notify import VARIABLE
+
+ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
+KILL_TIMEOUT = 5.0  # seconds to wait for killed processes to disappear
+EXIT_BARRIER = 300.0  # seconds for which servers wait for the end of a job, as torchrun does
+_SLOT = "LOCAL_RANK"  # the variable that tells a launcher's workers apart
+
+
+def _daemon_environment(launch: Launch) -> dict[str, str]:
+    """Return the daemons' environment, without rank variables and those already warned about."""
+    env = worker_environment.clean(launch.env) | launch.job_variables
+    excluded = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
+    return {name: value for name, value in env.items() if name not in excluded}
+
+
+def _runs_job(status: Mapping[str, Any] | None, name: str) -> bool:
+    """Return whether a coordinator runs the job ``name``, to which it may have added a suffix."""
+    jobs = [] if status is None else status.get("jobs", [status])
+    return any(job["state"] == "running" and job["job"].startswith(name) for job in jobs)
+
+
+class Launcher:
+    """Starts, restarts and ends the processes of one ``gradsum launch``."""
+
+    def __init__(self, launch: Launch, console: Console, folder: Path, plan: ServicePlan) -> None:
+        self._launch = launch
+        self._console = console
+        self._monitor = ChildMonitor(console, verbose=launch.verbose)
+        self._failed: list[Child] = []  # in the order in which the failures were noticed
+        self._exited: list[Child] = []  # whose exit has yet to be handled
+        self._saving_since: float | None = None
+        self._restarts = 0
+        self._free_restarts = 0  # those that --max-restarts does not count
+        self._service = Service(plan, _daemon_environment(launch), folder, self._monitor)
+        self._id = uuid.uuid4().hex
+        self._node = NodeDirectory(folder)
+        self._workers: list[Child] = []  # of the last start that was no restart
+        self._spares: dict[str, spares.Spare] = {}  # by the worker's local rank
+        self._node_killed_at: float | None = None  # while the workers exit for a restart
+        self._named: set[psutil.Process] = set()  # leftovers that the output has named
+        self._done = False  # a worker has finished its work
+        self._has_explained = bool(launch.failover)  # how to resume
+        self._answered = 0  # signals acknowledged so far; any further one kills the job
+
+    def run(self) -> int:
+        """Run the job to its end, and return the exit code."""
+        with self._monitor.handle_signals():
+            try:
+                self._supervise()
+                code = self._report_outcome()
+            finally:
+                self._terminate_all()
+        return code
+
+    def _supervise(self) -> None:
+        if self._start():
+            self._wait(lambda: not self._monitor.running(daemons=False))
+
+    # start
+
+    def _start(self) -> bool:
+        """Start all processes. Return False if one has failed or a signal has arrived meanwhile."""
+        service, timeout = self._service, self._launch.start_timeout
+        service.start_coordinator(self._id)
+        if service.plan.coordinator_options and not self._wait(service.read_address, timeout):
+            if not self._failed and not self._monitor.signals:
+                self._console.note(f"the coordinator is not ready after {timeout:g} s")
+                self._failed.append(self._monitor.children[0])
+            return False
+        address = service.read_address()
+        if address is not None:
+            service.start_members(address, self._id)
+        self._start_workers(address)
+        return True
+
+    def _start_workers(self, address: str | None, **variables: str) -> None:
+        base = worker_environment.clean(self._launch.env) | self._common(address) | variables
+        if address is not None and self._service.plan.relays:
+            base |= make_relay_variables(self._launch.local, self._launch.site)
+        before = len(self._monitor.children)
+        for local in range(self._launch.layout.workers):
+            rank = self._launch.layout.rank(local)
+            env = base | worker_environment.worker_variables(self._launch.layout, local)
+            label, name = f"w{rank}", f"rank {rank}"
+            if self._launch.join:
+                env = worker_environment.without_global_rank(env)
+                label, name = f"new{local}", f"new worker {local}"
+            if self._launch.preload:
+                self._spares.setdefault(env[_SLOT], spares.Spare(self._launch.preload))
+            self._spawn(self._launch.command, env, label, name, has_stdin=local == 0)
+        self._workers = self._monitor.children[before:]
+
+    def _common(self, address: str | None) -> dict[str, str]:
+        """Return the environment variables to add for every worker."""
+        launch, port = self._launch, self._launch.master_port
+        if port is None and launch.layout.launchers == 1:
+            port = find_lasting_port()
+        common = worker_environment.master_address(
+            launch.layout, launch.env, launch.master_addr, port
+        )
+        # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
+        common["TORCHELASTIC_RUN_ID"] = launch.job
+        common |= launch.job_variables
+        common["GRADSUM_LAUNCHER"] = self._id
+        common["GRADSUM_NODE"] = self._node.renew()
+        common |= self._node.open_notes()
+        common["GRADSUM_NODE_SIZE"] = str(launch.layout.workers)
+        common |= unmodified_scripts.prepare_workers(
+            launch.env, override=launch.override_backend, preload=bool(launch.preload)
+        )
+        if address:
+            common["GRADSUM_COORDINATOR"] = address
+        if "PYTHONUNBUFFERED" not in launch.env:
+            common["PYTHONUNBUFFERED"] = "1"  # so that lines appear as soon as they are printed
+        if launch.layout.workers > 1 and "OMP_NUM_THREADS" not in launch.env:
+            common["OMP_NUM_THREADS"] = "1"  # as torchrun does; else each worker uses all cores
+        return common
+
+    def _spawn(
+        self,
+        command: tuple[str, ...],
+        env: Mapping[str, str],
+        label: str,
+        name: str,
+        *,
+        has_stdin: bool = False,
+    ) -> None:
+        start = self._spares[env[_SLOT]].start_process if self._spares else start_process
+        try:
+            child = spawn(
+                command,
+                env,
+                label=label,
+                name=name,
+                daemon=False,
+                has_stdin=has_stdin,
+                start=start,
+            )
+        except OSError as error:
+            raise ConfigError(
+                f"cannot start {command[0]}: {error.strerror}", hint="is it an executable file?"
+            ) from None
+        self._monitor.add(child)
+
+    # while it runs
+
+    def _wait(self, condition: Callable[[], object], limit: float = float("inf")) -> bool:
+        """Wait up to ``limit`` seconds for a condition. Return False if the time is up, a child has
+        failed or a signal has arrived."""
+        deadline = time.monotonic() + limit
+        while not (self._failed or self._monitor.signals):
+            if condition():
+                return True
+            if time.monotonic() >= deadline:
+                return False
+            self._tick()
+        return False
+
+    def _tick(self) -> None:
+        """Poll the child processes, and restart, tolerate or record each one that has failed."""
+        exited = self._exited + self._monitor.tick()
+        is_saving = self._is_saving()
+        self._exited = [child for child in exited if is_saving and not child.daemon]
+        for child in exited:
+            if child.daemon or not is_saving:
+                self._handle_exit(child)
+        self._service.tick()
+        if not is_saving:
+            self._watch_workers(self._monitor.running(daemons=False))
+
+    def _is_saving(self) -> bool:
+        """Return whether workers save after a failure of the job, and still have time for it."""
+        if not (self._monitor.running(daemons=False) and self._node.is_saving()):
+            self._saving_since = None
+            return False
+        self._saving_since = self._saving_since or time.monotonic()
+        return time.monotonic() - self._saving_since < self._launch.stall_timeout
+
+    def _handle_exit(self, child: Child) -> None:
+        if self._service.is_replaceable(child):
+            if not self._service.replace(child, self._console.note, bool(self._failed)):
+                self._failed.append(child)
+        elif child.failed_to_preload:
+            self._failed.append(child)
+        elif not child.daemon and self._node_killed_at is not None:
+            return
+        elif not child.daemon and child.code and self._has_lost_its_node(child):
+            self._console.note(f"{child.describe_failure()}; its node had left the job")
+        elif not child.daemon and child.code and self._node.is_elastic:
+            self._fail_node(child, child.describe_failure())
+        elif child.code and self._can_continue_without(child):
+            again = self._restart(child)
+            how = "starting it again" if again else "the job continues without it"
+            self._console.note(f"{child.describe_failure()}; {how}")
+        elif child.code:
+            self._failed.append(child)
+        elif not child.daemon and not child.left:
+            self._done = True
+
+    def _watch_workers(self, workers: list[Child]) -> None:
+        if self._node_killed_at is not None:
+            self._restart_node(workers, time.monotonic() - self._node_killed_at)
+        elif workers and not self._failed and self._node.is_stuck():
+            self._fail_node(workers[0], "the job has evicted this node, whose workers do not exit")
+        else:
+            self._close_unneeded_spares(workers)
+
+    def _close_unneeded_spares(self, workers: list[Child]) -> None:
+        needed = {worker.env[_SLOT] for worker in workers if self._restartable}
+        for slot in self._spares.keys() - needed:
+            self._spares[slot].close()
+
+    def _has_lost_its_node(self, worker: Child) -> bool:
+        """Return whether another worker has taken the node out of the job without this one."""
+        return self._is_node_leaving() and not worker.is_leaving
+
+    def _is_node_leaving(self) -> bool:
+        return self._node.is_elastic and any(c.is_leaving for c in self._list_latest_workers())
+
+    def _list_latest_workers(self) -> list[Child]:
+        started = [child for child in self._monitor.children if not child.daemon]
+        return started[-len(self._workers) :]
+
+    def _fail_node(self, child: Child, cause: str) -> None:
+        """Kill the node's workers, which cannot go on without ``child``, and plan their restart."""
+        if child.victim or child.stopped or self._monitor.signals or self._failed:
+            self._failed.append(child)  # the whole job is ending
+            return
+        self._kill_workers()
+        if self._restartable:
+            self._node_killed_at = time.monotonic()
+            self._explain_resuming(child)
+            self._console.note(f"{cause}; starting all workers of this node again")
+            return
+        if child.running:
+            self._console.note(cause)
+            child.process.wait(KILL_TIMEOUT)
+        self._failed.append(child)
+
+    def _kill_workers(self) -> None:
+        self._node.announce_failure()
+        kept = {spare.find_pid() for spare in self._spares.values()}
+        processes = descendants(excluded=self._monitor.running(daemons=True))
+        self._name_leftovers("killing")
+        send((process for process in processes if process.pid not in kept), signal.SIGKILL)
+
+    def _restart_node(self, running: list[Child], waited: float) -> None:
+        """Start the node's workers again once the old ones have exited and freed their devices."""
+        if running and waited < KILL_TIMEOUT + self._launch.grace:
+            return
+        self._node_killed_at = None
+        if running or self._failed or self._monitor.signals:
+            self._failed += running
+            return
+        self._restarts += 1
+        node = self._node.renew()
+        for child in self._workers:
+            self._spawn_again(child, GRADSUM_NODE=node)
+
+    def _can_continue_without(self, child: Child) -> bool:
+        """Return whether the job can continue without a failed child.
+
+        - A server: if another one is running or can be started.
+        - A worker of an elastic job: if others run on this host, or it can be restarted. Otherwise
+          this command has failed, even if workers on other hosts continue: its own task is not
+          done.
+        - Never a child that has failed because the job has, or because the job was stopped.
+        """
+        if self._monitor.signals or child.victim or child.stopped or child.label == COORDINATOR:
+            return False
+        if child.daemon:
+            running = self._monitor.running(daemons=True)
+            others = any(not c.label.startswith((COORDINATOR, RELAY, TABLE)) for c in running)
+            return others or self._restarts < self._launch.max_restarts
+        others = bool(self._monitor.running(daemons=False))
+        return self._launch.min_workers > 0 and (others or self._restartable)
+
+    @property
+    def _restartable(self) -> bool:
+        """Whether a failed child process may be restarted.
+
+        It may if the restart limit is not reached and no worker has finished training yet.
+        """
+        return self._restarts < self._launch.max_restarts and not self._done
+
+    def _restart(self, child: Child) -> bool:
+        """Start a replacement for a failed child if possible."""
+        if not self._restartable:
+            return False
+        self._restarts += 1
+        self._spawn_again(child)
+        return True
+
+    def _spawn_again(self, child: Child, **variables: str) -> None:
+        variables["GRADSUM_RESTART_COUNT"] = str(self._restarts + self._free_restarts)
+        if child.daemon:
+            self._service.start_again(child, **variables)
+        else:
+            variables |= unmodified_scripts.prepare_site(self._launch.env)
+            env = {**child.env, **variables}
+            self._spawn(child.command, env, child.label, child.name, has_stdin=child.has_stdin)
+
+    # shutdown
+
+    def _report_outcome(self) -> int:
+        """Report why the job has failed or was interrupted. Returns the exit code, 0 for
+        success."""
+        deadline, signals = time.monotonic() + ROOT_CAUSE_TIMEOUT, self._monitor.signals
+        while (
+            not signals
+            and self._failed
+            and all(child.victim for child in self._failed)
+            and any(child.running for child in self._monitor.children)
+            and time.monotonic() < deadline
+        ):
+            self._tick()
+        self._name_leftovers("terminating")
+        if signals:
+            name = signal.Signals(signals[0]).name
+            self._answered = len(signals)  # set before the note, so that no later signal is missed
+            self._console.note(f"{name}: terminating the job (repeat the signal to kill it)")
+            return 128 + signals[0]
+        if not self._failed:
+            envs = [child.env for child in self._monitor.children]
+            override = self._launch.override_backend
+            if note := unmodified_scripts.describe_unused_service(envs, override):
+                self._console.note(note)
+            if not self._done or self._is_node_leaving():
+                return self._launch.leave_exit_code
+            if self._launch.finished_file is not None:
+                self._launch.finished_file.touch()
+            return 0
+        root_cause = min(self._failed, key=lambda child: (child.victim, child.label != COORDINATOR))
+        if "MASTER_ADDR" in (root_cause.cause or "") and "MASTER_ADDR" not in root_cause.env:
+            self._console.note("torch.distributed needs --master-addr, the address of node 0")
+        is_fixed = not (self._launch.min_workers or self._node.is_elastic or root_cause.daemon)
+        if is_fixed and self._restartable and not root_cause.failed_to_preload:
+            self._console.note(
+                "--max-restarts restarts only servers and the workers of an elastic job; to "
+                "restart all workers as torchrun does, use gradsum run"
+            )
+        self._explain_resuming(root_cause)
+        self._console.note(root_cause.describe_failure())
+        return root_cause.launcher_code
+
+    def _explain_resuming(self, worker: Child) -> None:
+        """Say once how to resume an elastic job that has ended under this worker."""
+        launch = self._launch
+        is_elastic = launch.min_workers or launch.join or self._node.is_elastic
+        if self._has_explained or launch.serve is None or not (is_elastic and worker.has_lost_job):
+            return
+        self._has_explained = True
+        self._console.note(
+            "to resume from the newest save on any machine, run the commands of all machines "
+            "again, with --coordinator set to the address that node 0 has then. With --failover "
+            "A,B,C, the launchers do that by themselves"
+        )
+
+    def _name_leftovers(self, action: str) -> None:
+        """Name the processes of the script that have outlived their worker, each once."""
+        kept = {spare.find_pid() for spare in self._spares.values()}
+        found = descendants(excluded=[child for child in self._monitor.children if child.running])
+        self._named |= {process for process in found if process.pid in kept}
+        for line in leftovers.describe(action, set(found) - self._named):
+            self._console.note(line)
+        self._named.update(found)
+
+    def _terminate_all(self) -> None:
+        """Terminate all remaining processes, workers first, and wait for them to exit."""
+        start, monitor = time.monotonic(), self._monitor
+        monitor.ending = True
+        self._node.announce_termination(self._launch.grace)
+        if monitor.signals:
+            self._service.announce_stop()
+        for spare in self._spares.values():
+            spare.close()
+        plan = self._service.plan
+        is_needed = bool((plan.is_shared or plan.site) and (self._workers or self._launch.failover))
+        signaled: set[psutil.Process] = set()
+        while (left := descendants()) or any(child.running for child in monitor.children):
+            late = time.monotonic() - start - self._launch.grace
+            if late > KILL_TIMEOUT:
+                pids = ", ".join(str(process.pid) for process in left)
+                self._console.note(f"could not kill these processes: {pids}")
+                break
+            workers = descendants(excluded=monitor.running(daemons=True))
+            if len(monitor.signals) > self._answered or (late > 0 and not is_needed):
+                send(left, signal.SIGKILL)
+            elif late > 0 and workers:
+                send(workers, signal.SIGKILL)
+            elif turn := set(tree_roots(workers)):
+                if turn - signaled:
+                    self._named |= signaled
+                    self._name_leftovers("terminating")
+                send(turn - signaled, signal.SIGTERM)
+                signaled |= turn
+            elif is_needed:
+                self._serve_other_machines(start + self._launch.grace)
+                start, is_needed = time.monotonic(), False
+            else:
+                self._service.stop()
+            monitor.tick(0.05)
+        monitor.close()
+
+    def _is_host(self) -> bool:
+        """Return whether the job's coordinator runs on this machine."""
+        return bool(self._service.plan.coordinator_options)
+
+    def _serve_other_machines(self, grace_deadline: float) -> None:
+        """Wait for the end of the job, unless it is elastic and needs nothing of this machine."""
+        launch, monitor, address = self._launch, self._monitor, self._service.read_address()
+        is_host = self._is_host()
+        is_elastic = launch.min_workers or launch.join or self._node.is_elastic
+        settings = launch.serve or launch.site_settings
+        if settings is None or address is None or (is_elastic and not is_host):
+            return
+        start, has_said = time.monotonic(), False
+        deadline = math.inf if is_host else start + EXIT_BARRIER  # the job has its own deadlines
+        while True:
+            if monitor.signals and not self._answered and is_elastic:  # the job may have to save
+                self._answered, grace_deadline = 1, time.monotonic() + launch.grace
+                self._service.announce_stop()
+            if time.monotonic() >= (grace_deadline if monitor.signals else deadline):
+                return
+            status = fetch_status(settings, address)
+            is_here = any(child.label == COORDINATOR for child in monitor.running(daemons=True))
+            is_running = is_here if status is None else status.get("state") == "running"
+            if launch.serve is None:  # only the relay is needed, and only by its own job
+                is_running = bool(monitor.running(daemons=True)) and _runs_job(status, launch.job)
+            if (
+                not is_running
+                or is_host != self._is_host()
+                or len(monitor.signals) > self._answered
+            ):
+                return
+            if not has_said and time.monotonic() - start > settings.stall_warning:
+                self._console.note("the workers here have exited; serving the rest of the job")
+                has_said = True
+            monitor.tick(1.0 if has_said else 0.1)
