@@ -1,6 +1,10 @@
 """The elastic Trainer in one process: what it refuses, and what it computes for a larger job."""
 
+import copy
+import dataclasses
 import json
+import pickle
+import signal
 import sys
 
 import datasets
@@ -17,8 +21,10 @@ import gradsum
 from gradsum.errors import UsageError
 from gradsum.huggingface import elastic
 from gradsum.huggingface.checkpoints import find_checkpoint
+from gradsum.worker.compat.library_versions import TESTED
 from tests.promises.models import flatten
 from tests.samples.v0_4_0 import make_trainer, make_trainer_stream
+from tests.support import ROOT
 
 
 @pytest.fixture
@@ -153,6 +159,101 @@ def test_incomplete_checkpoints_are_skipped(node, tmp_path):
     wanted = True, "run/checkpoint-11/", "run/checkpoint-7", False
     found = [find_checkpoint("run", each, joins=False) for each in wanted]
     assert found == ["run/checkpoint-12", "run/checkpoint-10", "run/checkpoint-7", None]
+
+
+class Penalized(Trainer):
+    """Computes a second gradient in the way that ``habit`` names."""
+
+    def training_step(self, model, inputs, num_items_in_batch=None):
+        return self.run_step(model, inputs, num_items_in_batch)
+
+    def run_step(self, model, inputs, items):
+        weight = self.model.lm_head.weight
+        if self.habit == "only":
+            (loss := model(**inputs).loss).backward()
+            return loss.detach()
+        if self.habit == "assigned":
+            (weight.grad,) = torch.autograd.grad(model(**inputs).loss, weight)
+        if self.habit in ("before", "cleared", "zeroed"):
+            weight.square().sum().backward()
+        if self.habit in ("cleared", "zeroed"):
+            model.zero_grad(set_to_none=self.habit == "cleared")
+        if self.habit == "twice":
+            torch.autograd.grad(model(**inputs).loss, weight)
+            self.accelerator.backward(weight.square().sum())
+        loss = super().training_step(model, inputs, items)
+        if self.habit == "after" and self.state.global_step == 1:
+            weight.square().sum().backward()
+        if self.habit == "masked":
+            weight.grad[0] = 0
+        return loss
+
+
+class Penalty(transformers.TrainerCallback):
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        model.lm_head.weight.square().sum().backward()
+
+
+@pytest.mark.parametrize(
+    ("habit", "step"),
+    [
+        *[("only", 1), ("assigned", 1), ("before", 1), ("after", 2), ("callback", 1)],
+        *[("cleared", None), ("zeroed", None), ("twice", None), ("masked", None)],
+    ],
+)
+def test_gradients_that_bypass_the_accelerator_warn_once(node, caplog, habit, step):
+    callbacks = [Penalty] if habit == "callback" else []
+    trainer = build(elastic(Penalized, workers=2), *callbacks, max_steps=3, save_strategy="no")
+    trainer.habit = habit
+    trainer.train()
+    found = [text.split()[1] for text in caplog.messages if "accelerator.backward()" in text]
+    assert found == ([str(step)] if step else [])
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_gradient_checkpointing_gives_the_stock_result(node, caplog, reentrant):
+    options = {"max_steps": 2, "gradient_checkpointing": True}
+    options["gradient_checkpointing_kwargs"] = {"use_reentrant": reentrant}
+    stock = build(Trainer, gradient_accumulation_steps=3, **options)
+    own = build(elastic(Trainer, workers=3), **options)
+    assert own.train().training_loss == pytest.approx(stock.train().training_loss)
+    torch.testing.assert_close(*(parameters_to_vector(t.model.parameters()) for t in (own, stock)))
+    assert "accelerator.backward()" not in caplog.text
+
+
+@pytest.mark.parametrize("on_each_node", [False, True])
+def test_should_save_follows_the_writer_and_leaves_no_trace_in_copies(node, on_each_node):
+    trainer = build(elastic(Trainer), save_on_each_node=on_each_node)
+    args = trainer.args
+    with trainer.leadership.write_on(1):
+        assert (args.should_save, trainer.is_world_process_zero()) == (on_each_node, False)
+        stored = pickle.dumps(args)
+    assert args.should_save is True and b"gradsum" not in stored
+    for other in pickle.loads(stored), copy.deepcopy(args), dataclasses.replace(args):
+        assert type(other) is TrainingArguments and other.to_dict() == args.to_dict()
+
+
+class Preempted(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step == 2:  # as its timer does
+            signal.getsignal(signal.SIGTERM).__self__.is_checkpoint_requested = True
+
+
+def test_a_jit_checkpoint_is_of_the_end_of_a_step(node, tmp_path):
+    handler = signal.getsignal(signal.SIGTERM)
+    trainer = build(elastic(Trainer), Preempted, max_steps=9, enable_jit_checkpoint=True)
+    assert trainer.train().global_step == 3
+    assert [path.name for path in tmp_path.glob("run/checkpoint-*")] == ["checkpoint-3"]
+    assert signal.getsignal(signal.SIGTERM) == handler
+
+
+def test_a_newer_transformers_warns_once(node, monkeypatch, caplog):
+    assert f"transformers=={TESTED['transformers']}\n" in (ROOT / "constraints.txt").read_text()
+    for version in TESTED["transformers"], "5.100.0.dev0":
+        monkeypatch.setattr(sys.modules["transformers"], "__version__", version)
+        build(elastic(Trainer))
+    (text,) = [text for text in caplog.messages if "is newer than" in text]
+    assert text.startswith("transformers 5.100.0.dev0")
 
 
 class OwnBackward(Trainer):

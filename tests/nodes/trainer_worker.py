@@ -18,6 +18,7 @@ import torch
 import transformers as hf
 from records import report, wait_for_file
 from transformers import Seq2SeqTrainer, Trainer
+from transformers.integrations import TensorBoardCallback
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 import gradsum
@@ -29,6 +30,8 @@ datasets.disable_progress_bars()
 if not STOCK:
     gradsum.torch.init_node_group()
 RANK = -1 if STOCK else gradsum.rank()
+if "older" in WORDS and RANK >= torch.distributed.get_world_size():
+    peft.__version__ = "0.21.0"
 
 
 def reach(moment):
@@ -77,6 +80,50 @@ class Observer(hf.TrainerCallback):
     def on_log(self, args, state, control, logs, **_):
         if state.is_world_process_zero and "loss" in logs and not STOCK:
             self.write(event="log", rank=RANK, step=state.global_step)
+
+
+class Tracker(TensorBoardCallback):
+    """Calls collectives of its node at all kinds of events."""
+
+    def __init__(self):
+        self.write = None
+
+    def on_train_begin(self, args, state, control, **_):
+        trainer.predict(data.select(range(4)))
+        if state.is_world_process_zero:
+            self.write = report
+
+    def on_step_end(self, args, state, control, **_):
+        torch.distributed.barrier()
+        if state.global_step == 2:
+            trainer.save_model("early")
+
+    def on_log(self, args, state, control, logs, **_):
+        if "loss" in logs:  # without a guard, as for a single process
+            self.write(event="tracked", rank=RANK, step=state.global_step)
+
+    def on_evaluate(self, args, state, control, metrics, **_):
+        predictions = trainer.predict(data.select(range(8))).predictions
+        if state.is_world_process_zero and "eval_loss" in metrics:
+            self.write(event="predicted", step=state.global_step, rows=len(predictions))
+
+    def on_save(self, args, state, control, **_):
+        trainer.evaluate(metric_key_prefix="saved")
+
+    def on_train_end(self, args, state, control, **_):
+        trainer.predict(data.select(range(4)))
+
+
+class Uploader(hf.TrainerCallback):
+    def on_train_begin(self, args, state, control, **_):
+        if args.should_save:
+            self.write = report
+        torch.distributed.barrier()
+
+    def on_save(self, args, state, control, **_):
+        if args.should_save:
+            assert Path(args.output_dir, f"checkpoint-{state.global_step}").is_dir()
+            self.write(event="uploaded", rank=RANK, step=state.global_step)
 
 
 class Tokenizer(hf.PreTrainedTokenizerFast):
@@ -152,13 +199,18 @@ if STOCK:
     options |= {"fsdp": None, "fp16": False}
 elif cls is Trainer:  # whose evaluation weights tokens over a batch of all of the node's ranks
     options["per_device_eval_batch_size"] = 8 // torch.distributed.get_world_size()
+callbacks = [Observer()]
+if "early" in WORDS:
+    callbacks.append(hf.EarlyStoppingCallback(6))
+if "tracker" in WORDS and not STOCK:
+    callbacks += [Tracker(), Uploader()]
 trainer = (cls if STOCK else gradsum.huggingface.elastic(cls))(
     model=model,
     args=config(**options),
     train_dataset=data.to_iterable_dataset(3).shuffle(seed=1) if "stream" in WORDS else data,
     eval_dataset=data.select(range(16)),
     processing_class=tokenizer,
-    callbacks=[Observer(), *[hf.EarlyStoppingCallback(6)] * ("early" in WORDS)],
+    callbacks=callbacks,
     **more,
 )
 if scaler := trainer.accelerator.scaler:  # it must have changed by the time that a node joins
@@ -170,6 +222,7 @@ report(
     event="end",
     rank=RANK,
     step=output.global_step,
+    should_save=trainer.args.should_save,
     loss=output.training_loss,
     history=trainer.state.log_history,
     weights=torch.cat(weights).tolist(),

@@ -1,14 +1,19 @@
-"""The oldest releases of optional libraries that features need. The manual shows this table."""
+"""The releases of optional libraries that features need, and the newest tested ones."""
 
 from __future__ import annotations
 
+import functools
+import logging
 import re
 import sys
 from typing import Final
 
 from gradsum.errors import UsageError
 
-MINIMUMS: Final = {
+_LOG = logging.getLogger("gradsum.worker")
+
+TESTED: Final = {"transformers": "5.24.0"}  # as in constraints.txt
+MINIMUMS: Final = {  # the manual shows this table
     "moe.shard": {"transformers": "5.0.0"},
     "load_pretrained": {"transformers": "5.0.0"},
     "LoRA on sharded experts": {"transformers": "5.0.0", "peft": "0.18.0"},
@@ -30,6 +35,22 @@ def require_version(feature: str, library: str) -> None:
             f"but this is {sys.modules[library].__version__}",
             hint=f"pip install '{library}>={minimum}'",
         )
+
+
+def warn_if_untested(feature: str, library: str) -> None:
+    """Warn once if the imported ``library`` is newer than the release in ``TESTED``."""
+    installed = getattr(sys.modules.get(library), "__version__", "")
+    if _parse(installed) > _parse(TESTED[library]):
+        _warn_of_release(feature, library, installed)
+
+
+@functools.cache
+def _warn_of_release(feature: str, library: str, installed: str) -> None:
+    _LOG.warning(
+        "%s %s is newer than %s, with which %s was tested: compare a short run with one without "
+        "gradsum, or pip install '%s<=%s'",
+        *(library, installed, TESTED[library], feature, library, TESTED[library]),
+    )
 
 
 def _parse(version: str) -> tuple[int, ...]:

@@ -9,9 +9,12 @@ from typing import Any
 from transformers import PrinterCallback, ProgressCallback, TrainerControl
 from transformers.trainer_callback import CallbackHandler
 
+from gradsum.errors import GradsumError
+from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.leader import find_leader
+from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts
 
 
@@ -34,33 +37,49 @@ def _is_reporter(callback: Any) -> bool:
     return is_tracker or type(callback) in (PrinterCallback, ProgressCallback)
 
 
+def _is_stock_reporter(callback: Any) -> bool:
+    return _is_reporter(callback) and type(callback).__module__.startswith("transformers.")
+
+
+def _is_tracker_subclass(callback: Any) -> bool:
+    return _is_reporter(callback) and not _is_stock_reporter(callback)
+
+
 class Callbacks(CallbackHandler):  # type: ignore[misc]
     """Runs the progress bar and trackers on the leader only, and passes all events to the run.
 
-    A new leader repeats ``on_train_begin`` for them, and for each callback that asked there whether
-    it is on process zero: it has yet to open its files.
+    A subclass of a tracker may call collectives, so it runs on all ranks of the leader's node.
+    A node that comes to lead repeats ``on_train_begin`` for these callbacks, and for each one that
+    asked there whether it is on process zero: it has yet to open its files.
     """
 
-    def __init__(self, client: Client, trainer: Any) -> None:
+    def __init__(self, client: Client, node: Node, trainer: Any) -> None:
         self.__dict__.update(vars(trainer.callback_handler))
-        self._client, self._trainer = client, trainer
+        self._client, self._node, self._trainer = client, node, trainer
         self._waiting: list[Any] = []
-        self._leads = False
+        self._leader: int | None = None
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        if (run := self._trainer.elastic_run) is not None:
+        run, writer = self._trainer.elastic_run, self._trainer.leadership.writer
+        if run is not None:
             run.begin_event(event, kwargs)
-        if begins := event == "on_train_begin":
-            self._waiting, self._leads = [], False
+        if event == "on_train_begin":
+            self._waiting = []
+            self.set_leader(find_leader(self._client))
+        told = state.is_world_process_zero  # to the callback that has caused this event, if any
         self.follow_leader()
+        is_zero = self._leader == self._node.rank
+        if event == "on_save" and writer is not None:  # the leader may lack the checkpoint
+            is_zero = writer == self._node.rank
+            if writer in self._node.ranks:
+                self._start_waiting(reporters=False)
         for callback in self.callbacks:
-            zero = _WatchedFalse()
-            state.is_world_process_zero = self._leads or (begins and zero)
-            if not (is_withheld := not self._leads and _is_reporter(callback)):
-                control = self._call(callback, event, args, state, control, **kwargs)
-            state.is_world_process_zero = self._leads
-            if begins and (is_withheld or zero.was_used_by(callback)):
-                self._waiting.append(callback)
+            if event == "on_train_begin" and self._leader not in self._node.ranks:
+                control = self._begin_on_standby(callback, args, state, control, **kwargs)
+            elif self._runs_here(callback):
+                control = self._call(callback, is_zero, event, args, state, control, **kwargs)
+        if isinstance(told, _WatchedFalse):
+            state.is_world_process_zero = told
         if event == "on_train_end":  # a later leader only evaluates or saves
             self._waiting = [each for each in self._waiting if type(each) is not ProgressCallback]
         if run is not None:
@@ -68,19 +87,62 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         return control
 
     def follow_leader(self) -> None:
-        """Start or stop reporting if the leader has changed."""
-        trainer, led = self._trainer, self._leads
-        self._leads = find_leader(self._client) == self._client.session.rank
-        if led and not self._leads:
+        """Start or stop reporting if this rank knows of a new leader, and can do so alone."""
+        leader = self._leader if self._needs_agreement() else find_leader(self._client)
+        self.set_leader(leader)
+
+    def set_leader(self, leader: int | None) -> None:
+        """Start or stop reporting, given the rank that leads."""
+        trainer, rank = self._trainer, self._node.rank
+        if self._leader == rank and leader != rank:
             for callback in self.callbacks:
                 if isinstance(callback, ProgressCallback) and callback.training_bar is not None:
                     callback.training_bar.close()
                     self._waiting.append(callback)
-        trainer.state.is_world_process_zero = self._leads
-        if self._leads and trainer.args.push_to_hub and trainer.hub_model_id is None:
-            trainer.init_hf_repo()
-        while self._leads and self._waiting:
-            self._start_late(self._waiting.pop(0))
+        self._leader = leader
+        trainer.state.is_world_process_zero = leader == rank
+        if trainer.args.push_to_hub and trainer.hub_model_id is None:
+            if trainer.leadership.is_process_zero() is True:
+                trainer.init_hf_repo()
+        if leader in self._node.ranks:
+            self._start_waiting(reporters=True)
+
+    def _needs_agreement(self) -> bool:
+        """Return whether a new leader would run code that may call collectives of its node.
+
+        The node's ranks learn of a loss at different times, so they then wait for ``set_leader``.
+        """
+        if self._node.size == 1 or self._trainer.elastic_run is None:
+            return False
+        if any(map(_is_tracker_subclass, self.callbacks)):
+            return True
+        return not all(map(_is_stock_reporter, self._waiting))
+
+    def _runs_here(self, callback: Any) -> bool:
+        if _is_stock_reporter(callback):
+            return self._leader == self._node.rank
+        return self._leader in self._node.ranks or not _is_reporter(callback)
+
+    def _begin_on_standby(
+        self, callback: Any, args: Any, state: Any, control: Any, **kwargs: Any
+    ) -> Any:
+        """Call ``on_train_begin`` on a node that does not lead, and note whether to repeat it."""
+        if _is_reporter(callback):
+            self._waiting.append(callback)
+            return control
+        zero = _WatchedFalse()
+        control = self._call(callback, zero, "on_train_begin", args, state, control, **kwargs)
+        if zero.was_used_by(callback):
+            self._waiting.append(callback)
+        return control
+
+    def _start_waiting(self, *, reporters: bool) -> None:
+        waiting, self._waiting = self._waiting, []
+        for callback in waiting:
+            if _is_reporter(callback) and not reporters:
+                self._waiting.append(callback)
+            elif self._runs_here(callback):
+                self._start_late(callback)
 
     def _start_late(self, callback: Any) -> None:
         """Repeat ``on_train_begin``, and undo what it resets of the training so far."""
@@ -89,7 +151,9 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         trained = [(p, p.requires_grad) for p in trainer.model.parameters()]
         parts = Parts({n: getattr(trainer, n) for n in ("model", "optimizer", "lr_scheduler")})
         before = Received(parts)
-        self._call(callback, "on_train_begin", trainer.args, trainer.state, TrainerControl())
+        is_zero, control = not self._node.local_rank, TrainerControl()
+        with set_temporarily(trainer, "control", control):  # evaluate() would reset voted flags
+            self._call(callback, is_zero, "on_train_begin", trainer.args, trainer.state, control)
         before.restore(parts, self._client.session.rank, "repeated on_train_begin", "all ranks")
         for parameter, requires_grad in trained:
             parameter.requires_grad_(requires_grad)
@@ -97,9 +161,42 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
             if value is not False and not isinstance(value, _WatchedFalse | None):
                 setattr(callback, name, value)
 
-    def _call(self, callback: Any, *arguments: Any, **kwargs: Any) -> Any:
+    def _call(
+        self,
+        callback: Any,
+        is_zero: Any,
+        event: str,
+        args: Any,
+        state: Any,
+        control: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Call one callback, and tell it whether it is on process zero."""
         single = copy.copy(self)
         single.callbacks = [callback]
         run = self._trainer.elastic_run  # a callback may log or evaluate on one node alone
-        with run.phases.enter_callback() if run else nullcontext():
-            return CallbackHandler.call_event(single, *arguments, **kwargs)
+        with (
+            run.phases.enter_callback() if run else nullcontext(),
+            self._trainer.leadership.fix_answer(is_zero),
+            set_temporarily(state, "is_world_process_zero", is_zero),
+        ):
+            try:
+                return CallbackHandler.call_event(single, event, args, state, control, **kwargs)
+            except Exception as error:
+                if not self._lacks_tracker(callback, error):
+                    raise
+                self._client.warn_once(
+                    "%s.%s raised %r on rank %d, which does not report. Training goes on; log "
+                    "only under 'if state.is_world_process_zero'",
+                    type(callback).__name__,
+                    event,
+                    error,
+                    self._node.rank,
+                )
+                return control
+
+    def _lacks_tracker(self, callback: Any, error: Exception) -> bool:
+        """Return whether a subclass may have used a tracker that only the leader has opened."""
+        if isinstance(error, GradsumError | RuntimeError):  # of the job, a device or a collective
+            return False
+        return bool(self._node.local_rank) and _is_tracker_subclass(callback)

@@ -8,7 +8,7 @@ import sys
 from typing import Any, Final, NoReturn
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat.library_versions import require_version
+from gradsum.worker.compat.library_versions import require_version, warn_if_untested
 
 _RESTART: Final = "start the stock trainer with gradsum run, which restarts it from a checkpoint"
 _LOADING: Final = ("get_train_dataloader", "get_batch_samples")
@@ -22,6 +22,7 @@ def refuse(what: str, hint: str = f"omit it, or {_RESTART}") -> NoReturn:
 def require_supported_class(cls: Any) -> None:
     """Raise UsageError unless ``cls`` is a Trainer that leaves its batches to the base class."""
     require_version("huggingface.elastic", "transformers")
+    warn_if_untested("huggingface.elastic", "transformers")
     bases = getattr(cls, "__mro__", type(cls).__mro__)
     if any(base.__module__.startswith(("lightning", "pytorch_lightning")) for base in bases):
         refuse("Lightning", _RESTART)

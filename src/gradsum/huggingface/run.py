@@ -23,8 +23,11 @@ from gradsum.huggingface.logs import JobLogs
 from gradsum.huggingface.phases import Event, Phase, Phases
 from gradsum.huggingface.progress import Progress
 from gradsum.huggingface.saving import Saver
+from gradsum.huggingface.versions import compare_versions
 from gradsum.huggingface.voting import Ballot
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.counterparts import gather_nodes
+from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
@@ -35,6 +38,8 @@ from gradsum.worker.steps.parts import Parts, Resumed
 
 _LOG = logging.getLogger("gradsum.worker")
 
+_RESHARDING: Final = """on_train_begin on_step_end on_epoch_end on_evaluate on_predict
+    on_save""".split()
 _COMPARED: Final = """per_device_train_batch_size gradient_accumulation_steps dataloader_drop_last
     train_sampling_strategy max_grad_norm average_tokens_across_devices load_best_model_at_end
     metric_for_best_model bf16 fp16""".split()
@@ -62,15 +67,23 @@ class Run(ExitStack):
         self.phases = Phases()
         self._ballot = Ballot()
         self._logs = JobLogs(client, node, trainer, self.progress)
+        self._is_sharded = False
         self._epoch = -1  # of this rank's last step
+        self._leader: int | None = None  # as all ranks have agreed
+        self._fence: int | None = None  # the last one before this rank's last step
         self._until_first_step = self.enter_context(ExitStack())
+        self._until_on_save = self.enter_context(ExitStack())
 
-    def expect_on_save(self) -> None:
-        """Note that all ranks have saved a checkpoint, and so reach ``on_save``."""
-        self.phases.process(Event.SAVE)
+    def expect_on_save(self, writer: int | None = None) -> None:
+        """Note that all ranks reach ``on_save``, in which the rank ``writer`` is process zero."""
+        if self.phases.process(Event.SAVE) and writer is not None:
+            self._until_on_save.enter_context(
+                set_temporarily(self._trainer.leadership, "writer", writer)
+            )
 
     def expect_nothing(self) -> None:
-        """Note that no further event is collective, since the job is ending."""
+        """Note that no further event is collective, since a step begins or the job ends."""
+        self._until_on_save.close()
         self.phases.process(Event.RESET)
 
     def begin_event(self, event: str, values: dict[str, Any]) -> None:
@@ -78,10 +91,13 @@ class Run(ExitStack):
         if event == "on_train_begin":
             self._client.features.get(Resumed).position = self._trainer.state.global_step, 0
             self._trainer.attach_replica()
+            self._is_sharded = any(map(is_fsdp_module, self._trainer.model.modules()))
         elif event == "on_step_end" and self.accumulation is not None:
             self._count_step(self.accumulation)
         elif event == "on_evaluate" and self.phases.is_collective(event):
             self._logs.share_metrics(values["metrics"])
+        elif event == "on_save" and self.phases.is_collective(event):
+            self._agree_on_leader()  # the last one may have been lost in the save
         elif event == "on_log":
             if self.phases.process(Event.MERGE_LOGS):
                 self._logs.average(values["logs"])
@@ -89,10 +105,15 @@ class Run(ExitStack):
 
     def end_event(self, event: str, control: Any) -> None:
         """Turn what the callbacks of an event have decided into one decision for all nodes."""
-        if event == "on_evaluate":  # FSDP would stay unsharded on all nodes but the one that saves
-            reshard(self._trainer.model)
+        if event in _RESHARDING:
+            self._reshard()
+        if event == "on_save" and self.phases.is_collective(event):
+            self._until_on_save.close()
         if event == "on_train_begin":
             self._join_job()
+        elif event == "on_pre_optimizer_step":
+            self._trainer.backward_check.check_step(self._trainer.state.global_step + 1)
+            self._ballot.hold_stops(control)
         elif event == "on_step_end":
             self.saver.record_boundary()
             self._vote(control)
@@ -102,6 +123,17 @@ class Run(ExitStack):
             self._vote(control)
         elif self.phases.current is Phase.IN_STEP:
             self._ballot.hold_stops(control)
+
+    def _reshard(self) -> None:
+        """Free the weights that FSDP keeps after a forward pass, which one node may run alone."""
+        if self._is_sharded:
+            reshard(self._trainer.model)
+
+    def _agree_on_leader(self) -> None:
+        """Let all ranks of a node take over the reporting at the same event. Collective."""
+        self._leader = min(gather_nodes(self._client, self._node, "Trainer's leader", None))
+        self._trainer.callback_handler.set_leader(self._leader)
+        self._reshard()
 
     def _end_epoch(self, control: Any) -> None:
         if self._epoch < 0:  # the checkpoint was the final one
@@ -140,6 +172,7 @@ class Run(ExitStack):
             "progress": self.progress,
             "source": self.batches.source,
         }
+        self.enter_context(trainer.backward_check.watch_model(trainer.model))
         self._state = State(client, parts)
         self.enter_context(self.saver.protect_state(self._state))
         joins = session.outside
@@ -156,16 +189,18 @@ class Run(ExitStack):
     def begin_step(self) -> Any:
         """Let nodes join and leave, and return a micro-batch of the next step, if there is one."""
         trainer, state, source = self._trainer, self._trainer.state, self.batches.source
-        self.phases.process(Event.RESET)
+        self.expect_nothing()
         self._until_first_step.close()
         if state.global_step >= state.max_steps or source.position[0] >= state.num_train_epochs:
             trainer.control.should_training_stop = True
             return None
         if self._epoch >= 0:
             self._state.step = state.global_step
-            self.saver.record_boundary()
             self._state.sync()
-        self.saver.record_boundary()
+        if self._fence != self._client.session.roster.fence:
+            self._fence = self._client.session.roster.fence
+            compare_versions(self._client, self._node)
+            self._agree_on_leader()
         step, batches = self.batches.load_step()
         self._epoch = source.position[0]
         self.accumulation = Accumulation(trainer, step, batches, self.workers, source.share[1])
@@ -191,10 +226,13 @@ class Run(ExitStack):
         """Agree on the flags of ``control``, and sum the loss of a step that has just ended."""
         done, self.accumulation = self.accumulation, None
         losses = [] if done is None else done.read_losses()
-        loss, count = self._ballot.vote(control, [sum(losses), len(losses)])
+        leads = self._leader == self._node.rank
+        loss, count, has_leader = self._ballot.vote(control, [sum(losses), len(losses), leads])
         self.phases.process_vote(log=control.should_log, evaluate=control.should_evaluate)
         if done is not None and count:
             self._logs.add_step(loss * (done.step.batches / count / self.workers), len(losses))
+        if not has_leader:
+            self._agree_on_leader()
 
     def log(self, logs: dict[str, Any], write: Callable[[], None]) -> None:
         """Call ``write``, with the job's loss in ``logs`` if they are the Trainer's own."""
@@ -203,6 +241,7 @@ class Run(ExitStack):
             write()
             if self.phases.process(Event.MERGE_LOGS):  # a subclass has logged on process zero only
                 self._logs.average({})
+            self._reshard()
             self._vote(self._trainer.control)
             return
         if {"train_loss", "total_flos"} <= logs.keys():

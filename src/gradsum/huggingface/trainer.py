@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -12,13 +13,15 @@ from transformers import TrainingArguments
 from gradsum.errors import UsageError
 from gradsum.huggingface import checkpoints, refusals
 from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.huggingface.backward_check import BackwardCheck
 from gradsum.huggingface.batches import Batches
 from gradsum.huggingface.callbacks import Callbacks
+from gradsum.huggingface.jit_checkpoint import replace_jit_callback
+from gradsum.huggingface.leadership import Leadership
 from gradsum.huggingface.run import Run
 from gradsum.huggingface.saving import SavingTrainer
 from gradsum.torch import attach
 from gradsum.worker.compat.fsdp import is_fsdp_module
-from gradsum.worker.data_parallel.elastic.leader import find_leader
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
 
@@ -34,9 +37,9 @@ class ElasticTrainer(SavingTrainer):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         refusals.require_supported_class(type(self))
-        for value in (*args, *kwargs.values()):
-            if isinstance(value, TrainingArguments):
-                refusals.require_supported_arguments(value)
+        given = [each for each in (*args, *kwargs.values()) if isinstance(each, TrainingArguments)]
+        for arguments in given:
+            refusals.require_supported_arguments(arguments)
         if default.client is None or (node := default.client.features.find(Node)) is None:
             raise UsageError(
                 "an elastic Trainer needs the process group of its node",
@@ -44,12 +47,25 @@ class ElasticTrainer(SavingTrainer):
             )
         self.__client, self.__node = default.client, node
         self.prepare_saving(default.client, node)
+        self.leadership = Leadership(self.__client)
+        self.backward_check = BackwardCheck(self.__client)
+        for arguments in given:  # for on_init_end
+            self.leadership.bind_arguments(arguments)
+            if not node.local_rank:  # the Trainer now creates it on the leader only
+                os.makedirs(arguments.output_dir, exist_ok=True)
         super().__init__(*args, **kwargs)
-        self.callback_handler = Callbacks(self.__client, self)
+        self.leadership.bind_arguments(self.args)
+        self.callback_handler = Callbacks(self.__client, node, self)
+        replace_jit_callback(self, is_elastic=self.__client.session.elastic)
+
+    def create_accelerator_and_postprocess(self) -> None:
+        super().create_accelerator_and_postprocess()
+        self.accelerator.backward = self.backward_check.wrap_backward(self.accelerator.backward)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train as the base class does. Resuming with True starts afresh if nothing is saved."""
         refusals.require_supported_arguments(self.args)
+        self.leadership.bind_arguments(self.args)
         if self.hp_search_backend is not None:
             refusals.refuse("hyperparameter_search()")
         if self.is_fsdp_enabled and not self.accelerator.is_fsdp2:
@@ -126,7 +142,8 @@ class ElasticTrainer(SavingTrainer):
             hint = "freeze them in on_train_begin, so that DistributedDataParallel knows them"
             refusals.refuse("unfreezing parameters that were frozen before train()", hint)
         step = partial(super().training_step, self.__replica if self.__wraps else model)
-        return self.elastic_run.accumulation.run_batches(step, self.__replica)
+        with self.backward_check.watch_batches():
+            return self.elastic_run.accumulation.run_batches(step, self.__replica)
 
     def floating_point_ops(self, inputs: Any) -> Any:
         is_counted = self.elastic_run is not None and self.elastic_run.accumulation is not None
@@ -139,9 +156,7 @@ class ElasticTrainer(SavingTrainer):
             run.log(logs, partial(super().log, logs, start_time and run.progress.start))
 
     def is_world_process_zero(self) -> Any:
-        if self.elastic_run is not None and type(self.state.is_world_process_zero) is not bool:
-            return self.state.is_world_process_zero  # which Callbacks is watching
-        return find_leader(self.__client) == self.__node.rank
+        return self.leadership.is_process_zero()
 
     def around_load_best_model(self, load: Callable[[], None]) -> None:
         if self.elastic_run is None:

@@ -1,0 +1,71 @@
+"""Tells a Trainer and its arguments which rank is process zero, in a job where that changes."""
+
+from __future__ import annotations
+
+import copyreg
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.leader import find_leader
+
+
+class Leadership:
+    """Answers ``is_world_process_zero()`` and ``args.should_save``.
+
+    Attributes:
+        writer: The rank that writes the current checkpoint, if one is being written.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.writer: int | None = None
+        self._answer: Any = None
+
+    def is_process_zero(self) -> Any:
+        """Return whether this rank leads, unless an enclosing block has fixed the answer."""
+        if self._answer is not None:
+            return self._answer
+        return find_leader(self._client) == self._client.session.rank
+
+    def fix_answer(self, answer: Any) -> AbstractContextManager[None]:
+        """Have ``is_process_zero`` return ``answer`` inside the block."""
+        return set_temporarily(self, "_answer", answer)
+
+    @contextmanager
+    def write_on(self, rank: int) -> Iterator[None]:
+        """Make ``rank`` process zero for the saves and the ``on_save`` events inside the block."""
+        with set_temporarily(self, "writer", rank):
+            with self.fix_answer(rank == self._client.session.rank):
+                yield
+
+    def bind_arguments(self, args: Any) -> None:
+        """Make ``should_save`` of these ``TrainingArguments`` follow process zero."""
+        if not hasattr(type(args), "gradsum_leadership"):
+            args.__class__ = _derive_arguments(type(args))
+        type(args).gradsum_leadership = self
+
+
+def _derive_arguments(stock: Any) -> type:
+    """Return a subclass for one object, whose copies and pickles have the class ``stock``."""
+
+    class Arguments(stock):  # type: ignore[misc]
+        gradsum_leadership: Leadership
+
+        @property
+        def should_save(self) -> Any:
+            if self.save_on_each_node:
+                return super().should_save
+            return self.gradsum_leadership.is_process_zero() and super().should_save
+
+        @property  # type: ignore[misc]
+        def __class__(self) -> Any:  # which pickle checks, and dataclasses compare and construct
+            return stock
+
+        def __reduce_ex__(self, protocol: Any) -> Any:
+            return copyreg.__newobj__, (stock,), self.__getstate__()  # type: ignore[attr-defined]
+
+    Arguments.__name__, Arguments.__qualname__ = stock.__name__, stock.__qualname__
+    return Arguments

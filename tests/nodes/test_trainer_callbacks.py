@@ -1,0 +1,66 @@
+"""The elastic Trainer's callbacks on nodes of several ranks, while the leader changes."""
+
+import os
+import signal
+
+import pytest
+
+from tests.nodes.trainers import require_equal, run_trainers
+from tests.support import ROOT
+
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
+SITE = os.pathsep.join(map(str, [ROOT / "tests/device/site", ROOT, ROOT / "src"]))
+
+
+def list_events(job, event):
+    return [(record["step"], record["rank"]) for record in job.read(event=event)]
+
+
+def test_a_tracker_calls_collectives_and_reports_once_although_the_leader_dies(tmp_path):
+    (tmp_path / "kill step 5").touch()
+    with run_trainers(tmp_path, "tracker older", 2, 2, max_steps=12, **BY_STEPS) as run:
+        ends, job = run.finish(failures=1), run.job
+    assert {end["rank"]: end["should_save"] for end in ends} == {2: True, 3: False}
+    assert list_events(job, "tracked") == [(3, 0), (6, 2), (9, 2), (12, 2)]
+    assert list_events(job, "uploaded") == [(4, 0), (8, 2), (12, 2)]
+    predicted = [(record["step"], record["rows"]) for record in job.read(event="predicted")]
+    assert predicted == [(4, 8), (8, 8), (12, 8)]
+    assert (tmp_path / "early/model.safetensors").exists()
+    assert job.launchers[1].err.count("Tracker.on_log raised TypeError") == 1
+    assert job.launchers[1].err.count("node 1 has other libraries than node 0: peft 0.21.0") == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fsdp", [False, True])
+def test_a_tracker_that_moves_with_the_leader_changes_no_result(tmp_path, fsdp):
+    (faults := tmp_path / "faults").touch()
+    env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults)} if fsdp else {}
+    arguments = BY_STEPS | {"max_steps": 20, "fsdp": fsdp or None, "eval_on_start": True}
+    with run_trainers(tmp_path, "tracker", 2, 2, env, **arguments) as run:
+        run.train_to(3)
+        run.drain(0)
+        run.train_until(1)
+        run.train_to(max(9, run.step))
+        run.join()
+        run.train_until(2)
+        ends, job = run.finish(), run.job
+    assert sorted(end["should_save"] for end in ends) == [False, False, False, True]
+    assert [step for step, _ in list_events(job, "tracked")] == [3, 6, 9, 12, 15, 18]
+    assert [step for step, _ in list_events(job, "uploaded")] == [4, 8, 12, 16, 20]
+    assert not [each for each in job.launchers if "accelerator.backward()" in each.err]
+    stock = run.train_stock(4, PYTHONPATH=str(ROOT / "src"))
+    assert ends[0]["weights"] == pytest.approx(stock["weights"], abs=1e-5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_jit_checkpoints_leave_sigterm_to_the_job(tmp_path, reentrant):
+    arguments = {"enable_jit_checkpoint": True, "max_steps": 12, "gradient_checkpointing": True}
+    arguments["gradient_checkpointing_kwargs"] = {"use_reentrant": reentrant}
+    with run_trainers(tmp_path, "", 2, **arguments) as run:
+        run.job.wait_for(event="ready", rank=1)
+        run.job.signal_rank(1, signal.SIGTERM)  # before the first step
+        run.train_until(1)
+        ends = run.finish()
+    assert [end["step"] for end in ends] == [12]
+    require_equal(ends, run.train_stock(2))
