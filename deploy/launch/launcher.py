@@ -59,7 +59,7 @@ from gradsum.deploy.launch.service import (
     ServicePlan,
     fetch_status,
 )
-from gradsum.errors import ConfigError
+from gradsum.errors import ConfigError, StrictError
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.system.service_notify import VARIABLE
 
@@ -243,7 +243,7 @@ class Launcher:
         if self._service.is_replaceable(child):
             if not self._service.replace(child, self._console.note, bool(self._failed)):
                 self._failed.append(child)
-        elif child.failed_to_preload:
+        elif child.failed_to_preload or (child.code and self._node.has_wrong_result):
             self._failed.append(child)
         elif not child.daemon and self._node_killed_at is not None:
             return
@@ -383,6 +383,9 @@ class Launcher:
             self._answered = len(signals)  # set before the note, so that no later signal is missed
             self._console.note(f"{name}: terminating the job (repeat the signal to kill it)")
             return 128 + signals[0]
+        if not self._failed and self._node.has_wrong_result:  # a wrapper has hidden the exit code
+            self._console.note(f"{StrictError.PREFIX}see the output of the workers")
+            return 1
         if not self._failed:
             envs = [child.env for child in self._monitor.children]
             override = self._launch.override_backend
@@ -397,7 +400,8 @@ class Launcher:
         if "MASTER_ADDR" in (root_cause.cause or "") and "MASTER_ADDR" not in root_cause.env:
             self._console.note("torch.distributed needs --master-addr, the address of node 0")
         is_fixed = not (self._launch.min_workers or self._node.is_elastic or root_cause.daemon)
-        if is_fixed and self._restartable and not root_cause.failed_to_preload:
+        is_final = root_cause.failed_to_preload or self._node.has_wrong_result
+        if is_fixed and self._restartable and not is_final:
             self._console.note(
                 "--max-restarts restarts only servers and the workers of an elastic job; to "
                 "restart all workers as torchrun does, use gradsum run"

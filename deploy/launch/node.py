@@ -20,6 +20,7 @@ from gradsum.settings.node_files import (
     NOTES_VARIABLE,
     SAVING,
     TERMINATING,
+    WRONG_RESULT,
 )
 from gradsum.system.private_directory import has_room, restore
 from gradsum.system.progress_file import count_all_steps, write_earlier_steps
@@ -119,6 +120,11 @@ class NodeDirectory:
         except OSError as error:
             return isinstance(error, BlockingIOError)
         return False
+
+    @property
+    def has_wrong_result(self) -> bool:
+        """Whether the setting ``strict`` has ended the job, so that it must not start again."""
+        return self._has_marker(WRONG_RESULT)
 
     def is_stuck(self) -> bool:
         """Return whether the job has evicted the node, and its workers have had time to exit."""

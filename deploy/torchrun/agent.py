@@ -36,6 +36,9 @@ class Listener(Protocol):
     def prepare(self, endpoint: str | None, local_address: str | None, nodes: range) -> None:
         """Take note of the host of the endpoint, of ``--local-addr`` and of ``--nnodes``."""
 
+    def require_no_wrong_result(self) -> None:
+        """Raise StrictError if the workers must not start again."""
+
     def begin_round(self, meeting: Round) -> None:
         """Prepare the start of the workers."""
 
@@ -132,6 +135,7 @@ class _Rounds:
         return handler
 
     def _meet(self, next_rendezvous: Callable[[], Any], parameters: Any) -> Any:
+        self._listener.require_no_wrong_result()
         self.close()
         self._is_meeting = True
         with _explain_wait(parameters, self._note):

@@ -39,7 +39,7 @@ from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.deploy.torchrun.waiting import choose_waiting
-from gradsum.errors import GradsumError
+from gradsum.errors import GradsumError, StrictError
 from gradsum.proto.address import (
     DEFAULT_PORT,
     Address,
@@ -80,6 +80,7 @@ def run(
         has_finished = False
         try:
             agent.run_torchrun(words, machine, _note)
+            machine.require_no_wrong_result()
             has_finished = True
             if unused := unmodified_scripts.describe_unused_service([os.environ], True, "it"):
                 _note(unused)
@@ -155,6 +156,12 @@ class _LocalMachine:
         return Machine(
             host, address, addresses.is_own(endpoint), *sizes, terms, self._id, settings.site
         )
+
+    def require_no_wrong_result(self) -> None:
+        """Raise StrictError if the setting ``strict`` has ended the last round's workers."""
+        if self._node.has_wrong_result:
+            text = f"{StrictError.PREFIX}see the output of the workers, which do not start again"
+            raise StrictError(text, hint=StrictError.HINT)
 
     def begin_round(self, meeting: Round) -> None:
         """Agree on the service with the other machines, and start this one's part."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from gradsum.errors import PeerLost
+from gradsum.errors import PeerLost, StrictError
 from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
 from gradsum.scheduler.changes.lost_relays import REPLACED
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -86,9 +86,18 @@ class Departures:
             self.lose(lost, REPLACED, now)
 
     def abort(self, member: Member, message: Abort, now: float) -> None:
-        """Acknowledge a member's fatal error and remove the member as failed."""
+        """Acknowledge a member's fatal error and remove the member as failed.
+
+        A StrictError also fails an elastic job, whose other ranks share the wrong result.
+        """
         self._outbox.peer(member.peer, Left(member.rank))
-        self.lose(member, message.message[:2000] or "it raised an error", now)
+        cause = message.message[:2000] or "it raised an error"
+        takes_part = member.state in PARTICIPATING and self._phases.phase is JobPhase.RUNNING
+        if takes_part and StrictError.PREFIX in cause:
+            text = f"{member.title} ended: {cause}"
+            error = StrictError(text, peer=member.name, hint=StrictError.HINT)
+            self._phases.fail(failed(0, error), now)
+        self.lose(member, cause, now)
 
     def leave(self, member: Member, message: Leave, now: float) -> None:
         """Remove a member at its own request. A server that still has slices counts as lost."""

@@ -104,14 +104,15 @@ def _describe_outcome(
     match message.model:
         case Outcome.DATA:
             text = f"{ranks} train on the same data: their models had identical {name}"
-            return Drift(text, name, _DATA_HINT, False)
+            return Drift(text, name, _DATA_HINT, message.fatal)
         case Outcome.RATES:
             one, other = (_decode_rate(report.checksum) for report in (low, high))
             when = f"in {step}: {name} has {one} and {other}" if name else f"before {step}"
-            return Drift(f"learning rates differ between {ranks} {when}", name, _RATES_HINT, False)
+            text = f"learning rates differ between {ranks} {when}"
+            return Drift(text, name, _RATES_HINT, message.fatal)
         case Outcome.STATE:
             text = f"optimizer states differ between {ranks} after {step}: {name}"
-            return Drift(text, name, _STATE_HINT, False)
+            return Drift(text, name, _STATE_HINT, message.fatal)
     return None
 
 

@@ -65,6 +65,7 @@ WORKER = (
     "nan_guard",
     "differentiable",
     "drift",
+    "strict",
     "behavior",
     "share_gradients",
     "table_servers",
