@@ -570,5 +570,5 @@ def release_leaving_workers(
     for rank in sorted(leaving):
         outbox.log("info", f"{workers[rank].title} leaves on request")
         outbox.worker(rank, Left(rank))
-        members.depart(workers[rank], MemberState.LEFT)
+        members.release(workers[rank])
     return leaving

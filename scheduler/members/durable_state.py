@@ -40,7 +40,7 @@ class Seat(NamedTuple):
     """Journal record of one member.
 
     A server's ``rank`` is its index. An empty ``state`` removes the member, and ``late`` means that
-    it joined a running job.
+    it joined a running job. A worker that has left without finishing its script is ``drained``.
     """
 
     role: str
@@ -50,6 +50,7 @@ class Seat(NamedTuple):
     incarnation: int
     token: bytes
     hello: Hello
+    drained: bool = False
 
 
 class Named(NamedTuple):

@@ -22,6 +22,9 @@ RELAY: Final = "relay"
 ROLES: Final = (WORKER, SERVER, RELAY)
 MAX_INFO: Final = 2048  # bytes of a member's counters
 
+DONE: Final = "done"
+"""The key in a worker's counters by which it says that no signal has cut its training short."""
+
 
 class MemberState(enum.Enum):
     """The membership state of a process in its job."""
@@ -57,6 +60,7 @@ class Member:
     pauses: int = 0  # times that it was reported as busy
     proven: bool = False  # it has its token: a Hello without the token comes from another process
     ready: bool = False  # JOINING, and waits for the next fence
+    is_drained: bool = False  # it has LEFT without having finished its script
     step: int = 0
     epoch: int = 0
     table: int = 0
@@ -162,6 +166,11 @@ class Member:
     def is_draining(self) -> bool:
         """Whether this is a server that has asked to hand over its slices and leave."""
         return self.hello.role == SERVER and self.report.drains
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether this is a worker whose training a signal has cut short."""
+        return bool(self.report.leaves or self.report.signaled) and not self.info.get(DONE)
 
     @property
     def machine(self) -> str:

@@ -233,6 +233,8 @@ class Membership:
 
     def depart(self, member: Member, state: MemberState) -> None:
         """Mark a member as left or lost. Workers of a running job stay in the member list."""
+        if member.is_worker and state is MemberState.LEFT:
+            member.is_drained |= member.state is MemberState.JOINING or self._is_interrupted(member)
         member.state = state
         self._tokens.pop(member.token, None)
         if member.is_worker and self.sealed:
@@ -246,6 +248,21 @@ class Membership:
             self._peers.pop(member.peer, None)
             if not self.workers and not self.ending:
                 self.job = None
+
+    def release(self, worker: Member) -> None:
+        """Mark a worker as left at a fence, from which the job trains on without it."""
+        worker.is_drained = True
+        self.depart(worker, MemberState.LEFT)
+
+    def _is_interrupted(self, worker: Member) -> bool:
+        """Return whether a signal has cut short the training of a worker, or of its node."""
+        size = worker.report.node
+        if size <= 1:
+            return worker.is_interrupted
+        node = (
+            other for rank, other in self.workers.items() if rank // size == worker.rank // size
+        )
+        return any(other.is_interrupted for other in node)
 
     def _group(self, member: Member) -> dict[int, Member]:
         if member.is_relay:
@@ -268,6 +285,7 @@ class Membership:
             state,
             closed,
             proven=proven,
+            is_drained=seat.drained,
         )
         if member.is_worker:
             self.job, self.run = seat.hello.job, seat.hello.run
@@ -299,7 +317,7 @@ class Membership:
         - workers that left or came too late, because they may still ask for the outcome;
         - the ids of launchers, so that a worker restarted by an old launcher opens no new job. Only
           if the job failed before any worker had finished, and was not stopped on purpose, may its
-          launchers start it again.
+          launchers start it again. A worker that was drained has not finished.
         """
         self.departed = {
             member.peer: rank
@@ -307,7 +325,8 @@ class Membership:
             if not member.present or (member.state is MemberState.JOINING and not failed)
         }
         launchers = {member.hello.launcher for member in self.workers.values()} - {""}
-        restartable = failed and not self.left and not self.stopped
+        has_finisher = any(not self.workers[rank].is_drained for rank in self.left)
+        restartable = failed and not has_finisher and not self.stopped
         self.over = {} if restartable else dict.fromkeys(launchers, failed or preempted)
         for member in self.workers.values():
             self._peers.pop(member.peer, None)

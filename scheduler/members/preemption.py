@@ -11,14 +11,12 @@ from typing import Final
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.gather import Gathers, Replies
+from gradsum.scheduler.members.member import DONE as DONE
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import list_node
 
 CLOSING: Final = "the coordinator has received SIGTERM, and stops with its launcher"
 """The Waiting after which a job with ``autosave`` saves and ends."""
-
-DONE: Final = "done"
-"""The key in a worker's counters by which it says that no signal has cut its training short."""
 
 STRANDED: Final = "save_checkpoint was called after SIGTERM, but the job has trained on"
 """Begins the error of a stranded save, whose ``peer`` is the first rank of the node that saves."""
