@@ -1,5 +1,7 @@
 """A rank that joins becomes like the others, or fails alone."""
 
+import threading
+
 import numpy as np
 import pytest
 import torch
@@ -205,3 +207,30 @@ def test_a_state_that_cannot_be_sent_fails_only_the_joiner(run, left):
 
     assert run(3, work) == [(0, 1), (0, 1), None]
     assert left == [2]
+
+
+@pytest.mark.parametrize("odd", [0, 1])
+@pytest.mark.parametrize("reason", ["setting", "processor"])
+def test_a_node_that_may_round_differently_stays_and_is_refilled(
+    left, monkeypatch, caplog, reason, odd
+):
+    own = threading.local()
+    monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: own.kernels)
+
+    def work(client, rank):
+        own.kernels = "DEFAULT" if (rank, reason) == (odd, "processor") else "AVX2"
+        model, history = torch.nn.Module(), History(frozen.FrozenTensors(client))
+        model.bias = torch.nn.Parameter(torch.tensor(9.0 if rank == 3 else 1.0 + (rank == odd)))
+        parts = Parts({"model": model})
+        Handover(client, Node(rank, 1, 4), parts, print, history).run(
+            Standing(rank == 3, rank == 3, (0, 0, False), False)
+        )
+        refilled = model.bias.item()
+        model.bias.data += rank == odd
+        Handover(client, Node(rank, 1, 4), parts, print, history).evict_drifted()
+        return refilled, history.has_drifted
+
+    cluster = NaiveCluster(4, drift="off" if reason == "setting" else "warn")
+    assert run_nodes(4, work, cluster) == [(1.0, False)] * 4
+    assert not left
+    assert caplog.text.count("DEFAULT kernels, unlike the job's") == (reason == "processor")

@@ -8,6 +8,7 @@
 - A node that cannot take the state leaves the job with the error, and the others go on.
 - The job's weights are those of most nodes or, in a tie, of the one that has been there longest.
   A node with other weights leaves too, or receives the state if the job is too small without it.
+  One that may just round differently always stays, and receives the state at a join.
 - A single worker counts as a node of one rank, and so does each rank of a split model. At the
   start, each keeps its own shards, and an error is raised as it is, on the rank that meets it.
 """
@@ -18,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -43,6 +44,12 @@ from gradsum.worker.data_parallel.elastic.standings import (
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts
+from gradsum.worker.tensors import accelerators
+
+_ROUNDS: Final = (
+    "%s. This %s runs %s, unlike the job's, and may round differently: it stays, and gets the "
+    "job's state at each join. Set GRADSUM_DRIFT=off to accept that"
+)
 
 
 @dataclass
@@ -57,6 +64,20 @@ class History:
     frozen: FrozenTensors
     since: int = -1
     has_drifted: bool = False
+
+
+class _Outcome(NamedTuple):
+    """What a rank tells the others when they compare their weights.
+
+    Attributes:
+        digest: The hash of its weights, or None if its sender was lost.
+        since: See ``History``.
+        processor: What decides how it rounds, or "" if the user allows any drift.
+    """
+
+    digest: bytes | None
+    since: int
+    processor: str
 
 
 class Handover:
@@ -255,12 +276,12 @@ class Handover:
         named = [] if self._starts or not succeeded else name_parameters(self._parts)
         checksums = counterparts.compute_checksums(client, named)
         digest = counterparts.digest_checksums(checksums) if succeeded else None
-        outcomes = self._gather(subject, (digest, self._history.since))
-        failed = node.list_nodes(rank for rank, (each, _) in outcomes.items() if each is None)
-        outcomes = {
-            rank: pair for rank, pair in outcomes.items() if rank // node.size not in failed
-        }
-        digests = {rank: each for rank, (each, _) in outcomes.items()}
+        processor = "" if self._session.settings.drift == "off" else _describe_processor(named)
+        gathered = self._gather(subject, (digest, self._history.since, processor))
+        outcomes = {rank: _Outcome(*outcome) for rank, outcome in gathered.items()}
+        failed = node.list_nodes(rank for rank, each in outcomes.items() if each.digest is None)
+        outcomes = {r: each for r, each in outcomes.items() if r // node.size not in failed}
+        digests = {rank: each.digest or b"" for rank, each in outcomes.items()}
         reference = _choose_reference(node, outcomes, waiting)
         differing = counterparts.find_differing(node, digests, reference)
         wrong = node.list_nodes(differing)
@@ -269,25 +290,47 @@ class Handover:
         if wrong:
             tag, names = f"checksums at fence {self._fence}", [name for name, _ in named]
             error = counterparts.describe_difference(client, node, tag, differing, names, checksums)
-            self._history.has_drifted |= bool(drifted)
+            is_allowed = not all(outcome.processor for outcome in outcomes.values())
+            unlike = node.list_nodes(
+                rank
+                for rank, other in differing.items()
+                if is_allowed or outcomes[rank].processor != outcomes[other].processor
+            )
+            faulty = [number for number in drifted if number not in unlike]
+            self._history.has_drifted |= bool(faulty)
             leaving = [number for number in wrong if number in waiting and sender in right]
-            if len(right) * node.size >= self._session.min_workers:
-                leaving += drifted
+            if (len(right) + len(drifted) - len(faulty)) * node.size >= self._session.min_workers:
+                leaving += faulty
             if node.number in leaving:
                 leave_job(self._session, error)
-            if node.number in drifted:
+            if node.number in faulty:
                 text = "%s. This %s stays, since the job needs it, and gets its state at each join"
-                client.warn_once(text, error.message, self._noun)
+                client.warn_of_result_once(text, error.message, self._noun)
+            elif node.number in drifted and not is_allowed:
+                client.warn_of_result_once(_ROUNDS, error.message, self._noun, processor)
             self._ranks = tuple(rank for rank in self._ranks if rank // node.size not in leaving)
         return [number for number in right if number in waiting], drifted
 
 
-def _choose_reference(node: Node, outcomes: dict[int, Any], waiting: list[int]) -> int:
-    """Return a node with the job's weights, given each rank's digest and ``History.since``."""
+def _describe_processor(named: list[tuple[str, torch.Tensor]]) -> str:
+    """Return the version of torch, and the kind of processor that updates the parameters."""
+    device = next((p.device for _, p in named if not (p.is_cpu or p.is_meta)), None)
+    if device is None:
+        kind = f"a CPU with {torch.backends.cpu.get_cpu_capability()} kernels"
+    elif get_name := getattr(accelerators.get_module(device.type), "get_device_name", None):
+        kind = get_name(device)
+    else:
+        kind = device.type
+    return f"torch {torch.__version__} on {kind}"
+
+
+def _choose_reference(node: Node, outcomes: dict[int, _Outcome], waiting: list[int]) -> int:
+    """Return a node with the job's weights."""
     weights = {
-        number: tuple(outcomes[number * node.size + local][0] for local in range(node.size))
+        number: tuple(outcomes[number * node.size + local].digest for local in range(node.size))
         for number in node.list_nodes(outcomes)
         if number not in waiting
     }
     votes = Counter(weights.values())
-    return min(weights, key=lambda n: (-votes[weights[n]], outcomes[n * node.size][1]), default=-1)
+    since = {number: outcomes[number * node.size].since for number in weights}
+    return min(weights, key=lambda n: (-votes[weights[n]], since[n]), default=-1)
