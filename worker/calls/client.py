@@ -93,9 +93,16 @@ class Client:
             for resource in self.features.select(Resource):
                 resource.close()
         except GradsumError:  # the failure has been reported already
-            for resource in self.features.select(Resource):
-                resource.abort()
+            self._abort_resources()
+        except SystemExit:  # the job has released this rank, as after a drain
+            self._abort_resources()
+            self.session.close()
+            raise
         self.session.close()
+
+    def _abort_resources(self) -> None:
+        for resource in self.features.select(Resource):
+            resource.abort()
 
     def apply_delayed_steps(self) -> None:
         """Apply all optimizer steps that ``cross_barrier`` or a pipeline has delayed."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import sys
 import threading
 import time
 import weakref
@@ -288,7 +289,11 @@ class DriftCheck:
         self._reporter = self._sample = self._listed = self._probe = None
         self._trained, self._versions, self._holders = [], [], {}
 
-    def __del__(self, suppress: Any = contextlib.suppress) -> None:
+    def __del__(
+        self, suppress: Any = contextlib.suppress, is_finalizing: Any = sys.is_finalizing
+    ) -> None:
+        if is_finalizing():  # torch no longer counts references, and aborts on a temporary's view
+            return
         # gradsum's own threads must not wait for a device, which may be waiting for their sums.
         with suppress(Exception):  # any thread may get here, even after globals are gone
             is_own_thread = threading.current_thread().name.startswith("gradsum-")
