@@ -6,6 +6,7 @@ them. All ranks run equally many: one that has too few repeats another, as a *fi
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
@@ -36,7 +37,12 @@ class Step(NamedTuple):
 
 
 class _Order:
-    """The indices of a stock sampler, which depend only on the seed and the epoch."""
+    """The indices of a stock sampler, which depend only on the seed and the epoch.
+
+    Attributes:
+        grouping: An epoch that has begun with another batch size, and that size. Grouping by
+            length depends on it.
+    """
 
     def __init__(self, sampler: Any, seed: int) -> None:
         if type(sampler) is SeedableRandomSampler:
@@ -44,13 +50,18 @@ class _Order:
         if type(sampler) not in (RandomSampler, SequentialSampler, LengthGroupedSampler):
             refuse(f"the sampler {type(sampler).__name__}")
         self._sampler, self._seed, self._epoch = sampler, seed, 0
+        self.is_grouped = type(sampler) is LengthGroupedSampler
+        self.grouping: list[int] | None = None
 
     def set_epoch(self, epoch: int) -> None:
         self._epoch = epoch
 
     def __iter__(self) -> Iterator[int]:
-        self._sampler.generator = torch.Generator().manual_seed(self._seed + self._epoch)
-        return iter(list(self._sampler))
+        sampler = copy.copy(self._sampler)
+        sampler.generator = torch.Generator().manual_seed(self._seed + self._epoch)
+        if self.grouping is not None and self.grouping[0] == self._epoch:
+            sampler.batch_size = self.grouping[1]
+        return iter(list(sampler))
 
 
 class Batches:
@@ -68,25 +79,47 @@ class Batches:
         options = {name: getattr(stock, name) for name in LOADER_OPTIONS}
         if stock.worker_init_fn is not None:
             options["worker_init_fn"] = partial(stock.worker_init_fn, rank=rank)
-        view = partial(
-            DataLoader, collate_fn=lambda rows: send_to_device(stock.collate_fn(rows), args.device)
-        )
-        if isinstance(dataset := trainer.train_dataset, IterableDataset):
-            self.source = ElasticStream(dataset)
+        self._stock, self._dataset = stock, trainer.train_dataset
+        self._order: _Order | None = None
+        if isinstance(self._dataset, IterableDataset):
+            self.source = ElasticStream(self._dataset)
             self._loader = DataLoader(self.source, size, **options)
-            place = args.dataloader_drop_last, workers, rank % workers
-            self.view = view(IterableDatasetShard(dataset, size, *place), size)
         else:
             whole = getattr(stock.batch_sampler, "batch_sampler", stock.batch_sampler)
             seed = args.seed if args.data_seed is None else args.data_seed
-            self.source = ElasticStream(_Order(getattr(whole, "sampler", whole), seed))
+            self._whole, self._order = whole, _Order(getattr(whole, "sampler", whole), seed)
+            self.source = ElasticStream(self._order)
             self._loader = DataLoader(stock.dataset, size, **options)
-            shard = BatchSamplerShard(whole, workers, rank % workers)
-            self.view = view(stock.dataset, batch_sampler=shard)
-        self.width = size * workers
+        self.resize(workers)
         self._steps: deque[Step] = deque()
         self._loaded: Iterator[Any] = iter(())
         self._loaded_for: object = None
+
+    def resize(self, workers: int) -> None:
+        """Set the job's full size, before the first step."""
+        args, stock, rank = self._args, self._stock, self._client.session.rank % workers
+        size = args.train_batch_size
+        view = partial(
+            DataLoader, collate_fn=lambda rows: send_to_device(stock.collate_fn(rows), args.device)
+        )
+        if self._order is None:
+            place = args.dataloader_drop_last, workers, rank
+            self.view = view(IterableDatasetShard(self._dataset, size, *place), size)
+        else:
+            shard = BatchSamplerShard(self._whole, workers, rank)
+            self.view = view(stock.dataset, batch_sampler=shard)
+        self.width = size * workers
+
+    def describe_grouping(self) -> list[int] | None:
+        """Return what ``restore_grouping`` needs to repeat the order of the current epoch."""
+        grouping = self._order.grouping if self._order else None
+        return grouping if grouping and grouping[0] == self.source.position[0] else None
+
+    def restore_grouping(self, grouping: list[int] | None) -> None:
+        """Keep the order with which an epoch has begun. The position must be loaded afterwards."""
+        if self._order and self._order.is_grouped and grouping != self._order.grouping:
+            self._order.grouping = grouping
+            self.source.set_epoch(self.source.position[0] + 1)  # which drops what it has read
 
     def load_step(self) -> tuple[Step, list[Any]]:
         """Return the next step, and this rank's micro-batches of it."""

@@ -1,21 +1,23 @@
 """Finds and loads the Trainer's own checkpoints, whichever nodes are lost meanwhile.
 
-The Trainer writes trainer_state.json last, so a checkpoint is complete if that file is. gradsum's
-entry stands in it among the states of the callbacks, where a stock Trainer ignores it.
+gradsum's entry stands in trainer_state.json among the states of the callbacks, where a stock
+Trainer ignores it. ``best_model_checkpoint`` is the same on all nodes, also where no disk has it.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-import torch.distributed as dist
-
+from gradsum.huggingface.integrity import ENTRY as ENTRY
+from gradsum.huggingface.integrity import STATE_FILE as STATE_FILE
+from gradsum.huggingface.integrity import check_weights, get_entry, is_whole, read_state
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.counterparts import compute_checksums, digest_checksums, gather_nodes
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.data_parallel.ddp.node_models import align_weights
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
@@ -24,57 +26,92 @@ from gradsum.worker.steps.parts import Resumed
 
 _LOG = logging.getLogger("gradsum.worker")
 
-ENTRY: Final = "gradsum"
-STATE_FILE: Final = "trainer_state.json"
 _NAME: Final = re.compile(r"checkpoint-(\d+)")
 
 
 def read_entry(directory: str | Path) -> dict[str, Any] | None:
-    """Return gradsum's entry of a checkpoint: empty for a stock one, None if it is incomplete."""
-    try:
-        state = json.loads(Path(directory, STATE_FILE).read_bytes())
-    except (FileNotFoundError, NotADirectoryError, ValueError):
-        return None
-    entry: dict[str, Any] = state.get("stateful_callbacks", {}).get(ENTRY, {})
-    return entry if entry.get("step") == state.get("global_step") else {}  # or it was passed on
+    """Return gradsum's entry of a checkpoint: empty for a stock one, None if it has no state."""
+    state = read_state(directory)
+    return None if state is None else get_entry(state)
+
+
+def _list_newest_first(directory: str | Path) -> list[Path]:
+    found = Path(directory).glob("checkpoint-*")
+    steps = {each: int(match[1]) for each in found if (match := _NAME.fullmatch(each.name))}
+    return sorted(steps, key=steps.__getitem__, reverse=True)
+
+
+def list_candidates(output_dir: str, wanted: Any, *, joins: bool) -> list[Path]:
+    """Return the directories that a value of ``resume_from_checkpoint`` stands for, best first."""
+    if not wanted or wanted is True:
+        return _list_newest_first(output_dir)
+    path = Path(wanted)
+    if joins:
+        return [*_list_newest_first(output_dir), path]
+    siblings = _list_newest_first(path.parent)
+    return siblings[siblings.index(path) :] if path in siblings else [path]
 
 
 def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
-    """Return the complete checkpoint that a value of ``resume_from_checkpoint`` stands for."""
-    path = Path(wanted) if wanted and wanted is not True else None
-    if path is not None and not joins:
-        if read_entry(path) is not None or not (path.is_dir() and _NAME.fullmatch(path.name)):
+    """Return the newest whole checkpoint for ``resume_from_checkpoint``, or else a damaged one."""
+    candidates = list_candidates(output_dir, wanted, joins=joins) if wanted else []
+    for path in candidates:
+        if is_whole(path):
             return str(path)
-    found = list(Path(output_dir if joins or path is None else path.parent).glob("checkpoint-*"))
-    steps = {each: int(match[1]) for each in found if (match := _NAME.fullmatch(each.name))}
-    newest = sorted(steps, key=steps.__getitem__, reverse=True)
-    if path is not None:
-        newest = [*newest, path] if joins else newest[newest.index(path) :]
-    last = next((str(each) for each in newest if read_entry(each) is not None), None)
-    if not joins and not dist.get_rank():
-        if last and not wanted:
-            text = "training starts at step 0 although %s exists; if that is this run, call %s"
-            _LOG.warning(text, last, "trainer.train(resume_from_checkpoint=True)")
-        elif wanted and newest and last != str(newest[0]):
-            _LOG.warning("%s is incomplete: starting from %s", newest[0], last or "step 0")
-        elif wanted:
-            _LOG.info("starting from %s", last or f"step 0: {output_dir} has no checkpoint")
-    return last if wanted else None
+    for path in candidates:  # the Trainer writes its state last
+        was_begun = path.is_dir() and _NAME.fullmatch(path.name)
+        if read_state(path) is not None or not (was_begun or joins):
+            return str(path)
+    return None
+
+
+def locate_best(trainer: Any) -> str | None:
+    """Return ``best_model_checkpoint``, with this node's ``output_dir`` if that has it."""
+    path: str | None = trainer.state.best_model_checkpoint
+    if path is None or Path(path).is_dir():
+        return path
+    own = Path(trainer.args.output_dir, Path(path).name)
+    return str(own) if own.is_dir() else path
+
+
+def _has_best(trainer: Any, path: str) -> bool:
+    """Return whether a directory has the weights that this run has found to be the best."""
+    state, name, saved = trainer.state, trainer.elastic_run.progress.name, read_state(path)
+    if saved is None or get_entry(saved).get("run", name) != name:
+        return False
+    is_evaluated = saved.get("best_global_step") == state.best_global_step
+    if is_evaluated and saved.get("best_metric") != state.best_metric:
+        return False  # the job has gone back before that step, without this disk
+    return check_weights(path) is None
 
 
 def load_best_model(client: Client, node: Node, trainer: Any, load: Callable[[], None]) -> None:
     """Load the best checkpoint, and send its weights to nodes that cannot see it. Collective."""
-    path, model = trainer.state.best_model_checkpoint, trainer.model
-    entry, name = read_entry(path), trainer.elastic_run.progress.name
+    path = trainer.state.best_model_checkpoint = locate_best(trainer)
+    model = trainer.model
     reshard(model)
-    if has_loaded := entry is not None and entry.get("run", name) == name:
+    found = client.session.gather("Trainer's best checkpoint", _has_best(trainer, str(path)))
+    has_loaded = all(found.get(rank) for rank in node.ranks)
+    if has_loaded:
         load()
-    loaded = client.session.gather("Trainer's best model", has_loaded).values()
-    if not any(loaded):
-        text = "no remaining node has %s, so the model keeps its last weights; share output_dir"
-        _LOG.warning(text, path)
-    elif not all(loaded):
+    digest = _digest_weights(client, model) if has_loaded else None
+    digests = gather_nodes(client, node, "Trainer's best model", digest)
+    best = {each for each in digests.values() if each is not None}
+    if not best:
+        text = "no remaining node has %s, so the model keeps its last weights; %s"
+        warn_of_result(_LOG, text, path, "share output_dir, or set save_on_each_node")
+        trainer.state.best_model_checkpoint = None
+    elif None in digests.values():
         client.features.get(Resumed).position = int(has_loaded), 0
         named = (*model.named_parameters(), *model.named_buffers())
         local = [(name, get_local_shard(tensor).detach()) for name, tensor in named]
         align_weights(client, node, "best model", [local], sharded=trainer.is_fsdp_enabled)
+        if _digest_weights(client, model) not in best:
+            text = (
+                "the nodes with %s were lost while they sent it, so the model is not the best one"
+            )
+            warn_of_result(_LOG, text, path)
+
+
+def _digest_weights(client: Client, model: Any) -> bytes:
+    return digest_checksums(compute_checksums(client, list(model.named_parameters())))

@@ -13,10 +13,21 @@ import torch
 from transformers.trainer_callback import ExportableState
 
 from gradsum.errors import MismatchError
+from gradsum.huggingface.resizing import adopt_size
+from gradsum.strict import warn_of_result
 from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.data_parallel.elastic.sample_stream import digest_samples
 
 _LOG = logging.getLogger("gradsum.worker")
+
+
+def _require_same(name: str, here: Any, there: Any) -> None:
+    if here != there:
+        raise MismatchError(
+            f"{name} is {here} here, but {there} in the job",
+            hint="give all nodes the same data, arguments and output_dir, and start a job "
+            "for each call of train()",
+        )
 
 
 class Progress:
@@ -25,6 +36,7 @@ class Progress:
     Attributes:
         name: Identifies the training run, also after it has been resumed.
         layout: What must be equal on all nodes, by its name in errors.
+        due: What the step of an unplanned checkpoint has left undone, until the job has done it.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -32,6 +44,8 @@ class Progress:
         self.name, self.start = uuid.uuid4().hex, time.time()
         self.sums = cast(dict[str, float], Counter())
         self.layout: dict[str, Any] = {}
+        self.due: list[str] | None = None
+        self._has_own_scheduler = trainer.lr_scheduler is not None
         data = trainer.train_dataset  # reading any other kind might run random transforms
         data = [data.with_format(None)[:4]] if hasattr(data, "train_test_split") else data
         data = data.indices if isinstance(data, torch.utils.data.Subset) else data
@@ -41,15 +55,68 @@ class Progress:
     def compare_data(self, digest: str, where: str) -> None:
         """Warn if the training data began with other samples elsewhere."""
         if digest != self.data:
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "train_dataset begins with other samples here than in %s, so samples may be "
                 "repeated or skipped: give shuffle() and train_test_split() a seed",
                 where,
             )
 
-    def _list_exportable(self) -> list[Any]:
-        callbacks = self._trainer.callback_handler.callbacks
-        return [each for each in callbacks if isinstance(each, ExportableState)]
+    def _group_exportable(self) -> dict[str, list[Any]]:
+        """Return the callbacks by class. The Trainer reorders those that it restores."""
+        groups: dict[str, list[Any]] = {}
+        for each in self._trainer.callback_handler.callbacks:
+            if isinstance(each, ExportableState):
+                groups.setdefault(type(each).__name__, []).append(each)
+        return groups
+
+    def _describe_callbacks(self) -> dict[str, list[dict[str, Any]]]:
+        keys = ["attributes"]
+        if self._trainer.args.restore_callback_states_from_checkpoint:
+            keys.append("args")  # which are then those of the checkpoint
+        return {
+            name: [{key: each.state().get(key, {}) for key in keys} for each in group]
+            for name, group in self._group_exportable().items()
+        }
+
+    def restore_callbacks(self, states: dict[str, Any]) -> None:
+        """Give the callbacks their attributes, from states by class as in a checkpoint."""
+        for name, group in self._group_exportable().items():
+            found = states.get(name, [])
+            found = (
+                found[-len(group) :] if isinstance(found, list) else [found]
+            )  # each save appends
+            for callback, state in zip(group, found, strict=False):
+                vars(callback).update(state.get("attributes", {}))
+
+    def _receive_callbacks(self, states: dict[str, list[dict[str, Any]]]) -> None:
+        groups = self._group_exportable()
+        here = sorted(name for name, group in groups.items() for _ in group)
+        there = sorted(name for name, group in states.items() for _ in group)
+        _require_same("the list of callbacks with a state", here, there)
+        for name, group in groups.items():
+            for callback, state in zip(group, states[name], strict=True):
+                own = callback.state().get("args", {})
+                for key, value in state.get("args", {}).items():
+                    if key in vars(callback) and own.get(key) != value:
+                        setattr(callback, key, value)
+        self.restore_callbacks(states)
+
+    def _receive_size(self, workers: int, initial: dict[str, Any]) -> None:
+        trainer = self._trainer
+        if trainer.elastic_workers or workers == trainer.elastic_run.workers:
+            return
+        steps = adopt_size(trainer, workers, has_own_scheduler=self._has_own_scheduler)
+        self.layout |= {"elastic(workers=)": workers, "max_steps": steps}
+        differing = [
+            key for key, value in (self._initial or {}).items() if initial.get(key) != value
+        ]
+        if differing and not trainer.args.process_index:
+            text = (
+                "this node has learned only after on_train_begin that the job's size is %d. If %s "
+                "depends on the size or on max_steps, call elastic(cls, workers=%d)"
+            )
+            _LOG.warning(text, workers, ", ".join(differing), workers)
 
     def list_unsent(self) -> list[str]:
         """Return the callbacks' attributes that are not sent, but may have changed in training."""
@@ -79,29 +146,30 @@ class Progress:
             "data": self.data,
             "trained": [p.requires_grad for p in self._trainer.model.parameters()],
             "state": json.dumps(state, default=lambda x: getattr(x, "tolist", x.__str__)()),
-            "callbacks": [each.state().get("attributes", {}) for each in self._list_exportable()],
+            "callbacks": self._describe_callbacks(),
+            "size": (self._trainer.elastic_run.workers, self._initial or {}),
+            "grouping": self._trainer.elastic_run.batches.describe_grouping(),
+            "due": self.due,
             "unsent": self.list_unsent() if self.sums["steps"] else [],
             "own": (self.name, time.time() - self.start, self.sums),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._receive_size(*state_dict["size"])
         for name, value in self.layout.items():
-            if value != state_dict["layout"][name]:
-                raise MismatchError(
-                    f"{name} is {value} here, but {state_dict['layout'][name]} in the job",
-                    hint="give all nodes the same data, arguments and output_dir, and start a job "
-                    "for each call of train()",
-                )
+            _require_same(name, value, state_dict["layout"][name])
         self.compare_data(state_dict["data"], "the job")
         for p, trains in zip(self._trainer.model.parameters(), state_dict["trained"], strict=True):
             p.requires_grad_(trains)
         vars(self._trainer.state).update(json.loads(state_dict["state"]))
-        for callback, values in zip(self._list_exportable(), state_dict["callbacks"], strict=True):
-            vars(callback).update(values)
+        self._receive_callbacks(state_dict["callbacks"])
+        self._trainer.elastic_run.batches.restore_grouping(state_dict["grouping"])
+        self.due = state_dict["due"]
         self.name, seconds, sums = state_dict["own"]
         self.start, self.sums = time.time() - seconds, cast(dict[str, float], Counter(sums))
         if state_dict["unsent"] and not self._trainer.args.process_index:
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "this node has joined without the job's %s; a callback that needs its state must "
                 "implement transformers.trainer_callback.ExportableState",
                 ", ".join(state_dict["unsent"]),

@@ -1,4 +1,8 @@
-"""gradsum's entry of a Trainer's checkpoint: the job's full size and its position in the data."""
+"""gradsum's entry of a Trainer's checkpoint: the job's full size and its position in the data.
+
+A resumed job trains the steps of a stock Trainer. It keeps its position in the data if the epochs
+that remain from there hold those steps, and otherwise derives one from the step, as that does.
+"""
 
 from __future__ import annotations
 
@@ -7,34 +11,178 @@ import logging
 import math
 from typing import Any
 
+from transformers.trainer_utils import has_length
+
+from gradsum.huggingface.integrity import get_entry
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.tensors.serialization import decode, encode
 
 _LOG = logging.getLogger("gradsum.worker")
 
+Position = dict[str, Any]
+"""The state dict of an ElasticStream."""
 
-def _describe_batch(args: Any) -> list[int]:
+
+def describe_batch(args: Any) -> list[int]:
+    """Return the arguments that make up one rank's share of the global batch."""
     return [args.train_batch_size, args.gradient_accumulation_steps]
 
 
-def describe_entry(trainer: Any) -> dict[str, Any]:
-    """Return the entry for a checkpoint of the current step."""
+def describe_entry(trainer: Any, *, is_planned: bool = True) -> dict[str, Any]:
+    """Return the entry for a checkpoint of the current step.
+
+    Args:
+        is_planned: Whether the Trainer has asked for it. Any other stands in for a run that goes
+            on, so it has what is still due at this step, and restores the callbacks in any case.
+    """
     run = trainer.elastic_run
-    return {
+    entry = {
         "run": run.progress.name,
         "step": trainer.state.global_step,
         "workers": run.workers,
-        "batch": _describe_batch(trainer.args),
+        "batch": describe_batch(trainer.args),
         "data": run.progress.data,
         "tokens": run.progress.sums["unpadded"],
         "position": base64.b64encode(encode(run.batches.source.state_dict())).decode(),
+        "grouping": run.batches.describe_grouping(),
+        "ranks": trainer.args.world_size,
+        "scaler": trainer.accelerator.scaler is not None,
     }
+    if not is_planned:
+        entry["due"] = run.progress.due or _list_due(trainer)
+    return entry
+
+
+def _list_due(trainer: Any) -> list[str]:
+    """Return the flags of ``TrainerControl`` that wait for an answer, and ``on_epoch_end``."""
+    run, state, control = trainer.elastic_run, trainer.state, trainer.control
+    due = [name for name in ("should_evaluate", "should_save") if getattr(control, name)]
+    if control.should_training_stop and state.global_step < state.max_steps:
+        due += ["should_training_stop", "should_save"]  # or each later resume would stop as well
+    if state.global_step and run.progress.sums["epoch ended"] != state.global_step:
+        due.append("on_epoch_end")  # if the epoch or the training stops here
+        if control.should_epoch_stop or not run.batches.source.position[1]:
+            due.append("should_epoch_stop")
+    return due
+
+
+def restore_progress(trainer: Any, saved: dict[str, Any], *, speaks: bool) -> None:
+    """Continue where a checkpoint was saved.
+
+    Args:
+        saved: Its ``TrainerState``.
+        speaks: Whether it is the one that the job resumes, so that warnings about it are true.
+    """
+    run, state, entry = trainer.elastic_run, trainer.state, get_entry(saved)
+    progress, source = run.progress, run.batches.source
+    progress.sums["saved"], progress.sums["tokens"] = state.global_step, state.num_input_tokens_seen
+    progress.due = entry.get("due")
+    if "on_epoch_end" not in entry.get("due", ()):
+        progress.sums["epoch ended"] = state.global_step
+    if progress.due is not None and not trainer.args.restore_callback_states_from_checkpoint:
+        progress.restore_callbacks(saved["stateful_callbacks"])
+    if trainer.args.load_best_model_at_end:  # the Trainer forgets one that this disk lacks
+        state.best_model_checkpoint = saved.get("best_model_checkpoint")
+    if entry:
+        progress.name, progress.sums["unpadded"] = entry["run"], entry["tokens"]
+    if speaks:
+        _warn_of_changes(trainer, saved)
+    position = _read_position(trainer, saved)
+    if _is_changed(trainer, saved) and not _holds_all_steps(trainer, position):
+        position = _derive_position(trainer, speaks)
+    elif entry and position["cursor"] and not trainer.args.ignore_data_skip:
+        grouping = entry.get("grouping") or [position["epoch"], math.prod(entry["batch"])]
+        run.batches.restore_grouping(grouping)
+    source.set_epoch(position["epoch"])
+    if not trainer.args.ignore_data_skip:
+        source.load_state_dict(position)
+
+
+def _make_position(epoch: int, cursor: int) -> Position:
+    return {"epoch": epoch, "cursor": cursor, "head": None, "mark": None}
+
+
+def _read_position(trainer: Any, saved: dict[str, Any]) -> Position:
+    run, entry, epochs = trainer.elastic_run, get_entry(saved), trainer.state.epoch
+    if entry:
+        position: Position = decode(base64.b64decode(entry["position"]))
+        if position["cursor"] and "should_epoch_stop" in entry.get("due", ()):
+            return _make_position(position["epoch"] + 1, 0)
+        return position
+    if has_length(run.batches.view):
+        return _make_position(int(epochs), round(epochs % 1 * run.rounds) * run.batches.width)
+    epoch = math.ceil(epochs) - 1  # a stock Trainer takes max_steps for the length of a stream
+    rounds = (epochs - epoch) * saved["max_steps"] * trainer.args.gradient_accumulation_steps
+    return _make_position(epoch, round(rounds) * run.batches.width)
+
+
+def _count_samples(trainer: Any, entry: dict[str, Any]) -> tuple[int, int]:
+    """Return the global batch of a checkpoint, and the current one."""
+    own = math.prod(describe_batch(trainer.args)) * trainer.elastic_run.workers
+    return math.prod(entry["batch"]) * entry["workers"], own
+
+
+def _is_changed(trainer: Any, saved: dict[str, Any]) -> bool:
+    """Return False for the same training, which ends early only if callbacks cut its epochs."""
+    state, entry = trainer.state, get_entry(saved)
+    if not entry or len(set(_count_samples(trainer, entry))) > 1:
+        return True
+    before = saved["max_steps"], saved["num_train_epochs"]
+    return bool(before != (state.max_steps, state.num_train_epochs))
+
+
+def _count_epoch_steps(trainer: Any) -> int:
+    return max(1, math.ceil(trainer.elastic_run.rounds / trainer.args.gradient_accumulation_steps))
+
+
+def _holds_all_steps(trainer: Any, position: Position) -> bool:
+    """Return whether the epochs from a position on reach ``max_steps``."""
+    state, args, batches = trainer.state, trainer.args, trainer.elastic_run.batches
+    if not has_length(batches.view) or state.global_step >= state.max_steps:
+        return True
+    cursor = 0 if args.ignore_data_skip else position["cursor"]
+    rest = max(0, len(trainer.train_dataset) - cursor) / batches.width
+    rounds = math.floor(rest) if args.dataloader_drop_last else math.ceil(rest)
+    steps = math.ceil(rounds / args.gradient_accumulation_steps)
+    steps += (state.num_train_epochs - position["epoch"] - 1) * _count_epoch_steps(trainer)
+    return bool(state.global_step + steps >= state.max_steps)
+
+
+def _derive_position(trainer: Any, speaks: bool) -> Position:
+    """Return the position at which a stock Trainer resumes."""
+    state, width = trainer.state, trainer.elastic_run.batches.width
+    epoch, steps = divmod(state.global_step, _count_epoch_steps(trainer))
+    cursor = steps * trainer.args.gradient_accumulation_steps * width
+    if speaks:
+        text = (
+            "from the checkpoint's position, %d epochs do not reach step %d. As with a stock "
+            "Trainer, step %d now lies in epoch %d, so samples may be repeated or skipped"
+        )
+        _LOG.warning(text, state.num_train_epochs, state.max_steps, state.global_step, epoch)
+    return _make_position(epoch, cursor)
+
+
+def _warn_of_changes(trainer: Any, saved: dict[str, Any]) -> None:
+    state, entry = trainer.state, get_entry(saved)
+    if entry:
+        trainer.elastic_run.progress.compare_data(entry["data"], "the checkpoint")
+        before, now = _count_samples(trainer, entry)
+        if before != now and state.global_step < state.max_steps:
+            text = "the global batch changes from %d to %d, and training goes on at step %d of %d"
+            _LOG.warning(text, before, now, state.global_step, state.max_steps)
+    if state.max_steps <= state.global_step < saved["max_steps"] and trainer.args.max_steps < 0:
+        text = (
+            "the checkpoint is of step %d of %d, but the epochs now have only %d steps, so no step "
+            "is trained: keep the global batch and the data, or set max_steps"
+        )
+        warn_of_result(_LOG, text, state.global_step, saved["max_steps"], state.max_steps)
 
 
 def choose_size(client: Client, node: Node, trainer: Any, entry: dict[str, Any]) -> int:
     """Return the job's full size. Collective, unless this node joins."""
-    kept = entry["workers"] if entry.get("batch") == _describe_batch(trainer.args) else 0
+    kept = entry["workers"] if entry.get("batch") == describe_batch(trainer.args) else 0
     if not client.session.outside:  # the nodes may see different checkpoints
         offers = client.session.gather("Trainer's size", (entry.get("step", 0), kept))
         kept = max(offers.values())[1]
@@ -55,7 +203,7 @@ def restore_position(trainer: Any, entry: dict[str, Any]) -> None:
         run.progress.compare_data(entry["data"], "the checkpoint")
         sizes = (
             math.prod(entry["batch"]) * entry["workers"],
-            math.prod(_describe_batch(trainer.args)) * run.workers,
+            math.prod(describe_batch(trainer.args)) * run.workers,
         )
         if sizes[0] != sizes[1]:
             text = "the global batch changes from %d to %d, and training goes on at step %d of %d"
