@@ -31,11 +31,22 @@ def describe_batch(args: Any) -> list[int]:
 
 
 def describe_entry(trainer: Any, *, is_planned: bool = True) -> dict[str, Any]:
-    """Return the entry for a checkpoint of the current step.
+    """Return the entry for a checkpoint of the current step."""
+    source = trainer.elastic_run.batches.source
+    return describe_step(trainer, is_planned=is_planned) | describe_position(source)
+
+
+def describe_position(source: Any) -> dict[str, Any]:
+    """Return the part of the entry for which a stream may have to be opened."""
+    return {"position": base64.b64encode(encode(source.state_dict())).decode()}
+
+
+def describe_step(trainer: Any, *, is_planned: bool) -> dict[str, Any]:
+    """Return the rest of the entry, which is cheap enough for every step.
 
     Args:
-        is_planned: Whether the Trainer has asked for it. Any other stands in for a run that goes
-            on, so it has what is still due at this step, and restores the callbacks in any case.
+        is_planned: Whether the Trainer has asked for the checkpoint. Any other stands in for a run
+            that goes on, so it has what is still due, and restores the callbacks in any case.
     """
     run = trainer.elastic_run
     entry = {
@@ -45,7 +56,6 @@ def describe_entry(trainer: Any, *, is_planned: bool = True) -> dict[str, Any]:
         "batch": describe_batch(trainer.args),
         "data": run.progress.data,
         "tokens": run.progress.sums["unpadded"],
-        "position": base64.b64encode(encode(run.batches.source.state_dict())).decode(),
         "grouping": run.batches.describe_grouping(),
         "ranks": trainer.args.world_size,
         "scaler": trainer.accelerator.scaler is not None,
