@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from gradsum.errors import GradsumError
+from gradsum import strict
+from gradsum.errors import GradsumError, StrictError
 from gradsum.proto import control, plans
 from gradsum.proto.expert_counts import EXPERTS, ExpertReporter
 from gradsum.proto.plans import Fence, FenceAck
@@ -167,10 +168,10 @@ class CoordinatorHandler:
                     job.expiry = text
                 case control.Waiting():
                     self._log_wait(event.text, now)
-                case control.Drift(text, tensor, hint, fatal=True):
+                case control.Drift(text, tensor, hint, fatal=True) if not strict.is_strict():
                     self._watchdog.fail(DriftError(text, tensor=tensor, hint=hint))
                 case control.Drift():
-                    log.warning("%s; %s", event.message, event.hint)
+                    strict.warn_of_result(log, "%s; %s", event.message, event.hint)
                 case control.Dump():
                     self._watchdog.handle_dump_request(event.reason, now)
                 case protocol.Extend():
@@ -182,6 +183,9 @@ class CoordinatorHandler:
                 case protocol.FailTensor():
                     job.refuse(event.name, event.error)
                     server_io.feed(event, now)
+                case StrictError():  # of another rank
+                    strict.record_error(event)
+                    self._watchdog.fail(event)
                 case GradsumError():
                     self._watchdog.fail(event)
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from gradsum.errors import GradsumError, MismatchError, ProtocolError, UsageError
+from gradsum.errors import GradsumError, MismatchError, ProtocolError, StrictError, UsageError
 from gradsum.proto.codec import pack
 from gradsum.proto.limits import MAX_GATHER
 from gradsum.scheduler.plan.policy import BROADCAST, STATE
@@ -82,6 +82,7 @@ class LocalSession:
         self._bytes = 0
         self._since = time.monotonic()
         self._process = os.getpid()
+        self._failure: StrictError | None = None
 
     alone = True
     pack_bytes = 0
@@ -267,7 +268,9 @@ class LocalSession:
         """Do nothing, since there are no other ranks to notify of a failure."""
 
     def fail(self, error: GradsumError) -> None:
-        """Ignore a request to fail the job, since a single rank cannot disagree with others."""
+        """Keep a StrictError for the next call. A single rank cannot disagree with others."""
+        if isinstance(error, StrictError):
+            self._failure = error
 
     def close(self) -> None:
         self.closed = True
@@ -278,6 +281,8 @@ class LocalSession:
                 "gradsum has been shut down: the session is closed",
                 hint="call gradsum.init() again",
             )
+        if self._failure is not None:
+            raise self._failure.renew()
         if os.getpid() != self._process:
             raise UsageError(
                 "this process was forked after gradsum.init()",
