@@ -24,11 +24,12 @@ import torch.distributed as dist
 from torch.nn import Parameter
 from torch.optim.lr_scheduler import LRScheduler
 
-from gradsum.errors import MismatchError, PeerLost, UsageError
+from gradsum.errors import GradsumError, MismatchError, PeerLost, UsageError
 from gradsum.scheduler.members.preemption import STRANDED, WRITER_TAG
 from gradsum.worker.calls.agreement import Ranks, format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
+from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.checkpoint import storage
 from gradsum.worker.checkpoint.lora_layout import is_other_layout
 from gradsum.worker.checkpoint.optimizer_state import NamedOptimizer, adapt_scheduler_state
@@ -62,11 +63,23 @@ _SAME_MODEL: Final = "build the model with the configuration of the run that sav
 _Run = Callable[[Callable[[], Any]], dict[int, Any]]
 
 
-def save_checkpoint(client: Client | None, directory: Path, parts: dict[str, Any]) -> None:
-    """Write ``parts`` to ``directory`` atomically; see ``gradsum.save_checkpoint``."""
+def save_checkpoint(
+    client: Client | None, directory: Path, parts: dict[str, Any], previous: Path | None = None
+) -> bool:
+    """Write ``parts`` to ``directory`` atomically; see ``gradsum.save_checkpoint``.
+
+    Args:
+        previous: For ``autosave``, the directory that keeps the checkpoint before. A node that
+            cannot write is then replaced by the next.
+
+    Returns:
+        Whether this rank has committed the checkpoint together with the job.
+    """
     checkpointer = _Checkpointer(client, Parts(parts))
     try:
-        _save(client, checkpointer, directory)
+        if client is not None and checkpointer.node is not None:
+            return _save_on_one_node(client, checkpointer.node, checkpointer, directory, previous)
+        return _save_on_all(client, checkpointer, directory, previous)
     except PeerLost as error:
         drain: Drain | None = getattr(client and client.session, "drain", None)
         if client is None or drain is None or not error.message.startswith(STRANDED):
@@ -74,10 +87,23 @@ def save_checkpoint(client: Client | None, directory: Path, parts: dict[str, Any
         _LOG.warning("%s; %s", error.message, error.hint)
         node = checkpointer.node
         client.session.turns["save_checkpoint" if node is None else WRITER_TAG] -= 1
-        if node is not None and error.peer == f"worker {node.ranks[0]}":
-            _save_alone(node, checkpointer, directory)
-        else:
+        if node is None or error.peer != f"worker {node.ranks[0]}":
             drain.exit()
+        # The other nodes cannot write meanwhile, since they wait for this one.
+        _save_alone(node, _Siblings(node), checkpointer, directory)
+        return False
+
+
+def save_on_node(
+    client: Client, siblings: NodeStore, directory: Path, parts: dict[str, Any]
+) -> None:
+    """Write ``parts`` with the ranks of this node alone, even if the job has failed."""
+    _save_alone(siblings.node, siblings, _Checkpointer(client, Parts(parts)), directory)
+
+
+def find_saving_node(client: Client, parts: dict[str, Any]) -> Node | None:
+    """Return this rank's node, if it holds all of ``parts`` and so can save them alone."""
+    return _Checkpointer(client, Parts(parts)).node
 
 
 def require_savable(client: Client, parts: dict[str, Any]) -> None:
@@ -89,9 +115,8 @@ def require_savable(client: Client, parts: dict[str, Any]) -> None:
             storage.serialize((name,), part.state_dict(exclude=checkpointer._resharded))
 
 
-def _save_alone(node: Node, checkpointer: _Checkpointer, directory: Path) -> None:
-    """Save without the other nodes, which cannot write meanwhile since they wait for this one."""
-    run: _Run = functools.partial(run_on_all, _Siblings(node), "save_checkpoint")
+def _save_alone(node: Node, siblings: Ranks, checkpointer: _Checkpointer, directory: Path) -> None:
+    run: _Run = functools.partial(run_on_all, siblings, "save_checkpoint")
     save_id = run(lambda: uuid.uuid4().hex[:16])[node.ranks[0]]
     path = storage.get_data_path(directory, save_id, node.rank)
     items = checkpointer.list_items(list(node.ranks), save_id)
@@ -99,10 +124,9 @@ def _save_alone(node: Node, checkpointer: _Checkpointer, directory: Path) -> Non
     run(lambda: None if node.local_rank else storage.commit(directory, save_id, offsets))
 
 
-def _save(client: Client | None, checkpointer: _Checkpointer, directory: Path) -> None:
-    if client is not None and checkpointer.node is not None:
-        _save_on_one_node(client, checkpointer.node, checkpointer, directory)
-        return
+def _save_on_all(
+    client: Client | None, checkpointer: _Checkpointer, directory: Path, previous: Path | None
+) -> bool:
     run: _Run = functools.partial(run_on_all, checkpointer, "save_checkpoint")
     ids = run(lambda: uuid.uuid4().hex[:16])
     rank, root = checkpointer.rank, min(ids)
@@ -111,6 +135,8 @@ def _save(client: Client | None, checkpointer: _Checkpointer, directory: Path) -
     path = storage.get_data_path(directory, ids[root], rank)
 
     def write() -> int:
+        if rank == root:
+            storage.make_room(directory, previous)
         items = checkpointer.list_items(sorted(ids), ids[root])
         return storage.write_items(path, items, checkpointer.list_keys())
 
@@ -123,27 +149,29 @@ def _save(client: Client | None, checkpointer: _Checkpointer, directory: Path) -
         with contextlib.suppress(OSError):
             path.unlink()
         raise
-    done = run(lambda: storage.commit(directory, ids[root], offsets) if rank == root else None)
-    _require_ranks({root: None}, done)
+    commit = functools.partial(storage.commit, directory, ids[root], offsets, previous)
+    _require_ranks({root: None}, run(commit if rank == root else lambda: None))
+    return rank == root
 
 
 def _save_on_one_node(
-    client: Client, node: Node, checkpointer: _Checkpointer, directory: Path
-) -> None:
+    client: Client, node: Node, checkpointer: _Checkpointer, directory: Path, previous: Path | None
+) -> bool:
     """Have the lowest node write and commit a checkpoint, until one survives that."""
     if client.session.outside:  # its initial state must not replace the job's checkpoint
-        return
+        return False
     run: _Run = functools.partial(run_on_all, checkpointer, "save_checkpoint")
 
-    def try_to_save() -> bool:
-        ids = gather_nodes(client, node, WRITER_TAG, uuid.uuid4().hex[:16])
-        ranks = list(ids)[: node.size]
-        save_id, writes = ids[ranks[0]], node.rank in ranks
+    def try_to_save(ranks: list[int], save_id: str) -> bool:
         path = storage.get_data_path(directory, save_id, node.rank)
 
         def write() -> int:
             items = checkpointer.list_items(ranks, save_id)
-            return storage.write_items(path, items, checkpointer.list_keys()) if writes else 0
+            if node.rank not in ranks:
+                return 0
+            if node.rank == ranks[0]:
+                storage.make_room(directory, previous)
+            return storage.write_items(path, items, checkpointer.list_keys())
 
         try:
             offsets = {rank: offset for rank, offset in run(write).items() if rank in ranks}
@@ -151,12 +179,28 @@ def _save_on_one_node(
             with contextlib.suppress(OSError):
                 path.unlink()
             raise
-        commit = functools.partial(storage.commit, directory, save_id, offsets)
+        commit = functools.partial(storage.commit, directory, save_id, offsets, previous)
         commits = node.rank == ranks[0]
         return len(offsets) == node.size and ranks[0] in run(commit if commits else lambda: None)
 
-    while not try_to_save():  # each attempt that fails has lost a node
-        _LOG.warning("the node that saved %s was lost: the next one saves it again", directory)
+    failures: dict[int, OSError] = {}  # by the number of the node
+    while True:  # each attempt that fails has lost a node, or found one that cannot write
+        ids = gather_nodes(client, node, WRITER_TAG, uuid.uuid4().hex[:16])
+        ranks = [rank for rank in ids if rank // node.size not in failures][: node.size]
+        if not ranks:
+            raise failures[min(failures)]
+        if failures and node.rank == ranks[0]:
+            number = max(failures)
+            text = "node %d cannot save in %s, so node %d does: %s"
+            _LOG.warning(text, number, directory, node.number, failures[number])
+        try:
+            if try_to_save(ranks, ids[ranks[0]]):
+                return node.rank == ranks[0]
+            _LOG.warning("the node that saved %s was lost: the next one saves it again", directory)
+        except OSError as error:
+            if previous is None or isinstance(error, GradsumError):  # a StallTimeout
+                raise
+            failures[ranks[0] // node.size] = error
 
 
 def load_checkpoint(

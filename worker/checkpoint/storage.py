@@ -7,16 +7,18 @@ place and needs a process group.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import math
 import os
 import pickle  # noqa: TID251  (only for its errors)
 import re
+import shutil
 import zipfile
 import zlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -34,6 +36,8 @@ from gradsum.worker.tensors.serialization import decode, encode
 
 _ARRAY: Final = "\0ndarray "  # begins a string that holds one, since torch.load refuses NumPy
 METADATA: Final = ".metadata"
+DAMAGED: Final = "the checkpoint file "
+"""Begins the error for a file that is missing, truncated or unreadable."""
 Key = tuple[str, ...]
 """A path in the nested state dict."""
 
@@ -77,15 +81,24 @@ def write_items(path: Path, items: Iterable[Item], required: list[Key]) -> int:
                 layout = (value.dtype, tuple(value.shape), rows)
                 tensor = value.detach().cpu()
                 is_view = tensor.untyped_storage().nbytes() != tensor.nbytes
-                torch.save(tensor.clone() if is_view else tensor, file)
+                _save_to_file(tensor.clone() if is_view else tensor, file)
             else:
                 file.write(serialize(keys[0], value))
             index += [(key, offset, file.tell() - offset, layout) for key in keys]
         offset = file.tell()
-        torch.save((index, required), file)
+        _save_to_file((index, required), file)
         file.flush()
         os.fsync(file.fileno())
     return offset
+
+
+def _save_to_file(value: Any, file: BinaryIO) -> None:
+    try:
+        torch.save(value, file)
+    except RuntimeError as error:  # which torch raises while it handles a failed write
+        if isinstance(error.__context__, OSError):
+            raise error.__context__ from None
+        raise
 
 
 def serialize(key: Key, value: Any) -> memoryview:
@@ -119,8 +132,14 @@ def _deserialize(file: Any) -> Any:
     return tree_map_only(str, restore_array, value) if has_arrays else value
 
 
-def commit(directory: Path, save_id: str, offsets: Mapping[int, int]) -> None:
-    """Make the ranks' data files the directory's checkpoint, and delete older data files."""
+def commit(
+    directory: Path, save_id: str, offsets: Mapping[int, int], previous: Path | None = None
+) -> None:
+    """Make the ranks' data files the directory's checkpoint, and delete older data files.
+
+    Args:
+        previous: A directory to which the checkpoint so far moves, if it is whole.
+    """
     files = {get_data_path(directory, save_id, rank): offsets[rank] for rank in sorted(offsets)}
     metadata = _build_metadata(files)
     # Listed first: if this process is suspended after its commit, a newer one may follow.
@@ -130,10 +149,38 @@ def commit(directory: Path, save_id: str, offsets: Mapping[int, int]) -> None:
         *(set(directory.glob(get_data_path(directory, "*", "*").name)) - files.keys()),
         *(path for path in tables if not path.name.startswith(f"gradsum-{save_id}-")),
     ]
+    replaced = None if previous is None else _open_whole(directory)
     with replace_file(directory / METADATA, durable=True) as file:
         file.write(encode_index(metadata))
+    if previous is not None and replaced is not None:
+        with contextlib.suppress(OSError):  # the new checkpoint does not need it
+            _move_checkpoint(replaced, outdated, previous)
     for path in outdated:
         path.unlink(missing_ok=True)
+
+
+def _open_whole(directory: Path) -> Reader | None:
+    try:
+        return Reader(directory)
+    except (OSError, UsageError):
+        return None
+
+
+def _move_checkpoint(replaced: Reader, files: list[Path], target: Path) -> None:
+    prefixes = tuple(name.rpartition("-")[0] + "-" for name in replaced.file_names)
+    shutil.rmtree(target, ignore_errors=True)
+    target.mkdir()
+    for path in files:
+        if path.name.startswith(prefixes):
+            path.rename(target / path.name)
+    with replace_file(target / METADATA) as file:
+        file.write(replaced.index)
+
+
+def make_room(directory: Path, previous: Path | None) -> None:
+    """Delete the checkpoint before the last, so that a save needs room for only two."""
+    if previous is not None and previous.exists() and _open_whole(directory) is not None:
+        shutil.rmtree(previous, ignore_errors=True)
 
 
 def identify_commit(directory: Path) -> tuple[int, int] | None:
@@ -195,9 +242,9 @@ class Reader:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        data = (directory / METADATA).read_bytes()
+        self.index = (directory / METADATA).read_bytes()
         try:
-            metadata = decode_index(data)
+            metadata = decode_index(self.index)
         except Exception as error:
             problem = f"is damaged, or was not written by save_checkpoint ({error!s:.200})"
             raise self._describe_damage(METADATA, problem) from error
@@ -207,7 +254,7 @@ class Reader:
         for location in self._locations.values():
             name = location.relative_path
             ends[name] = max(ends.get(name, 0), location.offset + location.length)
-        self._nbytes = sum(ends.values())
+        self._nbytes, self.file_names = sum(ends.values()), list(ends)
         for name, end in ends.items():
             if not os.path.isfile(directory / name):  # also if the name is too long
                 raise self._describe_damage(name, "is missing")
@@ -216,7 +263,7 @@ class Reader:
 
     def _describe_damage(self, name: str, problem: str) -> UsageError:
         return UsageError(
-            f"the checkpoint file {self.directory / name} {problem}",
+            f"{DAMAGED}{self.directory / name} {problem}",
             hint="copy the whole directory again, or load another checkpoint",
         )
 

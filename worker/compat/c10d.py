@@ -150,3 +150,11 @@ def list_gpu_uuids() -> list[str] | None:
     with suppress(OSError, AttributeError):  # there is no NVML, as with ROCm
         return torch.cuda._raw_device_uuid_nvml()
     return None
+
+
+def count_collectives() -> int:
+    """Return how many collectives the default group has begun, or 0 if it does not tell."""
+    try:
+        return int(dist.group.WORLD._get_sequence_number_for_group())  # type: ignore[union-attr]
+    except (AttributeError, RuntimeError):
+        return 0

@@ -22,6 +22,7 @@ from gradsum.settings import node_files
 from gradsum.settings.table import Settings
 from gradsum.system.private_directory import has_room, restore
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, FileStore, HashStore, Store
 from gradsum.worker.exchange.default_device import set_default_device
 from gradsum.worker.exchange.fallbacks import warn_missing_nccl
@@ -68,6 +69,7 @@ def init_node_group(client: Client, backend: str | None, options: dict[str, Any]
         warn_missing_nccl()
     os.environ.setdefault("MASTER_ADDR", "127.0.0.1")  # Accelerate requires it, but does not use it
     client.features.keep(node)
+    client.features.keep(NodeStore(store, node, session.settings.stall_timeout))
 
 
 def _add_gloo(backend: str | None) -> str:

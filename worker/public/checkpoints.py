@@ -13,6 +13,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.checkpoint import directory as checkpoint
 from gradsum.worker.checkpoint import pretrained
+from gradsum.worker.checkpoint.autosave_directory import find_latest
 from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.holders import find_holders
@@ -63,7 +64,7 @@ def load_checkpoint(
         UsageError: If a file of the checkpoint is missing or truncated.
     """
     parts = _name_parts(model, optimizer, extra)
-    return checkpoint.load_checkpoint(_find_client(model), Path(directory), parts)
+    return checkpoint.load_checkpoint(_find_client(model), find_latest(Path(directory)), parts)
 
 
 def full_state_dict(model: torch.nn.Module, *, rank0_only: bool = False) -> dict[str, Any]:

@@ -278,29 +278,25 @@ class State(_State):
     def autosave(self, directory: str | os.PathLike[str], every: int | None = None) -> None:
         """Resume from a directory, and keep a checkpoint there. Call it before the loop.
 
-        The State is saved at intervals, at the end of the loop, and before SIGTERM ends an elastic
-        job. All ranks must call this; those that join a running job load nothing.
+        The State is saved at intervals, at the end of the loop, before SIGTERM ends an elastic job,
+        and by the nodes that survive a failed job. All ranks must call this; those that join a
+        running job load nothing.
 
         Args:
-            directory: A directory on a file system that all ranks share.
+            directory: A directory that all ranks share or, in a job of nodes, one on each disk.
             every: The number of steps between two saves, or None for no saves at intervals.
         """
-        from gradsum.worker.checkpoint.directory import (
-            load_checkpoint,
-            require_savable,
-            save_checkpoint,
+        from gradsum.worker.checkpoint.autosave_directory import AutosaveDirectory
+        from gradsum.worker.checkpoint.directory import require_savable
+
+        client, path = self._client, Path(directory).absolute()
+        checkpoints = AutosaveDirectory(
+            client, path, self, lambda: self._parts().trained, self._follow_boundaries()
         )
-
-        def name_parts() -> dict[str, Any]:
-            trained: dict[str, Any] = self._parts().trained
-            return trained | {"_state" if "state" in trained else "state": self}
-
-        require_savable(self._client, name_parts())  # the first save may be the preemption
-        path = Path(directory).absolute()
-        if self._autosave.enable(
-            path,
-            0 if every is None else require_int(every, "every", 1),
-            lambda: load_checkpoint(self._client, path, name_parts()),
-            lambda: save_checkpoint(self._client, path, name_parts()),
-        ):
-            logging.getLogger("gradsum.worker").info("loaded step %d from %s", self.step, path)
+        require_savable(client, checkpoints.name_parts())  # the first save may be the preemption
+        self._autosave.enable(checkpoints, 0 if every is None else require_int(every, "every", 1))
+        session, logger = client.session, logging.getLogger("gradsum.worker")
+        if not (session.elastic or session.alone or session.rank):
+            logger.warning("autosave cannot save at SIGTERM unless the job has --min-workers")
+        if not session.outside and (loaded := checkpoints.load()):  # a joiner gets the job's state
+            logger.info("loaded step %d from %s", self.step, loaded)

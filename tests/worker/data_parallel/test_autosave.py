@@ -139,3 +139,52 @@ def test_arrays_that_the_script_has_allowed_keep_their_type(tmp_path, array):
         gradsum.save_checkpoint(tmp_path, model, array=array)
         loaded = gradsum.load_checkpoint(tmp_path, model)["array"]
     assert (loaded.dtype, loaded.tolist()) == (array.dtype, array.tolist())
+
+
+def truncate(file):
+    file.write_bytes(file.read_bytes()[:200])
+
+
+def flip_bits(file):
+    data = file.read_bytes()
+    file.write_bytes(data[:700] + bytes(byte ^ 255 for byte in data[700:1500]) + data[1500:])
+
+
+@pytest.mark.parametrize("pattern", ["*.distcp", ".metadata"])
+@pytest.mark.parametrize("damage", [truncate, flip_bits, lambda file: file.unlink()])
+def test_a_damaged_checkpoint_is_skipped_for_the_one_before(tmp_path, caplog, pattern, damage):
+    _, weight = train(tmp_path / "whole")
+    train(tmp_path, 7)
+    damage(next(tmp_path.glob(pattern)))
+    assert train(tmp_path) == (list(range(3, 12)), weight)
+    assert f"skipping the checkpoint in {tmp_path} for {tmp_path}/previous" in caplog.text
+
+
+def test_the_only_checkpoint_raises_if_it_is_damaged(tmp_path):
+    train(tmp_path, 4)
+    truncate(next(tmp_path.glob("*.distcp")))
+    with pytest.raises(UsageError, match="is truncated"):
+        train(tmp_path)
+
+
+def test_a_directory_whose_files_were_deleted_starts_afresh(tmp_path):
+    train(tmp_path, 7)
+    for file in filter(lambda path: path.is_file(), tmp_path.iterdir()):
+        file.unlink()
+    assert train(tmp_path)[0] == list(range(12))
+
+
+def test_the_newest_of_a_directory_and_its_survivors_is_loaded(tmp_path):
+    def load_weight(directory):
+        gradsum.load_checkpoint(directory, model := torch.nn.Linear(1, 1))
+        return model.weight.item()
+
+    saved = tmp_path / "saved"
+    for directory, stop in (saved, 7), (saved / "step-3-epoch-0", 4):
+        train(directory, stop)
+    train(later := tmp_path / "later", 10)
+    assert load_weight(saved) not in (load_weight(saved / "step-3-epoch-0"), load_weight(later))
+    weight, later = load_weight(later), later.rename(saved / "step-9-epoch-1")
+    assert load_weight(saved) == weight
+    assert train(saved)[0] == [9, 10, 11]
+    assert not list(saved.glob("step-*"))

@@ -1,7 +1,7 @@
 """``State.autosave``: resumes from a directory, and saves there at intervals and before the end.
 
 A save is collective, so every decision follows from values that all ranks share: the State's
-counters and the roster of the last fence.
+counters and the roster of the last fence. When the job ends, each disk gets a copy (rescue.py).
 """
 
 from __future__ import annotations
@@ -9,23 +9,28 @@ from __future__ import annotations
 import contextlib
 import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.worker.calls.agreement import run_on_all
 from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.rescue import (
+    FAILURES,
+    Checkpoints,
+    Position,
+    is_job_lost,
+    rescue_state,
+)
+from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Drain
 
 _LOG = logging.getLogger("gradsum.worker")
 
-Position = tuple[int, int]
-"""The step and the epoch of a State."""
 
-
-class Autosave:
+class Autosave(Resource):
     """Decides when a State is saved. It saves nothing until ``enable`` is called."""
 
     def __init__(self, client: Client) -> None:
@@ -33,44 +38,81 @@ class Autosave:
         self.is_saving = False
         self._client, self._session = client, client.session
         self._drain: Drain | None = getattr(client.session, "drain", None)
-        self._write: Callable[[], None] | None = None
+        self._checkpoints: Checkpoints | None = None
         self._directory, self._every = Path(), 0
         self._saved: Position = (0, 0)
         self._fence: int | None = None
+        self._ranks: tuple[int, ...] = ()  # at that fence
+        self._is_save_lost = False  # no node that remains has the last checkpoint
+        self._can_rescue = False  # a boundary has been recorded since the last rescue
 
     @property
     def is_enabled(self) -> bool:
         """Whether the State has a directory."""
-        return self._write is not None
+        return self._checkpoints is not None
 
-    def enable(
-        self, directory: Path, every: int, read: Callable[[], object], write: Callable[[], None]
-    ) -> bool:
-        """Load the directory's checkpoint with ``read``, and return whether there was one."""
-        if self._write is not None or self._fence is not None:
+    def enable(self, checkpoints: Checkpoints, every: int) -> None:
+        """Save to ``checkpoints`` from the State's first ``sync`` on."""
+        if self._checkpoints is not None or self._fence is not None:
             raise UsageError(
                 "state.autosave() was called twice, or after the training loop had begun",
                 hint="call it once, right after creating the State",
             )
-        self._directory, self._every, self._write = directory, every, write
-        session = self._session
-        if not (session.elastic or session.alone or session.rank):
-            _LOG.warning("autosave cannot save at SIGTERM unless the job has --min-workers")
-        if not session.outside:  # else the running job has a newer state
-            with contextlib.suppress(FileNotFoundError):
-                read()
-                return True
-        return False
+        self._directory, self._every, self._checkpoints = checkpoints.directory, every, checkpoints
+        for other in self._client.features.select(Autosave):
+            self._client.features.remove(other)
+        self._client.features.add(self, keep_alive=True)  # an error may unwind the script's State
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
-        self._write = None
+        self._checkpoints = None
+        self._client.features.remove(self)
         if self._drain is not None:
             self._drain.end_loop()
 
+    def note_saved(self, position: Position) -> None:
+        """Note a checkpoint that the front end has saved on its own schedule."""
+        self._saved = position
+
+    def record_boundary(self) -> None:
+        """Note that this is a step boundary, if this node could save it alone."""
+        checkpoints = self._checkpoints
+        if checkpoints is None or checkpoints.siblings is None or self._session.alone:
+            return
+        if not self.is_accumulating and not self._client.features.select(LocalStepper):
+            checkpoints.record_boundary()
+            self._can_rescue = True
+
+    @contextlib.contextmanager
+    def enclose_sync(self) -> Iterator[None]:
+        """Record the boundary of a ``State.sync``, and save it if the job fails there."""
+        fence = self._fence
+        try:
+            self._client.apply_delayed_steps()
+            if fence is not None:
+                self.record_boundary()
+            yield
+        except FAILURES:
+            self.rescue()
+            raise
+
+    def rescue(self) -> None:
+        """Save the last boundary on this node's disk, without the job."""
+        checkpoints, can_rescue, self._can_rescue = self._checkpoints, self._can_rescue, False
+        if can_rescue and checkpoints is not None and checkpoints.siblings is not None:
+            rescue_state(self._client, checkpoints.siblings, checkpoints)
+
+    def close(self) -> None:
+        """Save if the job has failed, and the script's loop has not noticed."""
+        if is_job_lost(self._client):
+            self.rescue()
+
+    def abort(self) -> None:
+        self.close()
+
     def pass_fence_point(self, position: Position) -> None:
         """Pass the session's fence point, and save if the job ends there."""
-        if self._write is None or self._drain is None:
+        if self._checkpoints is None or self._drain is None:
             self._session.pass_fence_point()
             return
         if self._drain.is_short:  # it may wait here for more workers, in vain
@@ -80,46 +122,72 @@ class Autosave:
         except (SystemExit, PeerLost):
             if self._drain.is_last:
                 self._save(position)
+                self.rescue()  # the disk of the node that has saved may vanish with it
             self._drain.stop_saving()
             raise
 
     def end_sync(self, position: Position) -> None:
         """Save if that is due, now that all ranks have the same state."""
         roster, before = self._session.roster, self._fence
-        self._fence = roster.fence
-        if self._write is None:
+        has_lost = bool(set(self._ranks) - (set(roster.ranks) - set(roster.joined)))
+        self._fence, self._ranks = roster.fence, roster.ranks
+        if self._checkpoints is None:
             return
         if self._drain is not None:
             self._drain.saves = True
-        position = int(position[0]), int(position[1])
-        if before is None or (before != roster.fence and roster.joined):
-            self._agree(position, is_new=before is None)
+        position, is_new_fence = (int(position[0]), int(position[1])), before != roster.fence
+        if is_new_fence:
+            self.record_boundary()  # the handover may have replaced the state
+        is_starting = False
+        if before is None or (is_new_fence and roster.joined):
+            is_starting = self._agree(position, is_new=before is None)
+        if is_new_fence and not is_starting:
+            self._look_for_last_save(self._checkpoints, has_lost)
         is_due = self._every and position[0] // self._every != self._saved[0] // self._every
-        is_due = is_due and not self.is_accumulating
-        if is_due or (before != roster.fence and self._drain and self._drain.is_short):
+        is_due = (is_due or self._is_save_lost) and not self.is_accumulating
+        if is_due or (is_new_fence and self._drain and self._drain.is_short):
             self._save(position)
+
+    def _look_for_last_save(self, checkpoints: Checkpoints, has_lost: bool) -> None:
+        """Find out whether the last checkpoint has gone with a node. Collective."""
+        if checkpoints.siblings is None or not self._session.elastic:
+            return
+        tag = f"disks at fence {self._fence}"
+        if not any(self._session.gather(tag, has_lost).values()) or self._saved == (0, 0):
+            return
+        newest = None if checkpoints.siblings.node.local_rank else checkpoints.find_newest()
+        found = self._session.gather(tag, newest is not None and newest >= self._saved)
+        self._is_save_lost = not any(found.values())
 
     def end_loop(self, position: Position) -> None:
         """Save after the last iteration, so that the same command repeats none."""
         if self._session.solo is not None:  # the other ranks are in a later loop
             return
-        if position != self._saved:
-            self._save(position)
+        self.is_accumulating = False
+        with self.enclose_sync() if self.is_enabled else contextlib.nullcontext():
+            if position != self._saved:
+                self._save(position)
+        if self.is_enabled:  # from now on, it lives only as long as its State
+            self._client.features.remove(self)
+            self._client.features.add(self)
         if self._drain is not None:
             self._drain.end_loop(is_complete=True)
 
     def abandon_loop(self, step: int) -> None:
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""
-        if self._write is None:
+        if self._checkpoints is None:
             return
-        if step != self._saved[0] and self._session.rank == min(self._session.ranks):
+        is_lost = is_job_lost(self._client)
+        if is_lost and self._checkpoints.siblings is not None:
+            self.rescue()
+        elif step != self._saved[0] and self._session.rank == min(self._session.ranks):
             text = "the loop was left early at step %d: autosave has saved nothing since step %d"
             _LOG.warning(text, step, self._saved[0])
         if self._drain is not None:
             self._drain.stop_saving()
 
-    def _agree(self, position: Position, *, is_new: bool) -> None:
-        """Give new ranks the job's schedule, and check that all see the same directory."""
+    def _agree(self, position: Position, *, is_new: bool) -> bool:
+        """Give new ranks the job's schedule, check the directory, and return if all are new."""
         session, tag = self._session, f"autosave at fence {self._fence}"
         own = is_new, self._every, position if is_new else self._saved, uuid.uuid4().hex
         seen = session.gather(tag, own)
@@ -142,16 +210,16 @@ class Autosave:
             if self._client.features.find(Node) is None and session.rank in blind:
                 raise UsageError(text, hint=hint)  # without nodes, every rank writes a file
             if session.rank in (root, blind[0]):
-                risk = "a job that restarts without the node that saved last loses those steps"
-                _LOG.warning("%s, so %s; %s", text, risk, hint)
+                _LOG.info("%s: if the node that saves is lost, another one saves at once", text)
+        return all(each[0] for each in seen.values())
 
     def _save(self, position: Position) -> None:
         for attempts_left in reversed(range(len(self._session.roster.ranks))):
-            if self._write is None:
+            if self._checkpoints is None:
                 return
             try:
                 self.is_saving = True
-                self._write()
+                self._checkpoints.save()
                 break
             except PeerLost:  # all remaining ranks get this error
                 self._session.check()
@@ -159,7 +227,7 @@ class Autosave:
                     raise
             finally:
                 self.is_saving = False
-        self._saved = int(position[0]), int(position[1])
+        self._saved, self._is_save_lost = (int(position[0]), int(position[1])), False
         if self._session.rank == min(self._session.ranks):
             _LOG.info("saved step %d in %s", position[0], self._directory)
 

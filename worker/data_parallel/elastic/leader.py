@@ -12,14 +12,17 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Any, Final, Protocol
 
-from gradsum.errors import Evicted, GradsumError, StallTimeout
+from gradsum.errors import Evicted, GradsumError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.rescue import is_job_lost
 from gradsum.worker.features.components import Component
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -27,6 +30,15 @@ _LOG = logging.getLogger("gradsum.worker")
 _FINISHED: Final = re.compile(r"leader (\d+) finished at step (\d+)")
 _RECORD_TIMEOUT: Final = 2.0
 _POLL_INTERVAL: Final = 0.02
+
+
+class Turn(Enum):
+    """How the wait for a call of the leader has ended."""
+
+    DONE = auto()
+    LEADS = auto()  # a rank of this node leads
+    LOST = auto()  # the job has failed, so nobody knows whether the leader still lives
+    LATE = auto()  # the leader may hang
 
 
 class Loop(Protocol):
@@ -45,7 +57,8 @@ class Leader(Component):
         self._loop: Loop | None = None
         self._answer = (-1, False)  # with its step
         self._ranks: tuple[int, ...] = ()  # at the loop's last fence
-        self._scanned = self._calls = 0
+        self._scanned = 0
+        self._calls: Counter[str] = Counter()
         self._records: set[str] = set()
         self._finished: dict[int, int] = {}  # the last step by rank
 
@@ -83,27 +96,33 @@ class Leader(Component):
         finished = [rank for rank, last in self._read_finished().items() if last >= step]
         return int(min((*ranks, *finished)))
 
-    def run_once(self, call: Callable[[], None], node: Sequence[int]) -> None:
-        """Run ``call`` if a rank of ``node`` leads, or comes to lead before the leader has run it.
+    def name_call(self, kind: str) -> str:
+        """Return the name of the next call of a kind that the leader makes for all ranks."""
+        self._calls[kind] += 1
+        step = self._session.job.step_gate.step
+        return f"leader completed {kind} {self._calls[kind]} at step {step}"
 
-        The leader waits for nobody, so a script may also call this on the leader alone.
+    def stand_by(self, name: str, node: Sequence[int]) -> Turn:
+        """Wait until the leader has completed a call, or this node has to make it.
 
-        Raises:
-            StallTimeout: If the leader neither completes its call nor leaves.
+        The leader waits for nobody, so a script may also make the call on the leader alone.
         """
-        session, self._calls = self._session, self._calls + 1
-        name = f"leader completed call {self._calls} at step {session.job.step_gate.step}"
+        session = self._session
         deadline = time.monotonic() + session.settings.stall_timeout
         while (leader := self.find_rank()) not in node:
             if name in self._records or leader in (None, *self._finished) or session.closed:
-                return
+                return Turn.DONE
+            if is_job_lost(self._client):
+                return Turn.LOST
             session.check()
             if time.monotonic() > deadline:
-                hint = "save on all ranks or on the leader, or raise stall_timeout"
-                raise StallTimeout(f"the leader, rank {leader}, has not saved", hint=hint)
+                return Turn.LATE
             time.sleep(_POLL_INTERVAL)
-        call()
-        if leader == session.rank:
+        return Turn.LEADS
+
+    def complete_call(self, name: str) -> None:
+        """Release the ranks that stand by for a call, if this one leads."""
+        if self.find_rank() == self._session.rank:
             self._record(name, _RECORD_TIMEOUT)
 
     def _read_finished(self) -> dict[int, int]:

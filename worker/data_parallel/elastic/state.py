@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, runtime_checkable
 
 import torch
@@ -32,6 +33,7 @@ from gradsum.worker.data_parallel.elastic.checkpoint import (
 from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_stream
 from gradsum.worker.data_parallel.elastic.joining import Joining
 from gradsum.worker.data_parallel.elastic.leader import follow_leader
+from gradsum.worker.data_parallel.elastic.loop_boundary import LoopBoundary
 from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck
 from gradsum.worker.data_parallel.elastic.standings import (
     Standing,
@@ -156,21 +158,36 @@ class State:
             exclude: Components that are saved separately.
         """
         self._client.apply_delayed_steps()
+        parts, mid_epoch = self._settle_parts(exclude, in_sync=self._autosave.is_saving)
+        return self._describe_parts(parts, mid_epoch)
+
+    def _settle_parts(
+        self, exclude: Sequence[object], *, in_sync: bool
+    ) -> tuple[dict[str, Any], bool]:
+        """Return the parts as a checkpoint counts them now, and whether a loader is iterated."""
         parts = dict(self._parts(exclude))
         parts["step"] += self._step.done
         is_inner = self._step.running or self._is_between_steps
-        is_inner |= self._autosave.is_saving and self._is_within_epoch()  # in the script's sync()
+        is_inner |= in_sync and self._is_within_epoch()  # the script's own
         parts["epoch"] += self._epoch.done and not is_inner
         if self._step.done and self._batch is not None:
             sampler, size = self._batch
             ahead = copy.copy(sampler)
             ahead.advance(size)
             parts = {name: ahead if part is sampler else part for name, part in parts.items()}
-        mid_epoch = is_inner and self._batch is not None
-        originals = self._joining.values.list_originals(self._parts(exclude))
-        changed = self._joining.overwrites.list_changed(self._parts())
+        return parts, is_inner and self._batch is not None
+
+    def _describe_parts(self, parts: dict[str, Any], mid_epoch: bool) -> dict[str, Any]:
+        own = self._parts()
+        originals = self._joining.values.list_originals(Parts({name: own[name] for name in parts}))
+        changed = self._joining.overwrites.list_changed(own)
         rank = self._client.session.rank
         return save_parts(parts, rank, mid_epoch=mid_epoch, originals=originals, changed=changed)
+
+    def _follow_boundaries(self) -> LoopBoundary:
+        trained = Parts(self._parts().trained)
+        settle = partial(self._settle_parts, list(trained.values()), in_sync=True)
+        return LoopBoundary(self._client, trained, settle, self._describe_parts)
 
     def load_state_dict(
         self, state_dict: dict[str, Any], *, exclude: Sequence[object] = ()
@@ -263,6 +280,7 @@ class State:
             try:
                 yield from self._run_batches(feed)
             finally:
+                self._autosave.close()
                 feed.close()
 
     def _run_batches(self, feed: Feed) -> Iterator[Any]:
@@ -347,7 +365,7 @@ class State:
                 it could join.
         """
         self._has_inner_loop |= self._epoch.running
-        with self._joining.enclose_sync(self._parts):
+        with self._autosave.enclose_sync(), self._joining.enclose_sync(self._parts):
             client, session = self._client, self._client.session
             client.apply_delayed_steps()
             client.settle_calls()

@@ -1,0 +1,216 @@
+"""What a node may save after its job has failed within a step, and what it must not."""
+
+import contextlib
+import copy
+import threading
+import time
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+
+import gradsum
+from gradsum.errors import GradsumError, StallTimeout
+from gradsum.worker.calls.node_store import NodeStore
+from gradsum.worker.compat.c10d import HashStore
+from gradsum.worker.data_parallel.elastic import boundary, rescue
+from gradsum.worker.features.nodes import Node
+from gradsum.worker.session.global_session import default
+
+
+@pytest.fixture(autouse=True)
+def _session():
+    gradsum.init()
+    yield
+    gradsum.shutdown()
+
+
+class Loop:
+    """A State whose boundaries are recorded, which a process that trains alone omits."""
+
+    def __init__(self, **values):
+        torch.manual_seed(0)
+        self.model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
+        parts = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
+        self.state = gradsum.State(**parts, **values)
+        self.boundary = self.state._follow_boundaries()
+        self._steps = self.state.steps(99)
+
+    def begin_step(self):
+        next(self._steps)
+        self.boundary.record()
+        self.at_boundary = copy.deepcopy(self.model.state_dict()), torch.get_rng_state()
+        self.model(torch.randn(4, 2)).square().sum().backward()
+
+    def train(self, steps, before=lambda: None, after=lambda: None):
+        for _ in range(steps):
+            self.begin_step()
+            before()
+            self.optimizer.step()
+            self.scheduler.step()
+            after()
+        self.begin_step()
+        before()
+
+    def show(self):
+        with self.boundary.show() as (position, saved):
+            self.shown = copy.deepcopy(self.model.state_dict()), torch.get_rng_state()
+            self.rate = self.optimizer.param_groups[0]["lr"]
+            return position, saved["gradsum"]["shared"][0]["values"]
+
+
+def test_a_step_is_rewound_without_touching_the_scripts_objects():
+    def advance():
+        values["count"].update(a=1)
+        values["sum"] += 1
+        values["bank"] += 1
+        values["array"] += 1
+        values["window"][0] = len(values["history"])
+        values["history"].append({"loss": 1.0})
+
+    values = {"count": Counter(), "sum": torch.zeros(1), "bank": torch.zeros(1 << 19)}
+    values |= {"array": np.zeros(1), "window": [0], "history": [{}] * 1000}
+    loop = Loop(values=values)
+    loop.train(3, advance)
+    loop.optimizer.param_groups[0]["lr"] = 7.0
+    live = copy.deepcopy(loop.model.state_dict()), torch.get_rng_state()
+    position, saved = loop.show()
+    torch.testing.assert_close(loop.shown, loop.at_boundary, rtol=0, atol=0)
+    assert (position, loop.rate, saved["scheduler"]["last_epoch"]) == ((3, 0), 0.1 / 8, 3)
+    saved = saved["values"]
+    assert [saved[name][0] for name in ("sum", "bank", "array")] == [3, 3, 3]
+    assert (saved["count"], len(saved["history"])) == ({"a": 3}, 1003)
+    assert saved["window"] == [1002]
+    torch.testing.assert_close((loop.model.state_dict(), torch.get_rng_state()), live)
+    assert (values["sum"], loop.optimizer.param_groups[0]["lr"]) == (4, 7.0)
+
+
+@pytest.mark.parametrize("has_scheduled", [False, True])
+def test_a_step_whose_optimizer_has_stepped_is_completed(has_scheduled, caplog):
+    loop = Loop()
+    loop.train(3)
+    loop.optimizer.step()
+    if has_scheduled:
+        loop.scheduler.step()
+    position, saved = loop.show()
+    assert (position, loop.rate, saved["scheduler"]["last_epoch"]) == ((4, 0), 0.1 / 16, 4)
+    assert loop.scheduler.last_epoch == 3 + has_scheduled
+    assert "step 3 counts as complete" in caplog.text
+
+
+def require_refusal(loop, reason):
+    with pytest.raises(GradsumError, match=reason):
+        loop.show()
+
+
+def test_a_step_that_has_yet_to_update_a_value_is_not_saved():
+    loop = Loop(total=torch.zeros(1))
+    loop.train(3, after=lambda: loop.state.total.add_(1))
+    loop.optimizer.step()
+    require_refusal(loop, "has yet to change state.total")
+
+
+def test_a_step_that_has_yet_to_update_a_moving_average_is_not_saved():
+    loop = Loop(average=torch.nn.Linear(1, 1).requires_grad_(False))
+    loop.train(3, after=lambda: loop.state.average.bias.add_(1))
+    loop.optimizer.step()
+    require_refusal(loop, "has yet to change state.average")
+
+
+def test_a_step_with_one_of_two_optimizer_steps_is_not_saved():
+    critic = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=1.0)
+    loop = Loop(critic=critic)
+    loop.train(3, critic.step)
+    require_refusal(loop, "optimizer steps may be missing")
+
+
+def test_a_scheduler_that_has_stepped_only_once_is_not_stepped():
+    loop = Loop()
+    loop.train(1)
+    loop.optimizer.step()
+    require_refusal(loop, "state.scheduler may have yet to step")
+
+
+def test_weights_and_large_tensors_that_were_written_are_not_saved():
+    loop = Loop(bank=torch.zeros(1 << 19))
+    loop.train(2)
+    loop.state.bank += 1
+    require_refusal(loop, "state.bank has changed within the step")
+    loop.model[0].bias.detach().add_(1)
+    require_refusal(loop, "the weights of 'model' have changed")
+    loop.model[0].bias.detach().fill_(torch.nan)
+    require_refusal(loop, "not finite")
+
+
+def test_a_value_that_cannot_be_copied_in_time_is_named_and_training_goes_on(caplog, monkeypatch):
+    loop = Loop(replay=np.zeros(1 << 18))
+    loop.train(2)
+    assert caplog.text.count("its survivors cannot save: state.replay is too large") == 1
+    require_refusal(loop, "keep it as a tensor")
+    monkeypatch.setattr(boundary, "_SLOW_SECONDS", 0.0)
+    monkeypatch.setattr(boundary, "_SLOW_SHARE", 0.0)
+    loop = Loop()
+    loop.train(21)
+    require_refusal(loop, "would take")
+
+
+class Disk:
+    """The ``Checkpoints`` of one rank, which are directories with the name of their step."""
+
+    def __init__(self, directory, step, pause=0.0):
+        self.directory, self.step, self.pause = directory, step, pause
+
+    def find_newest(self):
+        return max(((int(path.name), 0) for path in self.directory.glob("[0-9]*")), default=None)
+
+    def show_boundary(self):
+        return contextlib.nullcontext((self.step, 0))
+
+    def write_apart(self, siblings, scratch, position):
+        time.sleep(self.pause)
+        (self.directory / str(position[0])).mkdir(exist_ok=True)
+
+
+def rescue_together(disks, size):
+    stores, written = [HashStore() for _ in disks], {}
+
+    def run(rank):
+        siblings = NodeStore(stores[rank // size], Node(rank, size, len(disks)), 60)
+        written[rank] = rescue.rescue_state(default.get(), siblings, disks[rank])
+
+    threads = [threading.Thread(target=run, args=(rank,)) for rank in range(len(disks))]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    return [written[rank] for rank in range(len(disks))]
+
+
+def test_one_node_writes_on_a_disk_and_none_an_older_step(tmp_path):
+    assert sum(rescue_together([Disk(tmp_path, 5, 0.2) for _ in range(6)], 2)) == 2
+    assert rescue_together([Disk(tmp_path, 4)], 1) == [False]
+    assert [path.name for path in tmp_path.iterdir()] == ["5"]
+
+
+def test_a_node_whose_ranks_disagree_writes_nothing(tmp_path, caplog):
+    assert rescue_together([Disk(tmp_path, 5), Disk(tmp_path, 6)], 2) == [False, False]
+    assert "its ranks disagree: step 5 on rank 0, step 6 on rank 1" in caplog.text
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_claim_of_a_lost_writer_is_taken_over(tmp_path):
+    (tmp_path / "_saving-5-0/lost").mkdir(parents=True)
+    with rescue.claim_step(tmp_path, 5, lambda: False, 0.1) as scratch:
+        assert scratch.parent.name == "_saving-5-1" and not list(scratch.iterdir())
+    rescue.remove_claims(tmp_path, 5)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_rank_that_comes_too_late_does_not_wait():
+    store = HashStore()
+    for rank in 0, 1:
+        with pytest.raises(StallTimeout, match="rank 1 of this node has not reached 'save'"):
+            NodeStore(store, Node(rank, 2, 2), 60).gather("save", None, 0.05)

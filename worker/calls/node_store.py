@@ -1,0 +1,55 @@
+"""Gathers among the ranks of one node that need neither the coordinator nor a process group.
+
+They use the store in which the node's process group has met, so they also work after the job has
+failed in the middle of a collective.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import Any, Final
+
+from gradsum.errors import StallTimeout
+from gradsum.proto.codec import pack, unpack
+from gradsum.ranges import format_ranges
+from gradsum.worker.compat.c10d import Store
+from gradsum.worker.features.nodes import Node
+
+_POLL_INTERVAL: Final = 0.01
+
+
+class NodeStore:
+    """The ranks of this node. ``init_node_group`` registers it."""
+
+    def __init__(self, store: Store, node: Node, timeout: float) -> None:
+        self.node = node
+        self._store, self._timeout = store, timeout
+        self._turns: Counter[str] = Counter()
+
+    def gather(self, tag: str, value: Any, timeout: float | None = None) -> dict[int, Any]:
+        """Return the value of each rank of the node.
+
+        Raises:
+            StallTimeout: If a rank has not called this in time, also on a rank that comes later.
+        """
+        self._turns[tag] += 1
+        if self.node.size == 1:
+            return {self.node.rank: unpack(pack(value))}
+        prefix = f"gradsum/{tag}/{self._turns[tag]}"
+        keys = {rank: f"{prefix}/{rank}" for rank in self.node.ranks}
+        self._store.set(keys[self.node.rank], pack(value).hex())
+        deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
+        while missing := [rank for rank, key in keys.items() if not self._store.check([key])]:
+            if time.monotonic() > deadline:
+                break
+            time.sleep(_POLL_INTERVAL)
+        # The first rank that stops waiting decides for all.
+        verdict = self._store.compare_set(prefix, "", format_ranges(missing) if missing else "none")
+        if (late := verdict.decode()) != "none":
+            raise StallTimeout(
+                f"rank {late} of this node has not reached {tag!r} in time",
+                peer=f"worker {late}",
+                hint="see that rank's log",
+            )
+        return {r: unpack(bytes.fromhex(self._store.get(key).decode())) for r, key in keys.items()}

@@ -1,0 +1,90 @@
+"""The last step boundary of a State's loop, as a state dict."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.boundary import Boundary
+from gradsum.worker.data_parallel.elastic.feeds import Source
+from gradsum.worker.data_parallel.elastic.rescue import Position
+from gradsum.worker.steps.parts import Parts, Stateful
+
+_LOG = logging.getLogger("gradsum.worker")
+
+
+@dataclass
+class Saved:
+    """Stands in for a part whose state dict was taken earlier."""
+
+    state: Any
+
+    def state_dict(self) -> Any:
+        return self.state
+
+    def load_state_dict(self, state_dict: Any) -> None:
+        self.state = state_dict
+
+
+class LoopBoundary:
+    """Connects a ``Boundary`` to a State.
+
+    Args:
+        settle: Returns the State's other parts as a checkpoint counts them now, and whether a
+            loader is being iterated.
+        describe: Returns the state dict of such a result.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        trained: Parts,
+        settle: Callable[[], tuple[dict[str, Any], bool]],
+        describe: Callable[[dict[str, Any], bool], dict[str, Any]],
+    ) -> None:
+        self._client, self._settle, self._describe = client, settle, describe
+        self._boundary = Boundary(client, trained, self._read_values)
+        self._mid_epoch = False
+
+    def _read_values(self) -> dict[str, Any]:
+        parts, _ = self._settle()
+        return {
+            name: part.state_dict() if _has_state_dict(part) else part
+            for name, part in parts.items()
+            if not isinstance(part, torch.amp.GradScaler)  # which would wait for its device
+        }
+
+    def record(self) -> None:
+        """Note that this is a step boundary."""
+        self._mid_epoch = self._settle()[1]
+        self._boundary.record()
+
+    @contextmanager
+    def show(self) -> Iterator[tuple[Position, dict[str, Any]]]:
+        """Yield the position and the state dict of the boundary that can be saved."""
+        parts, mid_epoch = self._settle()
+        if self._boundary.has_stepped:
+            with self._boundary.complete({n: part for n, part in parts.items() if n != "epoch"}):
+                text = "step %d counts as complete, but the script has not run its end"
+                _LOG.warning(text, parts["step"] - 1)
+                yield _locate(parts), self._describe(parts, mid_epoch)
+            return
+        with self._boundary.rewind() as values:
+            for name, value in values.items():
+                parts[name] = Saved(value) if _has_state_dict(parts[name]) else value
+            yield _locate(parts), self._describe(parts, self._mid_epoch)
+
+
+def _has_state_dict(part: object) -> bool:
+    """Return whether a part is kept as a state dict. That of a stream would open it."""
+    return isinstance(part, Stateful) and not isinstance(part, Source)
+
+
+def _locate(parts: dict[str, Any]) -> Position:
+    return int(parts["step"]), int(parts["epoch"])
