@@ -1,127 +1,279 @@
-"""Saves a Trainer's checkpoints and its final model, whichever nodes are lost meanwhile."""
+"""Saves a Trainer's checkpoints, whichever nodes are lost, and also after the job has failed."""
 
 from __future__ import annotations
 
+import copy
+import logging
+import shutil
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, NamedTuple
 
+import torch
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import rotate_checkpoints
+
+from gradsum.errors import GradsumError, MismatchError, StallTimeout
+from gradsum.huggingface import resuming
 from gradsum.huggingface.accumulation import set_temporarily
-from gradsum.huggingface.checkpoints import ENTRY, STATE_FILE, read_entry
-from gradsum.huggingface.resuming import describe_entry
+from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
+from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
+from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
-from gradsum.worker.compat.huggingface import CheckpointHooks, get_checkpoint_writer
-from gradsum.worker.data_parallel.elastic.leader import find_leader, follow_leader
+from gradsum.worker.calls.node_store import NodeStore
+from gradsum.worker.compat.c10d import count_collectives
+from gradsum.worker.compat.huggingface import get_checkpoint_writer
+from gradsum.worker.data_parallel.elastic.autosave import Autosave
+from gradsum.worker.data_parallel.elastic.boundary import Boundary
+from gradsum.worker.data_parallel.elastic.rescue import (
+    FAILURES,
+    Position,
+    is_job_lost,
+    remove_claims,
+)
 from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
+from gradsum.worker.steps.parts import Parts
+
+_LOG = logging.getLogger("gradsum.worker")
+
+_ARGUMENTS_FILE: Final = "training_args.bin"
 
 
-class SavingTrainer(CheckpointHooks):
-    """The methods of an elastic Trainer that write files."""
+class _Books(NamedTuple):
+    """Shallow copies of what a Trainer knew at a step boundary."""
 
-    has_finished_training = False
-    __is_saving = False
-
-    def prepare_saving(self, client: Client, node: Node) -> None:
-        """Note the job in which this Trainer saves."""
-        self.__client, self.__node = client, node
-
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save on the leader's node. After training, the others stand by until that is done."""
-        save = partial(self.__write, partial(super().save_model, *args, **kwargs))
-        if self.__is_saving or self.args.save_on_each_node:
-            save()
-        elif self.has_finished_training and (leader := follow_leader(self.__client)) is not None:
-            leader.run_once(save, self.__node.ranks)
-        elif find_leader(self.__client) in self.__node.ranks:
-            save()
-
-    def __write(self, save: Callable[[], None]) -> None:
-        before, self.__is_saving = self.__is_saving, True
-        try:
-            save()
-        finally:
-            self.__is_saving = before
-
-    def around_save_checkpoint(self, save: Callable[[], None]) -> None:
-        if self.elastic_run is not None:
-            self.elastic_run.saver.save_checkpoint(partial(self.__write, save))
-        elif find_leader(self.__client) in self.__node.ranks:
-            self.__write(save)
+    entry: dict[str, Any]
+    source: Any
+    attributes: list[tuple[Any, dict[str, Any]]]  # of its state, its control and callbacks
 
 
 class Saver:
-    """Saves the checkpoints of one call of ``train()``."""
+    """The ``Checkpoints`` of one call of ``train()``."""
+
+    _boundary: Boundary
+    _books: _Books
 
     def __init__(self, client: Client, node: Node, trainer: Any) -> None:
         self._client, self._node, self._trainer = client, node, trainer
+        self.directory = Path(trainer.args.output_dir)
+        self._store = client.features.get(NodeStore)
+        self.siblings: NodeStore | None = self._store
+        self._autosave = Autosave(client)  # until that of the run's State exists
+        self._is_planned = True  # the Trainer has asked for the save that is running
+        self._is_alone = False  # and it is a rescue
+        self._writer = 0  # of the last checkpoint
+        self._announced = -1  # the step of the last on_save
 
     @contextmanager
     def protect_state(self, state: State) -> Iterator[None]:
         """Save a checkpoint if the job ends inside the block."""
-        autosave, directory = state._autosave, Path(self._trainer.args.output_dir)
-        if not self._client.session.elastic:
+        session, trainer = self._client.session, self._trainer
+        if session.alone:
             yield
             return
-        autosave.enable(directory, 0, lambda: None, self._save_before_leaving)
+        parts = Parts({"model": trainer.model, "optimizer": unwrap_optimizer(trainer.optimizer)})
+        self._boundary = Boundary(self._client, parts, self._read_scheduler)
+        self._autosave = state._autosave
+        self._autosave.enable(self, 0)
         try:
             yield
         finally:
-            autosave.disable()
+            self._autosave.disable()
+
+    def _read_scheduler(self) -> dict[str, Any]:
+        return {"scheduler": self._trainer.lr_scheduler.state_dict()}
+
+    # -- with the job -------------------------------------------------------------------------
 
     def save_checkpoint(self, save: Callable[[], None]) -> None:
         """Have one node call ``save``, with the position in the data. Collective."""
         trainer, run = self._trainer, self._trainer.elastic_run
-        trainer.state.stateful_callbacks[ENTRY] = describe_entry(trainer)
-        save_on_one_node(self._client, self._node, trainer, save)
-        run.progress.sums["saved"] = (
-            0 if trainer.args.save_only_model else trainer.state.global_step
-        )
-        run.expect_on_save()
+        if self._is_alone:
+            save()
+            return
+        if self._is_planned:
+            self._autosave.record_boundary()  # which now includes the step's evaluation
+        entry = resuming.describe_entry(trainer, is_planned=self._is_planned)
+        trainer.state.stateful_callbacks[ENTRY] = entry
+        self._writer = self._save_on_one_node(save)
+        if not trainer.args.save_only_model:
+            self._autosave.note_saved((trainer.state.global_step, 0))
+        self._announced = trainer.state.global_step
+        run.expect_on_save(self._writer)
 
-    def record_boundary(self) -> None:
-        """Remember what changes within a step, now that this rank is between two steps."""
-
-    def rescue_state(self, error: Exception) -> None:
-        """Save the last step boundary if ``error`` means that the job cannot go on."""
-
-    def _save_before_leaving(self) -> None:
-        trainer, run = self._trainer, self._trainer.elastic_run
-        if run.progress.sums["saved"] != trainer.state.global_step:
-            with set_temporarily(trainer.args, "save_only_model", False):
-                get_checkpoint_writer(trainer)(trainer.model_wrapped, None)
-            run.expect_nothing()
-            trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
-
-
-def save_on_one_node(client: Client, node: Node, trainer: Any, save: Callable[[], None]) -> None:
-    """Have the lowest node save a checkpoint, and the next one if that is lost. Collective."""
-    state, args = trainer.state, trainer.args
-    directory = Path(args.output_dir, f"checkpoint-{state.global_step}")
-
-    def save_if_chosen() -> Any:
-        if root in node.ranks or args.save_on_each_node:
-            trainer.callback_handler.follow_leader()
+    def _save_on_one_node(self, save: Callable[[], None]) -> int:
+        """Have the lowest node save, or the next if that is lost or fails. Return the writer."""
+        client, node, state = self._client, self._node, self._trainer.state
+        directory = Path(self._trainer.args.output_dir, f"checkpoint-{state.global_step}")
+        names = client.session.gather("Trainer's save", uuid.uuid4().hex)
+        name = state.stateful_callbacks[ENTRY]["save"] = names[min(names)]
+        failures: dict[int, Failure] = {}  # by the first rank of a node
+        error: Exception | None = None
+        while True:
             # A lost node may have completed it, and deleted all others.
-            if not exists[node.ranks[0]]:
+            own = not node.local_rank and (read_entry(directory) or {}).get("save") == name
+            exists = gather_nodes(client, node, "Trainer's checkpoint", own)
+            able = [rank for rank in list(exists)[:: node.size] if rank not in failures]
+            if not able:
+                raise error or rebuild_error(failures[min(failures)], "no node can save: ")
+            root, first = able[0], node.ranks[0]
+            if first == root or (self._trainer.args.save_on_each_node and first in able):
+                if not exists[first]:
+                    error = self._try_to_save(save, directory, root)
+                elif state.best_global_step == state.global_step:
+                    state.best_model_checkpoint = str(directory)
+            outcome = error and describe_error(error), state.best_model_checkpoint
+            outcomes = gather_nodes(client, node, "Trainer's saved checkpoint", outcome)
+            for rank, (failure, _) in outcomes.items():
+                if failure is not None:
+                    failures.setdefault(rank - rank % node.size, failure)
+            if root in outcomes and root not in failures:
+                state.best_model_checkpoint = outcomes[root][1]
+                return root
+
+    def _try_to_save(
+        self, save: Callable[[], None], directory: Path, root: int
+    ) -> Exception | None:
+        """Write a checkpoint on this node, and return the error that has prevented that."""
+        trainer, node, error = self._trainer, self._node, None
+        try:
+            with trainer.leadership.write_on(root):
+                trainer.callback_handler.follow_leader()
                 if not node.local_rank:
                     (directory / STATE_FILE).unlink(missing_ok=True)
                 save()
-            elif state.best_global_step == state.global_step:
-                return str(directory)
-        return state.best_model_checkpoint
+        except GradsumError:
+            raise
+        except Exception as caught:
+            if self._client.session.size == node.size:
+                raise
+            error = caught
+        patience = None if error is None else self._client.session.settings.lease
+        try:
+            has_failed = any(self._store.gather("checkpoint", bool(error), patience).values())
+        except StallTimeout as timeout:  # the others wait for this rank in a collective
+            raise error or timeout from None
+        if error is not None:
+            _LOG.warning("node %d cannot save %s: %r", node.number, directory, error)
+        if not node.local_rank:
+            remove_claims(directory.parent, trainer.state.global_step)
+            if has_failed and not trainer.args.save_on_each_node and not is_whole(directory):
+                shutil.rmtree(directory, ignore_errors=True)
+        return error
 
-    names = client.session.gather("Trainer's save", uuid.uuid4().hex)
-    name = state.stateful_callbacks[ENTRY]["save"] = names[min(names)]
-    while True:
-        own = not node.local_rank and (read_entry(directory) or {}).get("save") == name
-        exists = gather_nodes(client, node, "Trainer's checkpoint", own)
-        root = min(exists)
-        best = gather_nodes(client, node, "Trainer's saved checkpoint", save_if_chosen())
-        if root in best:
-            state.best_model_checkpoint = best[root]
+    def save(self) -> None:
+        """Save a checkpoint that the Trainer has not asked for, unless a node has this step."""
+        trainer, session = self._trainer, self._client.session
+        if not session.elastic:
             return
+        newest = None if self._node.local_rank else self.find_newest()
+        step = trainer.state.global_step
+        if not step or any(session.gather("Trainer's disks", newest == (step, 0)).values()):
+            return
+        with (
+            set_temporarily(self, "_is_planned", False),
+            set_temporarily(trainer.args, "save_only_model", False),
+        ):
+            get_checkpoint_writer(trainer)(trainer.model_wrapped, None)
+        trainer.elastic_run.expect_nothing()
+        with trainer.leadership.write_on(self._writer):
+            trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
+
+    def find_newest(self) -> Position | None:
+        name = self._trainer.elastic_run.progress.name
+        for path in list_candidates(str(self.directory), True, joins=False):
+            entry = read_entry(path) or {}
+            if entry.get("run") == name and has_optimizer(path) and is_whole(path):
+                return entry["step"], 0
+        return None
+
+    # -- without the job ----------------------------------------------------------------------
+
+    def record_boundary(self) -> None:
+        """Remember what changes within a step, now that this rank is between two steps."""
+        trainer, source = self._trainer, self._trainer.elastic_run.batches.source
+        if not self._autosave.is_enabled:
+            return
+        callbacks = trainer.callback_handler.callbacks
+        owners = [trainer.control, *(c for c in callbacks if isinstance(c, ExportableState))]
+        attributes = [(owner, dict(vars(owner))) for owner in owners]
+        state = {name: copy.copy(value) for name, value in vars(trainer.state).items()}
+        entry = resuming.describe_step(trainer, is_planned=False)
+        self._books = _Books(entry, copy.copy(source), [(trainer.state, state), *attributes])
+        self._boundary.record()
+
+    def rescue_state(self, error: Exception) -> None:
+        """Save the last step boundary if ``error`` means that the job cannot go on."""
+        if isinstance(error, FAILURES) or is_job_lost(self._client):
+            self._autosave.rescue()
+
+    @contextmanager
+    def show_boundary(self) -> Iterator[Position]:
+        trainer, books = self._trainer, self._books
+        with ExitStack() as stack:
+            values = stack.enter_context(self._boundary.rewind())
+            stack.callback(trainer.lr_scheduler.load_state_dict, trainer.lr_scheduler.state_dict())
+            trainer.lr_scheduler.load_state_dict(values["scheduler"])
+            for owner, attributes in books.attributes:
+                stack.callback(vars(owner).update, dict(vars(owner)))
+                vars(owner).update(attributes)
+            yield trainer.state.global_step, 0
+
+    def write_apart(self, siblings: NodeStore, scratch: Path, position: Position) -> None:
+        trainer, books = self._trainer, self._books
+        if len(set(siblings.gather("collectives", count_collectives()).values())) > 1:
+            raise MismatchError("its ranks have stopped in different collectives")
+        entry = books.entry | resuming.describe_position(books.source)
+        trainer.state.stateful_callbacks[ENTRY] = entry
+        trainer.elastic_run.expect_nothing()
+        name = f"checkpoint-{position[0]}"
+        with (
+            trainer.leadership.write_on(self._node.ranks[0]),
+            set_temporarily(trainer.args, "push_to_hub", False),
+        ):
+            best = trainer.state.best_model_checkpoint
+            run_on_all(siblings, "rescue", lambda: self._write_alone(scratch))
+            trainer.state.best_model_checkpoint = best
+            if trainer.state.best_global_step == position[0]:
+                trainer.state.best_model_checkpoint = str(self.directory / name)
+            run_on_all(siblings, "rescue", lambda: self._move_in(scratch / name, position))
+            if self._announced != position[0]:
+                self._announce_rescue()
+
+    def _write_alone(self, scratch: Path) -> None:
+        trainer = self._trainer
+        reshard(trainer.model)
+        with (
+            set_temporarily(self, "_is_alone", True),
+            set_temporarily(trainer.args, "output_dir", str(scratch)),
+            set_temporarily(trainer.args, "save_only_model", False),
+        ):
+            get_checkpoint_writer(trainer)(trainer.model_wrapped, None)
+
+    def _move_in(self, written: Path, position: Position) -> None:
+        """Correct the paths in a checkpoint, and rename it unless another node was faster."""
+        trainer, target = self._trainer, self.directory / written.name
+        if self._node.local_rank or position <= (self.find_newest() or (0, 0)):
+            return
+        trainer.state.save_to_json(str(written / STATE_FILE))
+        if (written / _ARGUMENTS_FILE).exists():
+            with set_temporarily(trainer.args, "save_only_model", False):
+                torch.save(trainer.args, written / _ARGUMENTS_FILE)
+        with suppress(FileNotFoundError):
+            target.rename(written.with_name("replaced"))
+        written.rename(target)
+        limit = trainer.args.save_total_limit
+        rotate_checkpoints(str(self.directory), limit, locate_best(trainer), use_mtime=True)
+
+    def _announce_rescue(self) -> None:
+        trainer = self._trainer
+        try:
+            trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
+        except Exception as error:
+            _LOG.warning("on_save has raised %r for the checkpoint of a job that is over", error)

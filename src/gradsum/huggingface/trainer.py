@@ -16,10 +16,10 @@ from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.huggingface.backward_check import BackwardCheck
 from gradsum.huggingface.batches import Batches
 from gradsum.huggingface.callbacks import Callbacks
+from gradsum.huggingface.final_model import SavingTrainer
 from gradsum.huggingface.jit_checkpoint import replace_jit_callback
 from gradsum.huggingface.leadership import Leadership
 from gradsum.huggingface.run import Run
-from gradsum.huggingface.saving import SavingTrainer
 from gradsum.torch import attach
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.features.nodes import Node

@@ -1,0 +1,155 @@
+"""``save_model`` and ``push_to_hub`` of an elastic Trainer, which the leader's node runs for all.
+
+After training, the other nodes stand by. If the leader is lost, the next one makes the call. If no
+coordinator can name that one, or the leader never answers, one node on each disk *stands in*.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from gradsum.errors import StallTimeout
+from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.node_store import NodeStore
+from gradsum.worker.compat.c10d import HashStore
+from gradsum.worker.compat.huggingface import CheckpointHooks
+from gradsum.worker.data_parallel.elastic.leader import Leader, Turn, find_leader, follow_leader
+from gradsum.worker.data_parallel.elastic.rescue import claim_on_node
+from gradsum.worker.features.nodes import Node
+
+_LOG = logging.getLogger("gradsum.worker")
+
+
+class SavingTrainer(CheckpointHooks):
+    """The methods of an elastic Trainer that write files."""
+
+    has_finished_training = False
+    __has_turn = False  # this node has been chosen for the call that is running
+    __stands_in: Turn | None = None  # and why
+
+    def prepare_saving(self, client: Client, node: Node) -> None:
+        """Note the job in which this Trainer saves."""
+        self.__client, self.__node = client, node
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        """Save on the leader's node. After training, the others stand by until that is done."""
+        given = args[0] if args else kwargs.get("output_dir")
+        directory = Path(given or self.args.output_dir)
+        if self.__stands_in is not None and not self.__node.local_rank:
+            with _write_apart(directory) as scratch:
+                others = {name: value for name, value in kwargs.items() if name != "output_dir"}
+                super().save_model(scratch, *args[1:], **others)
+        elif self.__has_turn or self.args.save_on_each_node:
+            super().save_model(*args, **kwargs)
+        elif (leader := self.__find_leader_to_await()) is not None:
+            save = partial(SavingTrainer.save_model, self, *args, **kwargs)
+            self.__run_once(leader, "save_model", directory, save)
+        elif find_leader(self.__client) in self.__node.ranks:
+            self.__take_turn(partial(super().save_model, *args, **kwargs))
+
+    def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
+        """Upload from the leader. After training, the other nodes stand by until that is done."""
+        push = partial(super().push_to_hub, *args, **kwargs)
+        if self.__stands_in is Turn.LATE:  # the leader's upload may only be slow
+            text = (
+                "the leader has not completed push_to_hub(): the model is kept in %s, not uploaded"
+            )
+            _LOG.warning(text, self.args.output_dir)
+            with set_temporarily(self.args, "push_to_hub", False):
+                return self.save_model()
+        if self.__has_turn or (leader := self.__find_leader_to_await()) is None:
+            return push()
+        if leader.find_rank() not in self.__node.ranks:
+            with (
+                self.leadership.fix_answer(False),
+                set_temporarily(self, "has_finished_training", False),
+            ):
+                push()  # which calls the callbacks, and saves with save_on_each_node
+        push = partial(SavingTrainer.push_to_hub, self, *args, **kwargs)
+        return self.__run_once(leader, "push_to_hub", Path(self.args.output_dir), push)
+
+    def around_save_checkpoint(self, save: Callable[[], None]) -> None:
+        if self.elastic_run is not None:
+            with self.__hold_turn():
+                self.elastic_run.saver.save_checkpoint(save)
+        elif find_leader(self.__client) in self.__node.ranks:
+            self.__take_turn(save)
+
+    def __find_leader_to_await(self) -> Leader | None:
+        return follow_leader(self.__client) if self.has_finished_training else None
+
+    def __take_turn(self, call: Callable[[], Any]) -> Any:
+        with self.__hold_turn(), self.leadership.write_on(self.__node.ranks[0]):
+            return call()
+
+    @contextmanager
+    def __hold_turn(self) -> Iterator[None]:
+        before, self.__has_turn = self.__has_turn, True
+        try:
+            yield
+        finally:
+            self.__has_turn = before
+
+    def __run_once(
+        self, leader: Leader, kind: str, directory: Path, call: Callable[[], Any]
+    ) -> Any:
+        name = leader.name_call(kind)
+        turn = leader.stand_by(name, self.__node.ranks)
+        if turn is Turn.DONE:
+            return None
+        if turn is not Turn.LEADS:
+            return self.__stand_in(turn, kind, directory, call)
+        result = self.__take_turn(call)
+        if isinstance(result, Future):  # an upload in the background
+            result.add_done_callback(lambda _: leader.complete_call(name))
+        else:
+            leader.complete_call(name)
+        return result
+
+    def __stand_in(self, turn: Turn, kind: str, directory: Path, call: Callable[[], Any]) -> Any:
+        node, settings = self.__node, self.__client.session.settings
+        siblings = self.__client.features.get(NodeStore)
+        try:
+            siblings.gather(kind, None, settings.lease)
+        except StallTimeout:  # the script calls it on one rank, or the others saw the leader finish
+            if self.is_fsdp_enabled or node.local_rank:
+                return None
+            siblings = NodeStore(HashStore(), node._replace(size=1), settings.lease)
+        step = self.state.global_step
+        with claim_on_node(siblings, directory, step, lambda: False, settings.evict_after) as claim:
+            if claim is None:
+                return None
+            if not node.local_rank:
+                text = "node %d runs %s() for %s, since the leader may not have completed it"
+                _LOG.warning(text, node.number, kind, directory)
+            self.__stands_in = turn
+            try:
+                return self.__take_turn(call)
+            finally:
+                self.__stands_in = None
+
+
+@contextmanager
+def _write_apart(directory: Path) -> Iterator[str]:
+    """Yield a directory whose files then replace those of ``directory``, each at once."""
+    directory.mkdir(parents=True, exist_ok=True)
+    scratch = tempfile.mkdtemp(prefix="_saving-", dir=directory)
+    try:
+        yield scratch
+        for parent, _, names in os.walk(scratch):
+            target = directory / Path(parent).relative_to(scratch)
+            target.mkdir(exist_ok=True)
+            for name in names:
+                Path(parent, name).replace(target / name)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
