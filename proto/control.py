@@ -249,6 +249,12 @@ class MemberReport(NamedTuple):
     extends_lease: bool = False  # it asks the job to wait for silent members that it needs (E9c)
     unreached: tuple[int, ...] = ()  # the silent servers to which it has never been connected
     servers: tuple[int, ...] | None = None  # those to which it connects, unless it is all (C6)
+    blocked: float = (
+        0.0  # seconds for which it has waited in a gather, at a fence or for ``awaits``
+    )
+    awaits: int | None = None  # the rank whose save or upload it stands by for (E11)
+    quiet: float = 0.0  # seconds in which its process has made no progress (E11)
+    still: float = 0.0  # the part of ``quiet`` in which its training thread has not even polled
 
     def validate(self) -> None:
         """Raise ProtocolError if a field is out of range. The codec has checked the types."""
@@ -263,6 +269,9 @@ class MemberReport(NamedTuple):
                 and len(wait.ranks) <= MAX_WAIT_RANKS
             ),
             "stalled": 0 <= self.stalled < math.inf,
+            "blocked": 0 <= self.blocked < math.inf,
+            "quiet": 0 <= self.quiet < math.inf,
+            "still": 0 <= self.still < math.inf,
             "timeout": 0 <= self.timeout <= MAX_TIMEOUT,
             "silent": all(number >= 0 and 0 <= s < math.inf for number, s in silent.items()),
         }

@@ -27,7 +27,6 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.preemption import DONE
 from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.rendezvous import Rendezvous
 from gradsum.scheduler.members.sites import NAMES_HINT, find_name_conflict, list_site_members
@@ -317,7 +316,7 @@ class JobPhases:
         workers = filter(None, (self._members.workers.get(rank) for rank, _ in last))
         if self.is_restarting:
             state, failure = "stopped", RESTARTED
-        elif any(map(_is_interrupted, workers)):
+        elif any(worker.is_interrupted for worker in workers):
             state, failure = "stopped", INTERRUPTED
         elif last and self.job and self.job.plans.shortage.has_expired:  # the script has caught it
             state, failure = "stopped", EXPIRED
@@ -330,8 +329,3 @@ def is_meant(members: Membership, message: Restarting) -> bool:
     """Return whether the sender of a notice has started one of a job's workers."""
     hellos, pids = (worker.hello for worker in members.workers.values()), set(message.pids)
     return any(hello.host == message.host and hello.pid in pids for hello in hellos)
-
-
-def _is_interrupted(worker: Member) -> bool:
-    is_signaled = worker.report.leaves or worker.report.signaled
-    return bool(is_signaled) and not worker.info.get(DONE)

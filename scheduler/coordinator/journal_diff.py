@@ -127,4 +127,5 @@ def _seat(member: Member, *, late: bool) -> Seat:
         member.incarnation,
         member.token,
         member.hello,
+        member.is_drained,
     )

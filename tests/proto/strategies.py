@@ -26,7 +26,7 @@ RANGED = {
     LongestWait: {"seconds": st.floats(0, MAX_TIMEOUT, exclude_min=True)},
     MemberReport: {
         **dict.fromkeys(("paused", "node"), COUNTS),
-        **dict.fromkeys(("stalled", "timeout"), SECONDS),
+        **dict.fromkeys(("stalled", "timeout", "blocked", "quiet", "still"), SECONDS),
         "silent": st.none() | st.dictionaries(COUNTS, SECONDS, max_size=4),
     },
 }
