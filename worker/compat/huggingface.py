@@ -54,6 +54,12 @@ class CheckpointHooks(_Mixin):  # type: ignore[misc]
         self.around_load_best_model(super()._load_best_model)
 
 
+def evaluate_and_save(trainer: Any, ignored_keys: list[str] | None) -> None:
+    """Do what ``trainer.control`` asks for after a step. It must not ask for a log."""
+    finish_step = make_getter("_maybe_log_save_evaluate", library="transformers")(trainer)
+    finish_step(None, None, trainer.model_wrapped, None, trainer.state.epoch, ignored_keys, None)
+
+
 def bind_save_model(output_dir: Any = None, _internal_call: bool = False) -> tuple[Any, bool]:
     """Return the arguments of ``Trainer.save_model``: the directory, and whether Trainer calls."""
     return output_dir, _internal_call

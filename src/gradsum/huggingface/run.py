@@ -16,18 +16,19 @@ from typing import Any, Final
 
 from transformers.trainer_utils import has_length
 
-from gradsum.huggingface import resuming
 from gradsum.huggingface.accumulation import Accumulation, set_temporarily
 from gradsum.huggingface.batches import Batches
 from gradsum.huggingface.logs import JobLogs
 from gradsum.huggingface.phases import Event, Phase, Phases
 from gradsum.huggingface.progress import Progress
 from gradsum.huggingface.saving import Saver
+from gradsum.huggingface.starting import Start
 from gradsum.huggingface.versions import compare_versions
 from gradsum.huggingface.voting import Ballot
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
 from gradsum.worker.compat.fsdp import is_fsdp_module
+from gradsum.worker.compat.huggingface import evaluate_and_save
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
@@ -51,16 +52,21 @@ class Run(ExitStack):
     Attributes:
         workers: The job's full size.
         rounds: The micro-batches of an epoch on each of that many ranks.
+        epochs: The epochs that those need.
+        ignored_keys: The argument ``ignore_keys_for_eval`` of ``train()``.
     """
 
     batches: Batches
     rounds: int
+    epochs: int
+    ignored_keys: list[str] | None
     _state: State
 
-    def __init__(self, client: Client, node: Node, trainer: Any, entry: dict[str, Any]) -> None:
+    def __init__(self, client: Client, node: Node, trainer: Any, start: Start) -> None:
         super().__init__()
-        self._client, self._node, self._trainer, self._entry = client, node, trainer, entry
-        self.workers = resuming.choose_size(client, node, trainer, entry)
+        self._client, self._node, self._trainer, self._start = client, node, trainer, start
+        self.workers = start.workers
+        self.enter_context(start.hide_false_warnings())
         self.progress = Progress(trainer)
         self.saver = Saver(client, node, trainer)
         self.accumulation: Accumulation | None = None
@@ -71,6 +77,7 @@ class Run(ExitStack):
         self._epoch = -1  # of this rank's last step
         self._leader: int | None = None  # as all ranks have agreed
         self._fence: int | None = None  # the last one before this rank's last step
+        self._is_making_up = self._has_stopped = False
         self._until_first_step = self.enter_context(ExitStack())
         self._until_on_save = self.enter_context(ExitStack())
 
@@ -89,6 +96,7 @@ class Run(ExitStack):
     def begin_event(self, event: str, values: dict[str, Any]) -> None:
         """Give the callbacks of an event the values of the whole job."""
         if event == "on_train_begin":
+            self._trainer.state.num_train_epochs = self.epochs
             self._client.features.get(Resumed).position = self._trainer.state.global_step, 0
             self._trainer.attach_replica()
             self._is_sharded = any(map(is_fsdp_module, self._trainer.model.modules()))
@@ -136,20 +144,23 @@ class Run(ExitStack):
         self._reshard()
 
     def _end_epoch(self, control: Any) -> None:
-        if self._epoch < 0:  # the checkpoint was the final one
+        if self._is_making_up:
+            control.should_log = False  # the losses are gone
+        elif self._epoch < 0:  # the checkpoint was the final one
             control.should_log = control.should_evaluate = control.should_save = False
             return
-        if control.should_epoch_stop:
+        elif control.should_epoch_stop:
             self.batches.source.set_epoch(self._epoch + 1)
             if self._epoch + 1 >= self._trainer.state.num_train_epochs:
                 control.should_training_stop = True
+        self.progress.sums["epoch ended"] = self._trainer.state.global_step
+        self.saver.record_boundary()
         self._vote(control)
 
     def _join_job(self) -> None:
         trainer, client, session = self._trainer, self._client, self._client.session
         args, state, data = trainer.args, trainer.state, trainer.train_dataset
-        if state.global_step:
-            resuming.restore_position(trainer, self._entry)
+        self._start.restore()
         self.progress.list_unsent()
         self.progress.layout = {
             "the call of train()": client.turn("Trainer") + 1,
@@ -182,16 +193,41 @@ class Run(ExitStack):
             total = trainer.get_total_train_batch_size(args)
             _LOG.info("each step trains %d samples, as on %d workers", total, self.workers)
         self._state.sync()
+        self._start.announce()
+        if self.progress.due is not None:
+            with set_temporarily(self, "_is_making_up", True):
+                self._make_up(self.progress.due)
         if joins:  # it runs on_epoch_begin alone
             restore = partial(Received(Parts(parts)).restore, Parts(parts), session.rank)
             self._until_first_step.callback(restore, "joined", "the other ranks")
+
+    def _make_up(self, due: list[str]) -> None:
+        """Evaluate, save and stop as the job was about to when it saved its checkpoint."""
+        trainer = self._trainer
+        args, state, control = trainer.args, trainer.state, trainer.control
+        if args.metric_for_best_model is not None:  # early stopping would count that evaluation
+            self._until_first_step.enter_context(set_temporarily(args, "eval_on_start", False))
+        for name in control.state()["args"]:
+            setattr(control, name, name in due)
+        self.saver.record_boundary()
+        self.progress.due = None
+        self._agree_on_leader()
+        self._vote(control)
+        evaluate_and_save(trainer, self.ignored_keys)
+        stops = control.should_epoch_stop or control.should_training_stop
+        if "on_epoch_end" in due and (stops or state.global_step >= state.max_steps):
+            trainer.callback_handler.on_epoch_end(args, state, control)
+            evaluate_and_save(trainer, self.ignored_keys)
+        self.expect_nothing()
+        self._has_stopped = control.should_training_stop
 
     def begin_step(self) -> Any:
         """Let nodes join and leave, and return a micro-batch of the next step, if there is one."""
         trainer, state, source = self._trainer, self._trainer.state, self.batches.source
         self.expect_nothing()
         self._until_first_step.close()
-        if state.global_step >= state.max_steps or source.position[0] >= state.num_train_epochs:
+        is_over = self._has_stopped or state.global_step >= state.max_steps
+        if is_over or source.position[0] >= state.num_train_epochs:
             trainer.control.should_training_stop = True
             return None
         if self._epoch >= 0:

@@ -20,6 +20,7 @@ from gradsum.huggingface.final_model import SavingTrainer
 from gradsum.huggingface.jit_checkpoint import replace_jit_callback
 from gradsum.huggingface.leadership import Leadership
 from gradsum.huggingface.run import Run
+from gradsum.huggingface.starting import Start
 from gradsum.torch import attach
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.features.nodes import Node
@@ -79,17 +80,14 @@ class ElasticTrainer(SavingTrainer):
             refusals.refuse("AdaLoRA, whose importance scores a new node would lack")
         if any(parameter.requires_grad for parameter in self.__frozen):  # since the last call
             self.model_wrapped, self.__replica = self.model, None
-        joins = self.__client.session.outside
-        path = checkpoints.find_checkpoint(
-            self.args.output_dir, resume_from_checkpoint, joins=joins
-        )
-        entry = checkpoints.read_entry(path) if path else None
+        start = Start(self.__client, self.__node, self, resume_from_checkpoint)
         self.has_finished_training = False
-        with Run(self.__client, self.__node, self, entry or {}) as run:
+        with Run(self.__client, self.__node, self, start) as run:
+            run.ignored_keys = args[1] if len(args) > 1 else kwargs.get("ignore_keys_for_eval")
             run.batches = Batches(self.__client, self, super().get_train_dataloader(), run.workers)
             with set_temporarily(self, "elastic_run", run):
                 try:
-                    output = super().train(None if joins else path, *args, **kwargs)
+                    output = super().train(start.path, *args, **kwargs)
                 except Exception as error:
                     run.saver.rescue_state(error)
                     raise
@@ -125,9 +123,9 @@ class ElasticTrainer(SavingTrainer):
         values = super().set_initial_training_values(args, dataloader)
         if self.elastic_run is None:
             return values
-        epochs, _, *sizes, self.elastic_run.rounds, steps = values
-        endless = 2**40
-        return epochs, endless, *sizes, endless * args.gradient_accumulation_steps, steps
+        self.elastic_run.epochs, _, *sizes, self.elastic_run.rounds, steps = values
+        endless = 2**40  # also of epochs, which a node that joins may have yet to learn
+        return endless, endless, *sizes, endless * args.gradient_accumulation_steps, steps
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> Any:
         if self.elastic_run is None:
