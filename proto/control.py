@@ -13,7 +13,14 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.key_lists import KeyListCodec
-from gradsum.proto.limits import MAX_TIMEOUT, MAX_WAIT_NAME, MAX_WAIT_RANKS
+from gradsum.proto.limits import (
+    MAX_LISTED,
+    MAX_LISTED_TEXT,
+    MAX_RANKS,
+    MAX_TIMEOUT,
+    MAX_WAIT_NAME,
+    MAX_WAIT_RANKS,
+)
 from gradsum.proto.plans import (
     AtFence,
     Consume,
@@ -474,6 +481,72 @@ class TableServers(NamedTuple):
     servers: tuple[TableServerReport, ...]
 
 
+class LauncherState(StrEnum):
+    """The values of ``LauncherReport.state``."""
+
+    ACTIVE = "active"  # it runs workers, or will start them again
+    CLOSING = "closing"  # it has received a signal
+    LEFT = "left"  # its workers have left the job or failed, and are not restarted
+    FINISHED = "finished"  # they have run the script to its end
+    STOPPED = "stopped"  # the job was ended on purpose
+
+
+class LauncherReport(NamedTuple):
+    """Tells a listed machine's coordinator that a launcher with ``--failover`` is alive (E13)."""
+
+    launcher: str  # its ID, as in the Hello of its workers
+    host: str
+    job: str
+    command: str  # a hash, since the next script may have the same job name
+    machines: tuple[str, ...]  # its list
+    sizes: tuple[int, int, int] | None  # the job's first, least and most workers, if it knows them
+    workers: int  # its own
+    rank: int | None  # the first rank that it asks for
+    state: str = LauncherState.ACTIVE.value
+    place: int = MAX_LISTED  # in the election; the lowest one hosts
+    hosts: bool = False  # its own coordinator runs the job
+    coordinator: str = ""  # the listed address that it follows
+    has_trained: bool = False  # its workers have been in a running job, so it may have a save
+    is_behind: bool = False  # workers of a job that has ended have yet to exit
+    failures: int = 0  # the restarts that --max-restarts has counted
+
+    def validate(self) -> None:
+        """Raise ProtocolError if a field is out of range. The codec has checked the types."""
+        texts = self.launcher, self.host, self.command, self.state, self.coordinator, *self.machines
+        is_short = len(self.machines) <= MAX_LISTED and max(map(len, texts)) <= MAX_LISTED_TEXT
+        if not (is_short and 0 < self.workers <= MAX_RANKS):
+            raise ProtocolError("received a LauncherReport with a field that is out of range")
+
+
+class JobStage(StrEnum):
+    """The values of ``LauncherReply.stage``."""
+
+    NONE = "none"
+    WAITING = "waiting"  # workers wait for the start
+    RUNNING = "running"
+    SHORT = "short"  # it has begun, and waits below its minimum
+
+
+class LauncherReply(NamedTuple):
+    """The reply to LauncherReport."""
+
+    owner: LauncherReport  # the last one of the launcher on the coordinator's machine
+    stage: str  # of the job at this coordinator
+    rank: int | None  # the first one of the asking launcher, if there is room for it
+    joined: int | None  # the highest restart count of its workers that were in a running job
+    losses: int  # grows when a launcher is lost, leaves, or has a failure of its own
+    awaits_save: bool  # some launcher ``is_behind``
+    is_resuming: bool  # some launcher ``has_trained``
+    sizes: tuple[int, int, int] | None  # of such a launcher with the same command
+    end: str  # "finished" or "stopped" if its command must not be started again, else ""
+
+
+class Moved(NamedTuple):
+    """A standby coordinator's reply to a command: the address of the one that runs the job."""
+
+    address: str
+
+
 class _ControlCodec(KeyListCodec):
     """Also checks the ranges of the fields that decide membership."""
 
@@ -481,6 +554,8 @@ class _ControlCodec(KeyListCodec):
         message = super().build(value)
         if type(message) is Heartbeat:
             message.report.validate()
+        elif type(message) is LauncherReport:
+            message.validate()
         return message
 
 
@@ -532,5 +607,8 @@ CONTROL = _ControlCodec(
         ChooseRoute,
         Probe,
         Probed,
+        LauncherReport,
+        LauncherReply,
+        Moved,
     )
 )

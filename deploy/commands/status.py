@@ -11,9 +11,9 @@ from typing import Any, Final, TypeVar
 from gradsum.deploy.commands.shares import describe_slow_link, format_share_row, list_shares
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import format_count, join_printable
-from gradsum.errors import GradsumError, ProtocolError, UsageError
-from gradsum.proto.address import parse_addresses
-from gradsum.proto.control import Failed, StatusQuery, StatusReply
+from gradsum.errors import GradsumError, ProtocolError, Unreachable, UsageError
+from gradsum.proto.address import parse_address, parse_addresses
+from gradsum.proto.control import Failed, Moved, StatusQuery, StatusReply
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import format_ranges, named
@@ -66,6 +66,11 @@ def query_coordinator(
     error."""
     address, *others = parse_addresses(coordinator, "--coordinator")
     reply = request(address, message, timeout, keys, tuple(others))
+    if isinstance(reply, Moved):  # it stands by, with --failover
+        reply = request(parse_address(reply.address), message, timeout, keys)
+    if isinstance(reply, Moved):
+        text = f"the job's coordinator is moving to {reply.address}"
+        raise Unreachable(text, peer=coordinator, hint="try again in a few seconds")
     if isinstance(reply, Failed):
         error = UsageError if reply.kind == UsageError.__name__ else GradsumError
         raise error(reply.message, hint=reply.hint)

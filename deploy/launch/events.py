@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import selectors
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import IO
@@ -28,7 +28,8 @@ class ChildMonitor:
     """The event loop that handles the output and exits of children, and signals to the launcher.
 
     ``signals`` lists the termination signals received so far. Setting ``ending`` hides the daemons'
-    messages during shutdown; ``verbose`` shows all their output.
+    messages during shutdown; ``verbose`` shows all their output. ``on_tick`` is called at the end
+    of every tick, whichever loop waits.
     """
 
     def __init__(self, console: Console, *, verbose: bool) -> None:
@@ -36,6 +37,7 @@ class ChildMonitor:
         self.signals: list[int] = []
         self._to_forward: list[signal.Signals] = []
         self.ending = False
+        self.on_tick: Callable[[], None] = lambda: None
         self._console = console
         self._verbose = verbose
         self._selector = selectors.DefaultSelector()
@@ -71,6 +73,7 @@ class ChildMonitor:
         ended = reap(self.children)
         for child in ended:
             self.finish(child)
+        self.on_tick()
         return ended
 
     def _forward_signal(self, number: signal.Signals) -> None:

@@ -8,7 +8,6 @@ Rules for failures:
 - The workers of an elastic node (``init_node_group``) are killed as soon as one of them fails, and
   restarted together, which counts as one restart. This does not apply to a worker that fails in
   the node's collective because another one has left on request.
-- While workers save after a failure of the job, none of them is killed for the exit of another.
 - Table servers, relays and the daemons of --serve follow the rules of ``service`` instead.
 - Some children fail only because another one has. The launcher waits ROOT_CAUSE_TIMEOUT seconds for
   the root cause, and reports that.
@@ -90,8 +89,6 @@ class Launcher:
         self._console = console
         self._monitor = ChildMonitor(console, verbose=launch.verbose)
         self._failed: list[Child] = []  # in the order in which the failures were noticed
-        self._exited: list[Child] = []  # whose exit has yet to be handled
-        self._saving_since: float | None = None
         self._restarts = 0
         self._free_restarts = 0  # those that --max-restarts does not count
         self._service = Service(plan, _daemon_environment(launch), folder, self._monitor)
@@ -221,23 +218,10 @@ class Launcher:
 
     def _tick(self) -> None:
         """Poll the child processes, and restart, tolerate or record each one that has failed."""
-        exited = self._exited + self._monitor.tick()
-        is_saving = self._is_saving()
-        self._exited = [child for child in exited if is_saving and not child.daemon]
-        for child in exited:
-            if child.daemon or not is_saving:
-                self._handle_exit(child)
+        for child in self._monitor.tick():
+            self._handle_exit(child)
         self._service.tick()
-        if not is_saving:
-            self._watch_workers(self._monitor.running(daemons=False))
-
-    def _is_saving(self) -> bool:
-        """Return whether workers save after a failure of the job, and still have time for it."""
-        if not (self._monitor.running(daemons=False) and self._node.is_saving()):
-            self._saving_since = None
-            return False
-        self._saving_since = self._saving_since or time.monotonic()
-        return time.monotonic() - self._saving_since < self._launch.stall_timeout
+        self._watch_workers(self._monitor.running(daemons=False))
 
     def _handle_exit(self, child: Child) -> None:
         if self._service.is_replaceable(child):

@@ -5,7 +5,6 @@ Its file system may be full, and it may be removed at any time. Neither fails th
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from contextlib import suppress
@@ -18,7 +17,6 @@ from gradsum.settings.node_files import (
     EVICTED,
     INTACT,
     NOTES_VARIABLE,
-    SAVING,
     TERMINATING,
     WRONG_RESULT,
 )
@@ -111,15 +109,6 @@ class NodeDirectory:
     def has_joined(self) -> bool:
         """Whether the workers that are running have joined an elastic job as a node."""
         return self._has_marker(ELASTIC)
-
-    def is_saving(self) -> bool:
-        """Return whether a worker is saving after a failure of the job."""
-        try:
-            with (self.path / SAVING).open("r+") as file:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            return isinstance(error, BlockingIOError)
-        return False
 
     @property
     def has_wrong_result(self) -> bool:

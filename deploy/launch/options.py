@@ -54,7 +54,6 @@ class Launch:
         None  # with --serve, the settings of this machine's part of the service
     )
     site_settings: Settings | None = None  # if this machine is in a site, those of its relay
-    stall_timeout: float = 1800.0  # for workers to save after a failure of the job
     failover: tuple[Address, ...] = ()  # the machines that may run the coordinator
 
     @property
@@ -122,10 +121,24 @@ def validate_options(args: argparse.Namespace) -> None:
             f"--finished-file {args.finished_file} cannot be created",
             hint="choose a file in a directory that exists and is writable",
         )
-    if args.preload and not args.max_restarts:
+    if args.failover is not None:
+        _validate_failover(args)
+    elif args.preload and not args.max_restarts:
         raise ConfigError(
             "--preload shortens restarts, so it needs --max-restarts", hint="add --max-restarts N"
         )
+
+
+def _validate_failover(args: argparse.Namespace) -> None:
+    if args.standalone:
+        hint = "use --serve instead of --standalone"
+        raise ConfigError("--failover cannot be combined with --standalone", hint=hint)
+    if not args.serve:
+        hint = "add --serve; a separate coordinator outlives the job's machines without --failover"
+        raise ConfigError("--failover needs --serve", hint=hint)
+    if not (args.min_workers or args.join):
+        hint = "add --min-workers N; to restart only at full size, make N the job's size"
+        raise ConfigError("--failover needs an elastic job, with --min-workers", hint=hint)
 
 
 def _require_sizes(workers: int, least: int, most: int) -> None:

@@ -13,7 +13,7 @@ from gradsum.deploy.launch.launcher import Launcher
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.planning import count_listeners
-from gradsum.deploy.launch.serve import plan_service
+from gradsum.deploy.launch.serve import plan_failover, plan_service
 from gradsum.deploy.launch.service import ServicePlan
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
@@ -50,9 +50,12 @@ def run(launch: Launch) -> int:
         daemon=launch.daemon,
         site=launch.site,
     )
+    listing = None
     if launch.servers:
         options = launch.list_sizes(launch.servers)
         plan = replace(plan, coordinator="127.0.0.1:0", coordinator_options=options)
+    elif launch.serve and launch.failover:
+        launch, plan, listing = plan_failover(launch, launch.serve, plan, console.note)
     elif launch.serve:
         launch, plan = plan_service(launch, launch.serve, plan, console.note)
     elif launch.site_settings:
@@ -60,4 +63,8 @@ def run(launch: Launch) -> int:
     require_ports(launch.port_range, count_listeners(plan))
     become_reaper()
     with scratch(PREFIX) as folder:
-        return Launcher(launch, console, folder, plan).run()
+        if listing is None or launch.serve is None:
+            return Launcher(launch, console, folder, plan).run()
+        from gradsum.deploy.launch.failover import FailoverLauncher  # it needs ZeroMQ
+
+        return FailoverLauncher(launch, console, folder, plan, launch.serve, listing).run()

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from gradsum.deploy.launch import addresses, interfaces, network, planning
+from gradsum.deploy.launch.listed_machines import Listing, locate
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.service import ServicePlan, fetch_status
 from gradsum.deploy.launch.worker_environment import master_address
@@ -51,9 +52,40 @@ def plan_service(
         found = found or addresses.look_up(host)
         is_on_node_0 = bool((fetch_status(settings, named) or {}).get("launched"))
     bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
-    selections = network.read_selections(settings, launch.env)
-    env = {**launch.env, **addresses.choose_gloo_interface(bind, launch.env)}
-    launch = replace(launch, env=env, master_addr=master or (found if is_on_node_0 else None))
+    launch = replace(launch, master_addr=master or (found if is_on_node_0 else None))
+    return _plan_members(launch, settings, replace(plan, coordinator=named), bind, note)
+
+
+def plan_failover(
+    launch: Launch, settings: Settings, plan: ServicePlan, note: Callable[[str], None]
+) -> tuple[Launch, ServicePlan, Listing]:
+    """Add servers to ``plan``, and find this machine in the list of ``--failover``."""
+    from gradsum.proto.transport.keys import keys_of
+
+    if settings.table_servers:
+        raise ConfigError(
+            "--failover cannot be combined with table servers, whose tables no restart keeps",
+            hint="remove --table-servers; elastic jobs have no hosted tables",
+        )
+    if not launch.join:
+        launch.list_sizes(1)  # checks them
+    rank = None if launch.join else launch.layout.launcher
+    listing = locate(launch.failover, addresses.read_bind(settings), rank)
+    addresses.require_protection(settings, listing.bind)
+    if listing.own:
+        keys_of(settings, "coordinator")
+    plan = replace(plan, coordinator=str(listing.machines[0]))
+    # Machines that were started separately must be able to begin the job together.
+    return *_plan_members(replace(launch, run=""), settings, plan, listing.bind, note), listing
+
+
+def _plan_members(
+    launch: Launch, settings: Settings, plan: ServicePlan, bind: str, note: Callable[[str], None]
+) -> tuple[Launch, ServicePlan]:
+    layout, selections = launch.layout, network.read_selections(settings, launch.env)
+    launch = replace(
+        launch, env={**launch.env, **addresses.choose_gloo_interface(bind, launch.env)}
+    )
     is_whole_job = layout.launchers == 1 and bool(plan.coordinator_options)
     is_local = is_loopback(bind) or (is_whole_job and not launch.min_workers)
     if launch.site and is_whole_job and not launch.min_workers:
@@ -64,8 +96,7 @@ def plan_service(
         for line in choice.describe():
             note(line)
     workers = layout.workers * layout.host_launchers
-    plan = planning.plan_machine(plan, workers, choice.addresses)
-    return launch, replace(plan, coordinator=named)
+    return launch, planning.plan_machine(plan, workers, choice.addresses)
 
 
 def _choose_addresses(

@@ -156,6 +156,15 @@ class Service:
                 words += ["--shards", str(plan.relays), "--shard", str(i)]
             self._start(label, name, *words, GRADSUM_LAUNCHER=launcher)  # so it may stand by
 
+    def kill_members(self) -> list[Child]:
+        """Kill and return all daemons but the coordinator, since their job is gone."""
+        members = [c for c in self._monitor.running(daemons=True) if c.label != COORDINATOR]
+        for child in members:
+            os.kill(child.process.pid, signal.SIGKILL)
+        self._finished_relays.clear()
+        self._restarts = Counter({COORDINATOR: self._restarts[COORDINATOR]})
+        return members
+
     def _start(self, label: str, name: str, *words: str, **variables: str) -> None:
         is_quiet = not self.plan.verbose and "GRADSUM_LOG_LEVEL" not in self._env
         command = (*self.plan.daemon, *words, *(("--log-level", "WARNING") if is_quiet else ()))
@@ -226,7 +235,7 @@ class Service:
             pid = child.process.pid
             if has_signal(pid, "ShdPnd", signal.SIGTERM):
                 if now - self._signaled.setdefault(pid, now) >= SIGNAL_SPREAD:
-                    self._release(pid)
+                    self.release(pid)
 
     def announce_stop(self) -> None:
         """Send a shared coordinator SIGTERM, which it holds while it has its job saved."""
@@ -240,9 +249,10 @@ class Service:
         running = self._monitor.running(daemons=True)
         members = [child for child in running if self.plan.is_shared and child.label != COORDINATOR]
         for child in members or running:
-            self._release(child.process.pid)
+            self.release(child.process.pid)
 
-    def _release(self, pid: int) -> None:
+    def release(self, pid: int) -> None:
+        """Let SIGTERM reach a daemon."""
         if pid not in self._released:
             self._released.add(pid)
             release_sigterm(pid)

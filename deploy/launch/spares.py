@@ -150,6 +150,8 @@ class Spare:
         """Turn the spare into a worker with these variables. Returns None if there is no spare."""
         if (pid := self.find_pid()) is None or self._channel is None or not _is_running(pid):
             return None
+        if self._env.keys() - env.keys():  # a spare cannot unset variables
+            return None
         changed = json.dumps({k: v for k, v in env.items() if self._env.get(k) != v}).encode()
         (out, its_out), (err, its_err) = os.pipe(), os.pipe()
         process = _AdoptedProcess(pid, os.fdopen(out, "rb"), os.fdopen(err, "rb"))

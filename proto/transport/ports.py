@@ -23,6 +23,16 @@ def free_port(host: str = "127.0.0.1") -> int:
         return int(probe.getsockname()[1])
 
 
+def can_listen(host: str, port: int) -> bool:
+    """Return whether a daemon could listen on an address now."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind((host, port))
+        return True
+    return False
+
+
 def find_lasting_port() -> int:
     """Return a free TCP port that the kernel will not give to another socket meanwhile.
 

@@ -18,7 +18,10 @@ from gradsum.proto.control import (
     Dump,
     Heartbeat,
     Hello,
+    JobStage,
+    LauncherReport,
     Leave,
+    Moved,
     Probed,
     Pulse,
     Refusal,
@@ -33,6 +36,7 @@ from gradsum.proto.control import (
 from gradsum.proto.plans import FetchPlan, PlanAck, Replan
 from gradsum.scheduler.changes.layout_check import LayoutCheck
 from gradsum.scheduler.coordinator.departures import Departures
+from gradsum.scheduler.coordinator.failover import FailoverRendezvous, LauncherDirectory
 from gradsum.scheduler.coordinator.failure_detector import FailureDetector
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
@@ -67,14 +71,22 @@ from gradsum.scheduler.members.spare_servers import explain_eviction
 DUMP_INTERVAL: Final = 5.0
 """Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""
 
+_FREQUENT: Final = (Heartbeat, Pulse, LauncherReport)
+_NO_FAILOVER: Final = Refusal(
+    "it was started without --failover", "pass the same --failover to all launchers of the job"
+)
+
 
 class CoordinatorCore:
     """The state machine of a coordinator that runs one job at a time.
 
-    ``coordinator`` is its ID (E9), and ``make_token`` returns 16 unguessable bytes.
+    ``coordinator`` is its ID (E9), and ``make_token`` returns 16 unguessable bytes. ``owner`` is
+    the ID of the launcher for which it stands by, with ``--failover`` (E13).
     """
 
-    def __init__(self, config: Config, coordinator: str, make_token: Callable[[], bytes]) -> None:
+    def __init__(
+        self, config: Config, coordinator: str, make_token: Callable[[], bytes], owner: str = ""
+    ) -> None:
         self._config = config
         self._id = coordinator
         self.members = members = Membership(
@@ -82,6 +94,10 @@ class CoordinatorCore:
         )
         self._outbox = outbox = Outbox(members)
         self._rendezvous = Rendezvous(config, coordinator, members, outbox)
+        self._launchers: LauncherDirectory | None = None
+        if owner:
+            self._rendezvous = FailoverRendezvous(config, coordinator, members, outbox, owner)
+            self._launchers = self._rendezvous.launchers
         self._phases = JobPhases(config, coordinator, members, outbox, self._rendezvous)
         self._resync = Resync(coordinator, members, outbox, self._phases)
         self._departures = Departures(config, members, outbox, self._phases)
@@ -181,7 +197,7 @@ class CoordinatorCore:
             case ConnectionsRefused(connections):
                 self._turned_away = connections
         # heartbeats are frequent and do not change journaled member state
-        beat = isinstance(event, Received) and isinstance(event.message, Heartbeat | Pulse)
+        beat = isinstance(event, Received) and isinstance(event.message, _FREQUENT)
         if not beat or len(self.members.workers) <= SMALL_JOB_WORKERS:
             self._phases.advance(now)
             if self._phases.all_workers_gone:
@@ -222,6 +238,10 @@ class CoordinatorCore:
             self._on_hello(peer, message)
         elif isinstance(message, Pulse):
             self._detector.record_probe_reply(peer, message, self._now)
+        elif isinstance(message, LauncherReport):
+            self._on_launcher_report(peer, message)
+        elif isinstance(message, StatusQuery | StopJob | Replan) and (host := self._find_host()):
+            self._outbox.peer(peer, Moved(host))
         elif isinstance(message, StatusQuery):
             self._outbox.peer(peer, StatusReply(message.req, self.status()))
         elif isinstance(message, Replan):
@@ -236,6 +256,27 @@ class CoordinatorCore:
             self._detector.record_message(member, self._now)
             member.proven = True
             self._dispatch(member, message)
+
+    def _on_launcher_report(self, peer: bytes, report: LauncherReport) -> None:
+        if (launchers := self._launchers) is None:
+            self._outbox.peer(peer, _NO_FAILOVER)
+            return
+        launchers.record(report, self._now)
+        if launchers.is_standby and self.phase is not JobPhase.IDLE:
+            self._stop("--failover, since another machine takes over")
+        if (reply := launchers.answer(report, self._find_stage())) is not None:
+            self._outbox.peer(peer, reply)
+
+    def _find_stage(self) -> JobStage:
+        if self.job is not None and self.phase is JobPhase.RUNNING:
+            return JobStage.SHORT if self.job.plans.shortage.is_open else JobStage.RUNNING
+        is_waiting = self.phase in (JobPhase.WAITING, JobPhase.PLANNING)
+        return JobStage.WAITING if is_waiting else JobStage.NONE
+
+    def _find_host(self) -> str:
+        """Return the address of the coordinator for which this one stands by, or ""."""
+        owner = self._launchers and self._launchers.owner
+        return owner.coordinator if owner and not owner.hosts else ""
 
     def _dispatch(self, member: Member, message: Any) -> None:
         handler, job = self._handlers.get(type(message)), self._phases.job
@@ -310,7 +351,11 @@ class CoordinatorCore:
 
     def _finish(self, *, failed: bool) -> None:
         self._layout_check.finish(failed=failed)
+        if self._launchers is not None:
+            self._launchers.record_job()
         self._phases.finish(failed=failed)
+        if self._launchers is not None:  # it decides which launchers may start the job again
+            self.members.over = {}
         self._retry_deferred()
 
     def _retry_deferred(self) -> None:

@@ -30,7 +30,7 @@ import zmq
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.log import RateLimited
 from gradsum.proto.address import is_loopback
-from gradsum.proto.control import CONTROL, Dump, HeartbeatReply, StatusReply
+from gradsum.proto.control import CONTROL, Dump, HeartbeatReply, LauncherReport, StatusReply
 from gradsum.proto.http.server import open_for
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
@@ -73,7 +73,7 @@ from gradsum.scheduler.members.events import (
     Tick,
 )
 from gradsum.scheduler.members.job_settings import Config, config_of
-from gradsum.scheduler.members.member import ROLES
+from gradsum.scheduler.members.member import ROLES, WORKER
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.settings.table import Settings
@@ -108,6 +108,7 @@ def run(
     jobs: int = 0,
     shares: Sequence[tuple[str, float]] = (),
     outlives_job: bool = False,
+    stands_by: bool = False,
 ) -> int:
     """Run the coordinator until it receives a signal.
 
@@ -126,6 +127,7 @@ def run(
         jobs: Maximum concurrent jobs, or 0 for a single-job coordinator.
         shares: Bandwidth weights by job name pattern.
         outlives_job: On SIGTERM, wait for the end of a running job.
+        stands_by: Run a job only while the launcher that has started this process says so.
 
     Returns:
         The exit code: 0, 1 for a failed or interrupted job, or 130 for SIGINT.
@@ -160,7 +162,7 @@ def run(
         _LOG.warning("%s", shortage)
     with contextlib.ExitStack() as sockets:
         daemon = CoordinatorDaemon(
-            sockets, settings, host, port, config, once, tune_file, file, service
+            sockets, settings, host, port, config, once, tune_file, file, service, stands_by
         )
         return _run_loop(lambda: daemon.serve(port_file, outlives_job))
 
@@ -222,6 +224,7 @@ class CoordinatorDaemon:
         tune_file: TuneFile | None,
         journal: JournalFile | None,
         service: ServiceCore | None = None,
+        stands_by: bool = False,
     ) -> None:
         """Set up the coordinator's state machine and bind its sockets.
 
@@ -261,7 +264,8 @@ class CoordinatorDaemon:
         self._tune_file = tune_file
         self._journal = journal
         self._limits = None if service is None else ConnectionLimits()
-        self._core = service or self._one_job(config, journal)
+        owner = (settings.launcher or "") if stands_by else ""
+        self._core = service or self._one_job(config, journal, owner)
         self._step = self._core.step
         if journal is not None and isinstance(self._core, CoordinatorCore):
             holder = f"pid {os.getpid()} on {socket.gethostname()}, listening on {self._address}"
@@ -281,9 +285,11 @@ class CoordinatorDaemon:
         self._exit_code: asyncio.Future[int] | None = None
 
     @staticmethod
-    def _one_job(config: Config, journal: JournalFile | None) -> CoordinatorCore | ServiceCore:
+    def _one_job(
+        config: Config, journal: JournalFile | None, owner: str
+    ) -> CoordinatorCore | ServiceCore:
         name = read_coordinator_id(journal) or secrets.token_hex(8)
-        return CoordinatorCore(config, name, lambda: secrets.token_bytes(16))
+        return CoordinatorCore(config, name, lambda: secrets.token_bytes(16), owner)
 
     def _announce(self, port_file: Path | None) -> None:
         """Publish the listening address on stdout and in the port file."""
@@ -394,6 +400,8 @@ class CoordinatorDaemon:
             if self._authenticator is not None:
                 role = str(frames[1].get("User-Id"))
                 require_role(role, message, several=limits is not None)
+                if isinstance(message, LauncherReport) and role != WORKER:
+                    raise ProtocolError(f"LauncherReport requires the worker key, not the {role}'s")
             self._events.append(Received(peer, message))
         except ProtocolError as error:
             self._log_junk(peer, error.message)

@@ -19,6 +19,7 @@ from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.rollout import Rollout, first_plan
 from gradsum.scheduler.changes.share_controller import START, ShareController
+from gradsum.scheduler.coordinator.failover import FailoverRendezvous
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.members.durable_state import DurableState
 from gradsum.scheduler.members.events import JobOutcome, JobOver
@@ -210,8 +211,11 @@ class JobPhases:
             self.job.plans.adopt(plan)
             return
         if missing := set(range(self._config.workers)) - dict(plan.members).keys():
+            rendezvous, absence = self._rendezvous, "did not come within start_timeout"
+            if isinstance(rendezvous, FailoverRendezvous) and rendezvous.launchers.is_resuming:
+                absence = "was lost"
             text = f"job {plan.job!r} starts without worker rank {format_ranges(missing)}, which "
-            text += "did not come within start_timeout and can join later"
+            text += f"{absence} and can join later"
             text += "; size() is smaller until then, and data that is split by rank() has gaps"
             if 0 in missing:
                 text += "; until then, code for rank 0 does not run: use gradsum.is_leader()"

@@ -18,6 +18,7 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.proto.control import (
     Heartbeat,
     Hello,
+    LauncherReport,
     Leave,
     Pulse,
     Refusal,
@@ -151,6 +152,10 @@ class ServiceCore:
         match message:
             case StatusQuery() | StopJob() | Replan():
                 yield from self._on_command(peer, message, now)
+                return
+            case LauncherReport():
+                text = "it is a service of several jobs"
+                yield Send(peer, Refusal(text, "remove --failover, or list other addresses"))
                 return
             case Restarting():
                 hosted = next((s for s in self.active if is_meant(s.core.members, message)), None)

@@ -283,6 +283,11 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--port-file", type=typed, metavar="FILE", help="write the address to FILE as HOST:PORT"
     )
+    parser.add_argument(
+        "--stand-by",
+        action="store_true",
+        help="set by gradsum launch --failover: run the job only if this machine is elected",
+    )
     add_settings(parser, (*TUNING, *DAEMON, *STALLS, *MONITORING))
 
 
@@ -394,6 +399,12 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         "--serve",
         action="store_true",
         help="start servers on this machine and, on node 0, the coordinator at --coordinator",
+    )
+    add(
+        "--failover",
+        metavar="HOSTS",
+        help="with --serve: comma-separated machines, as HOST or HOST:PORT, of which the first "
+        "living one runs the coordinator; the job restarts by itself when that one is lost",
     )
     add(
         "--nproc-per-node",

@@ -159,6 +159,7 @@ def _coordinator(args: argparse.Namespace) -> int:
         args.jobs,
         tuple(args.share or ()),
         args.outlive_job,
+        args.stand_by,
     )
 
 
@@ -246,6 +247,7 @@ def _torchrun(args: argparse.Namespace) -> int:
 
 def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.command import resolve
+    from gradsum.deploy.launch.listed_machines import parse_list
     from gradsum.deploy.launch.options import Launch, validate_options
     from gradsum.deploy.launch.run import run
     from gradsum.deploy.launch.worker_environment import choose_run_id, layout, without_ranks
@@ -260,7 +262,8 @@ def _launch(args: argparse.Namespace) -> int:
         )
     settings = load(vars(args), without_ranks(os.environ))
     _start_log(settings, "[launch]", *_list_unused_flags(args, settings))
-    if args.join:
+    failover = () if args.failover is None else parse_list(args.failover, settings.coordinator)
+    if args.join and not failover:
         settings.require("coordinator")
     _require_directories(settings)
     return run(
@@ -293,7 +296,7 @@ def _launch(args: argparse.Namespace) -> int:
             leave_exit_code=args.leave_exit_code,
             finished_file=args.finished_file,
             serve=settings if args.serve else None,
-            stall_timeout=settings.stall_timeout,
+            failover=failover,
         )
     )
 

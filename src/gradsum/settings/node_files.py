@@ -12,7 +12,6 @@ STORE: Final = "store"  # where the node's process group meets
 ELASTIC: Final = "elastic"  # the workers are a node of an elastic job
 EVICTED: Final = "evicted"  # the job continues without them
 INTACT: Final = "intact"  # a named pipe, which the launcher closes when a worker has failed
-SAVING: Final = "saving"  # workers hold a shared lock on it while they save after a failure
 TERMINATING: Final = "terminating"  # the grace period, written before the launcher sends SIGTERM
 WRONG_RESULT: Final = "wrong-result"  # a worker has had a StrictError, which no restart may hide
 

@@ -32,11 +32,22 @@ def preload(words):
         importlib.import_module("trl.trainer.sft_trainer")
 
 
+def enter_namespaces(pid):
+    """Move to the emulated machine of a process, if it is on one."""
+    for kind in "net", "uts":
+        path = f"/proc/{pid}/ns/{kind}"
+        if os.readlink(path) != os.readlink(f"/proc/self/ns/{kind}"):
+            with open(path, "rb") as file:
+                assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
+
+
 def become(ask, files, parent):
     """Turn this fork into the process that the script would have had."""
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
+    if "WARM_NAMESPACES" in ask["env"]:
+        enter_namespaces(ask["pid"])
     if ask["words"][:2] != ["-m", "torch.distributed.run"]:
         del ask["env"]["WARM_SOCKET"]  # what it starts itself is its own
     return process.become(ask, files)

@@ -40,6 +40,7 @@ def hand_over(words):
     server.connect(os.environ["WARM_SOCKET"])
     ignored = [n for n in (1, 2, 15) if signal.getsignal(n) is signal.SIG_IGN]
     ask = {"words": words, "folder": os.getcwd(), "env": dict(os.environ), "ignored": ignored}
+    ask["pid"] = os.getpid()
     data = json.dumps(ask).encode()
     socket.send_fds(server, [len(data).to_bytes(8, "big")], [0, 1, 2])
     server.sendall(data)

@@ -1,0 +1,99 @@
+"""The list of ``--failover``: its addresses, and which of them are this launcher's."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from gradsum.deploy.launch import addresses
+from gradsum.errors import ConfigError
+from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, is_unspecified, parse_address
+from gradsum.proto.limits import MAX_LISTED, MAX_LISTED_TEXT
+
+_EXAMPLE: Final = "for example --failover 10.0.0.1,10.0.0.2,10.0.0.3:7701"
+
+
+def parse_list(text: str, coordinator: str | None) -> tuple[Address, ...]:
+    """Parse ``HOST[:PORT],...``, with ``coordinator`` in front unless its host is listed.
+
+    Raises:
+        ConfigError: If the list is malformed or too long, or ``coordinator`` is a list too.
+    """
+    if coordinator and "," in coordinator:
+        raise ConfigError(
+            "--failover cannot be combined with a list in --coordinator, which names the "
+            "addresses of one coordinator",
+            hint="remove --coordinator, and list the machines in --failover",
+        )
+    first = parse_address(coordinator, "--coordinator") if coordinator else None
+    port = DEFAULT_PORT if first is None else first.port
+    listed = [_parse_entry(entry.strip(), port) for entry in text.split(",", MAX_LISTED)]
+    if first is not None and first not in listed:
+        listed.insert(0, first)
+    if len(listed) > MAX_LISTED:
+        raise ConfigError(
+            f"--failover lists more than {MAX_LISTED} machines",
+            hint="list a few; the job's other machines need not be listed",
+        )
+    for address in listed:
+        if not address.port or is_unspecified(address.host) or len(str(address)) > MAX_LISTED_TEXT:
+            text = f"--failover {str(address)[:80]!r} is no address that other machines can reach"
+            raise ConfigError(text, hint=_EXAMPLE)
+    return tuple(dict.fromkeys(listed))
+
+
+def _parse_entry(entry: str, port: int) -> Address:
+    if not entry:
+        raise ConfigError("--failover has an empty entry", hint=_EXAMPLE)
+    with suppress(ValueError):
+        return Address(str(ipaddress.IPv6Address(entry.removeprefix("[").removesuffix("]"))), port)
+    return parse_address(entry if ":" in entry else f"{entry}:{port}", "--failover")
+
+
+class Listing(NamedTuple):
+    """The list as one machine sees it.
+
+    Attributes:
+        machines: The addresses at which it reaches the listed machines.
+        own: The indices at which its launcher may listen, the best first.
+        bind: Its own address on the route to the others.
+    """
+
+    machines: tuple[Address, ...]
+    own: tuple[int, ...]
+    bind: str
+
+
+def locate(listed: Sequence[Address], bind: str | None, node_rank: int | None) -> Listing:
+    """Find this machine in the list. ``bind`` is the user's choice, and --join has no rank."""
+    machines, found = list(listed), [addresses.look_up(host) for host, _ in listed]
+    for index, address in enumerate(found):
+        if address and is_loopback(address) and not is_loopback(listed[index].host):
+            peer = next((f for f in found if f and not is_loopback(f)), addresses.ANY_REMOTE)
+            found[index] = outer = bind or addresses.leave_loopback(address, peer)
+            machines[index] = Address(outer, listed[index].port)
+    own = {index: address for index, address in enumerate(found) if address is not None}
+    own = {index: address for index, address in own.items() if addresses.is_own(address)}
+    chosen = choose_own(own, bind and addresses.look_up(bind), node_rank)
+    routes = map(addresses.find_source, filter(None, (*(own[i] for i in chosen), *found)))
+    source = bind or next(filter(None, routes), None) or addresses.find_source(addresses.ANY_REMOTE)
+    return Listing(tuple(machines), chosen, source or addresses.LOOPBACK)
+
+
+def choose_own(own: dict[int, str], bind: str | None, node_rank: int | None) -> tuple[int, ...]:
+    """Return the entries that a launcher may take, given the IP addresses of its machine's.
+
+    Launchers that share a machine are told apart by ``bind``, and else by their rank. Those without
+    either take an entry whose port is free.
+    """
+    if bind in own.values():
+        own = {index: address for index, address in own.items() if address == bind}
+    elif bind is not None:
+        own = {index: address for index, address in own.items() if not is_loopback(address)}
+    indices = tuple(own)
+    if len(indices) > 1 and node_rank is not None:
+        is_in_order = indices == tuple(range(len(indices)))  # else other machines come between
+        return indices[node_rank : node_rank + 1] if is_in_order else indices
+    return indices

@@ -1,0 +1,87 @@
+"""A launcher's connections to the coordinators of all machines of ``--failover``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import zmq
+
+from gradsum.errors import ProtocolError
+from gradsum.proto.address import Address
+from gradsum.proto.control import CONTROL, LauncherReport, Refusal
+from gradsum.proto.transport.dealer import Dealer
+from gradsum.proto.transport.key_check import KeyCheck
+from gradsum.proto.transport.keys import Keys
+from gradsum.proto.transport.name_lookup import NameLookup
+from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
+
+
+class StandbyLinks:
+    """Sends reports and receives replies without blocking.
+
+    A connection is replaced after ``patience`` silent seconds, so that a machine that returns is
+    found without TCP's backoff, and gets no old reports.
+    """
+
+    def __init__(self, addresses: Sequence[Address], keys: Keys | None, patience: float) -> None:
+        self._addresses, self._keys, self._patience = addresses, keys, patience
+        self._context, self._names = new_context(), NameLookup()
+        self._links: dict[int, tuple[Dealer, KeyCheck]] = {}
+        self._due: dict[int, float] = {}
+
+    def send(self, report: LauncherReport, now: float) -> None:
+        """Send a report to every machine."""
+        data = CONTROL.encode(report)
+        for index in range(len(self._addresses)):
+            if index not in self._links or now >= self._due[index]:
+                self._connect(index)
+                self._due[index] = now + self._patience
+            dealer, _ = self._links[index]
+            dealer.follow(silent=False)
+            with suppress(zmq.Again):  # its name is not resolved yet
+                dealer.socket.send(data, NOW)
+
+    def receive(self, now: float, *, explains: bool) -> Iterator[tuple[int, Any]]:
+        """Yield the messages that have arrived, each with its machine's index.
+
+        A machine that refuses the keys yields a Refusal. With ``explains``, this may block to find
+        out why a handshake has failed.
+        """
+        for index, (dealer, check) in self._links.items():
+            check.update(probe=explains)
+            if check.refusal is not None:
+                yield index, Refusal(*check.refusal)
+            while dealer.socket.poll(0):
+                self._due[index] = now + self._patience
+                with suppress(ProtocolError):
+                    yield index, CONTROL.decode(dealer.socket.recv())
+
+    def _connect(self, index: int) -> None:
+        self._disconnect(index)
+        address, check = self._addresses[index], KeyCheck(self._keys, "worker")
+        self._names.look_up(address.host)
+        dealer = Dealer(
+            self._context,
+            [address],
+            self._names,
+            max_message=CONTROL_LIMIT,
+            heartbeat=0.0,
+            keys=self._keys,
+            prepare=check.watch,
+        )
+        self._links[index] = dealer, check
+
+    def _disconnect(self, index: int) -> None:
+        if index in self._links:
+            dealer, check = self._links.pop(index)
+            check.close()
+            dealer.socket.close(0)
+
+    def close(self) -> None:
+        """Close all connections."""
+        for index in list(self._links):
+            self._disconnect(index)
+        self._names.close()
+        self._context.term()

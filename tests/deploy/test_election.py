@@ -1,0 +1,168 @@
+"""The election of ``--failover``, and the list from which it chooses."""
+
+import random
+from itertools import count
+
+import pytest
+
+from gradsum.cli import entry_point
+from gradsum.deploy.launch.election import Election
+from gradsum.deploy.launch.listed_machines import choose_own, parse_list
+from gradsum.proto.control import LauncherReply, LauncherReport
+
+LEASE, SUSPECT, TICK = 4.0, 1.0, 0.5
+
+
+class Cluster:
+    """Listed machines, of which those on one side hear each other. A majority runs a job."""
+
+    def __init__(self, size, rng):
+        self.size, self.now, self._rng, self._names = size, 0.0, rng, count()
+        self.elections, self.names, self.sides, self.running = {}, {}, [0] * size, set()
+
+    def boot(self, place):
+        self.names[place] = name = f"launcher {next(self._names)}"
+        self.elections[place] = Election(name, self.size, LEASE, SUSPECT, self.now)
+        self.running.discard(place)
+
+    def lose(self, place):
+        self.elections.pop(place, None)
+        self.running.discard(place)
+
+    def reply(self, place, stage=None):
+        owner = LauncherReport(self.names[place], "", "", "", (), (3, 2, 0), 1, place)
+        owner = owner._replace(place=place, hosts=self.elections[place].hosts)
+        stage = stage or ("running" if place in self.running else "waiting")
+        return LauncherReply(owner, stage, 0, None, 0, False, False, None, "")
+
+    def list_followers(self, place):
+        return [
+            other
+            for other, election in self.elections.items()
+            if election.host and election.host.reply.owner.launcher == self.names[place]
+            if self.sides[other] == self.sides[place]
+        ]
+
+    def run(self, seconds):
+        for _ in range(int(seconds / TICK)):
+            self.now += TICK
+            for place, election in self._rng.sample([*self.elections.items()], len(self.elections)):
+                for other in self.elections:
+                    if self.sides[other] == self.sides[place]:
+                        election.record(other, self.reply(other), self.now)
+                election.decide(self.now, is_able=True)
+                assert election.hosts or place not in self.running, "a job that runs has yielded"
+                has_majority = 2 * len(self.list_followers(place)) > self.size
+                self.running.discard(place)
+                self.running |= {place} if election.hosts and has_majority else set()
+
+    @property
+    def hosts(self):
+        return [place for place, election in sorted(self.elections.items()) if election.hosts]
+
+
+def start_cluster(size, seed=0):
+    cluster = Cluster(size, random.Random(seed))
+    for place in range(size):
+        cluster.boot(place)
+    cluster.run(4 * TICK)
+    return cluster
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_after_any_losses_and_partitions_all_follow_one_host_for_good(seed):
+    rng = random.Random(seed)
+    for _ in range(25):
+        cluster = start_cluster(size := rng.randint(1, 5), seed)
+        for _ in range(8):
+            place = rng.randrange(size)
+            rng.choice((cluster.boot, cluster.lose))(place)
+            cluster.sides = [rng.random() < 0.2 for _ in range(size)]
+            cluster.run(rng.choice((0.5, 2, 6)))
+        cluster.sides = [0] * size
+        cluster.boot(rng.randrange(size))
+        cluster.run(2 * LEASE + 4 * TICK)
+        (host,) = cluster.hosts
+        assert len(cluster.list_followers(host)) == len(cluster.elections)
+        cluster.run(2 * LEASE)
+        assert cluster.hosts == [host]
+
+
+def test_the_first_living_machine_takes_over_after_the_lease_and_keeps_its_job():
+    cluster = start_cluster(3)
+    assert cluster.hosts == [0]
+    cluster.sides[0] = 1
+    cluster.run(LEASE)
+    assert cluster.hosts == [0]
+    cluster.run(4 * TICK)
+    assert (cluster.hosts, cluster.running) == ([0, 1], {1})
+    cluster.sides[0] = 0
+    cluster.run(2 * TICK)
+    assert cluster.hosts == [1] and len(cluster.list_followers(1)) == 3
+
+
+def test_a_job_below_its_minimum_yields_even_to_one_that_has_not_started():
+    cluster = start_cluster(2)
+    election = cluster.elections[0]
+    rival = cluster.reply(1, "waiting")
+    election.record(0, cluster.reply(0, "short"), cluster.now)
+    election.record(1, rival._replace(owner=rival.owner._replace(hosts=True)), cluster.now)
+    election.decide(cluster.now, is_able=True)
+    assert not election.hosts and election.host.number == 1
+
+
+def test_a_pause_of_the_launcher_loses_no_machine():
+    cluster = start_cluster(2)
+    cluster.elections[1].decide(cluster.now + 10 * LEASE, is_able=True)
+    assert cluster.elections[1].host.number == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "coordinator", "listed"),
+    [
+        ("a, b:7701,::1,[::2],[::3]:5,a", None, "a:7700 b:7701 [::1]:7700 [::2]:7700 [::3]:5"),
+        ("a,b", "b:9", "a:9 b:9"),
+        ("b,c:1", "a:9", "a:9 b:9 c:1"),
+    ],
+)
+def test_entries_get_the_port_of_the_coordinator_which_is_listed_too(text, coordinator, listed):
+    assert " ".join(map(str, parse_list(text, coordinator))) == listed
+
+
+@pytest.mark.parametrize(
+    ("own", "bind", "rank", "chosen"),
+    [
+        ({1: "10.0.0.2"}, None, 0, (1,)),
+        ({1: "10.0.0.2"}, "10.1.0.2", 0, (1,)),
+        ({0: "127.0.0.1", 1: "127.0.0.2"}, "127.0.0.2", 0, (1,)),
+        ({0: "127.0.0.1", 1: "127.0.0.2"}, "127.0.0.9", 0, ()),
+        ({0: "127.0.0.1", 1: "127.0.0.1"}, "127.0.0.1", 1, (1,)),
+        ({0: "127.0.0.1", 1: "127.0.0.2"}, None, 2, ()),
+        ({0: "127.0.0.1", 1: "127.0.0.2"}, None, None, (0, 1)),
+    ],
+)
+def test_launchers_of_one_machine_take_different_entries(own, bind, rank, chosen):
+    assert choose_own(own, bind, rank) == chosen
+
+
+ELASTIC = "--serve --min-workers 1"
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        ("--failover 127.0.0.1 --min-workers 1", "--failover needs --serve"),
+        ("--failover 127.0.0.1 --standalone", "cannot be combined with --standalone"),
+        ("--failover 127.0.0.1 --serve", "with --min-workers"),
+        ("--failover 127.0.0.1 --serve --min-workers 2", "--min-workers 2 exceeds"),
+        (f"--failover 127.0.0.1 {ELASTIC} --table-servers 1", "with table servers"),
+        (f"--failover 127.0.0.1 {ELASTIC} --coordinator [::1]:1,[::1]:2", "list in --coordinator"),
+        (f"--failover 127.0.0.1,,127.0.0.2 {ELASTIC}", "empty entry"),
+        (f"--failover 127.0.0.1:0 {ELASTIC}", "no address that other machines can reach"),
+        (f"--failover 127.0.0.1:x {ELASTIC}", "is not HOST:PORT"),
+        (f"--failover {'127.0.0.1,' * 16}127.0.0.1 {ELASTIC}", "more than 16 machines"),
+    ],
+)
+def test_what_cannot_be_combined_is_refused_by_name(words, named, capsys):
+    assert entry_point.main(["launch", *words.split(), "--", "true"]) == 2
+    assert named in capsys.readouterr().err

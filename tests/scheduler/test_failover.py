@@ -1,0 +1,172 @@
+"""A coordinator of ``--failover`` waits for the machines that have survived, and for no other."""
+
+import random
+import secrets
+
+import pytest
+
+from gradsum.errors import ProtocolError
+from gradsum.proto.control import (
+    CONTROL,
+    Hello,
+    LauncherReply,
+    LauncherReport,
+    Moved,
+    Refusal,
+    StatusQuery,
+    Waiting,
+)
+from gradsum.proto.limits import PROTOCOL
+from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.members.events import Received, Send
+from gradsum.scheduler.members.job_settings import Config
+
+LEASE = 4.0
+
+
+class Host:
+    """The coordinator of launcher "b", in a job of three nodes with room for four."""
+
+    def __init__(self, least=2, owner="b"):
+        config = Config(6, 1, min_workers=least, max_workers=8, lease=LEASE)
+        self.core = CoordinatorCore(config, "id", lambda: secrets.token_bytes(16), owner)
+        self.now, self.reports, self.replies = 100.0, {}, {}
+
+    def send(self, peer, message):
+        actions = self.core.step(Received(peer.encode(), message), self.now)
+        return [a.message for a in actions if isinstance(a, Send) and a.peer == peer.encode()]
+
+    def add(self, name, rank, **fields):
+        report = LauncherReport(name, name, "job", "command", (), (6, 2, 8), 2, rank)
+        self.reports[name] = report._replace(**{"hosts": name == "b"} | fields)
+        self.run(0.5)
+
+    def run(self, seconds):
+        for _ in range(int(2 * seconds)):
+            self.now += 0.5
+            for name, report in self.reports.items():
+                self.replies[name] = self.send(name, report)[-1]
+
+    def start_workers(self, name):
+        where = "tcp://127.0.0.1:1"
+        self.send("server", Hello(PROTOCOL, "server", "", None, None, "b", 1, 0, where, where, b""))
+        for local in range(2):
+            rank = self.replies[name].rank + local
+            place = (rank, 6) if rank < 6 else (None, None)
+            hello = Hello(PROTOCOL, "worker", "job", *place, name, local, 1, "", "", b"")
+            hello = hello._replace(launcher=name, node_rank=local, node_size=2)
+            answers = self.send(f"{name}{local}", hello)
+        return answers
+
+    @property
+    def has_started(self):
+        return self.core.phase is JobPhase.PLANNING
+
+
+def test_the_job_waits_for_a_survivor_that_saves_but_not_for_a_replacement():
+    host = Host()
+    host.add("b", 2, has_trained=True)
+    host.add("d", 6, has_trained=True, is_behind=True)
+    host.add("new", 0)
+    host.start_workers("b")
+    host.run(3 * LEASE)
+    assert not host.has_started and host.replies["b"].awaits_save
+    assert "on d (still saving)" in host.start_workers("b")[-1].text
+    host.start_workers("d")
+    assert host.has_started and sorted(host.core.members.workers) == [2, 3, 6, 7]
+
+
+def test_a_new_coordinator_gives_all_survivors_the_lease_to_report():
+    host = Host()
+    host.add("b", 2, has_trained=True)
+    host.start_workers("b")
+    host.run(LEASE - 1)
+    assert not host.has_started
+    host.run(1)
+    assert host.has_started
+
+
+def test_a_survivor_that_is_lost_during_the_restart_is_awaited_for_the_lease():
+    host = Host()
+    host.add("b", 2, has_trained=True)
+    host.add("c", 4, has_trained=True)
+    host.start_workers("b")
+    host.run(LEASE)
+    del host.reports["c"]
+    host.run(LEASE)
+    assert not host.has_started
+    host.run(1)
+    assert host.has_started and host.replies["b"].losses == 1
+
+
+def test_below_the_minimum_the_job_waits_for_replacements():
+    host = Host(least=4)
+    host.add("b", 2, has_trained=True)
+    host.start_workers("b")
+    host.run(2 * LEASE)
+    host.add("new", None)
+    assert not host.has_started
+    host.start_workers("new")
+    assert host.has_started
+
+
+def test_without_a_survivor_the_job_waits_for_all_its_ranks():
+    host = Host()
+    host.add("b", 2)
+    host.add("same", 2)
+    host.add("joiner", None)
+    host.start_workers("b")
+    host.run(3 * LEASE)
+    assert not host.has_started and [reply.rank for reply in host.replies.values()] == [
+        2,
+        None,
+        None,
+    ]
+
+
+@pytest.mark.parametrize("end", ["finished", "stopped"])
+def test_a_job_that_has_ended_does_not_start_again(end):
+    host = Host()
+    host.add("b", 2, has_trained=True)
+    host.add("c", 4, has_trained=True, state=end)
+    host.add("next", 0, command="another")
+    host.start_workers("b")
+    del host.reports["c"]
+    host.run(3 * LEASE)
+    assert not host.has_started and (host.replies["b"].end, host.replies["next"].end) == (end, "")
+
+
+def test_a_coordinator_that_yields_dismisses_its_workers_and_names_the_host():
+    host = Host()
+    host.add("b", 2)
+    host.start_workers("b")
+    host.add("b", 2, hosts=False, coordinator="a:7700")
+    assert host.core.phase is JobPhase.IDLE
+    assert host.send("admin", StatusQuery(1)) == [Moved("a:7700")]
+    (answer,) = host.start_workers("b")
+    assert type(answer) is Waiting and "a:7700" in answer.text and not host.core.members.workers
+
+
+def test_ranks_never_overlap_and_survivors_come_first():
+    rng, host = random.Random(0), Host()
+    host.add("b", 2, has_trained=True)
+    for number in range(300):
+        host.add(f"m{number}", rng.choice((None, 0, 2, 4, 6, 8)), has_trained=rng.random() < 0.5)
+        for name in rng.sample([*host.reports][1:], len(host.reports) // 6 * 3):
+            host.add(name, None, state="left")
+            del host.reports[name]
+        host.run(0.5)
+        replies = [(host.replies[name].rank, r.has_trained) for name, r in host.reports.items()]
+        ranks = [rank for rank, _ in replies if rank is not None]
+        assert len(set(ranks)) == len(ranks) == min(4, len(replies)) and set(ranks) <= {0, 2, 4, 6}
+        assert (None, True) not in replies or all(old for rank, old in replies if rank is not None)
+
+
+def test_an_ordinary_coordinator_refuses_reports_and_none_takes_a_malformed_one():
+    ordinary, host = Host(owner=""), Host()
+    for each in ordinary, host:
+        each.add("b", 0)
+    assert (type(ordinary.replies["b"]), type(host.replies["b"])) == (Refusal, LauncherReply)
+    with pytest.raises(ProtocolError, match="out of range"):
+        CONTROL.decode(CONTROL.encode(host.reports["b"]._replace(workers=0)))
