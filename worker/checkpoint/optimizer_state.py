@@ -16,6 +16,7 @@ import torch
 from torch.optim import Optimizer
 
 from gradsum.errors import MismatchError, UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.checkpoint.lora_layout import is_lora_b
 from gradsum.worker.checkpoint.state_dict import Entry
 from gradsum.worker.checkpoint.storage import Item, Key, Reader, is_dense
@@ -118,7 +119,8 @@ class NamedOptimizer:
         if len(defaults) > len(self._groups):
             held = {entry.names[0] for entry in self._entries.values() if entry.is_held_by(rank)}
             if dropped := sorted(held.intersection(order).difference(self._order)):
-                logging.getLogger("gradsum.worker").warning(
+                warn_of_result(
+                    logging.getLogger("gradsum.worker"),
                     "%r had more parameter groups when it was saved, so it no longer trains %r "
                     "and %d other parameters: call add_param_group before loading",
                     *(self.name, dropped[0], len(dropped) - 1),

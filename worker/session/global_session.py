@@ -19,6 +19,7 @@ from typing import Final
 from gradsum import log
 from gradsum.errors import GradsumError, MismatchError, Refused, UsageError
 from gradsum.settings.table import Settings
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.features.ignored_settings import describe_misplaced
 from gradsum.worker.interfaces import Session
@@ -128,7 +129,7 @@ class GlobalSession:
             from gradsum.worker.session.local_session import LocalSession
 
             if settings.company:
-                logging.getLogger("gradsum").warning("training alone: %s", settings.company)
+                warn_of_result(logging.getLogger("gradsum"), "training alone: %s", settings.company)
             return LocalSession(settings)
         from gradsum.worker.session.session import Session as Networked
         from gradsum.worker.session.signals import leave_on_sigterm, write_on_sigterm
