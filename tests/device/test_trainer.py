@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.nodes.test_trainer_survivors import EVALUATING, check_survivor
 from tests.nodes.trainers import require_equal, run_trainers
 from tests.support import ROOT
 
@@ -36,3 +37,10 @@ def test_a_drain_and_a_join(tmp_path, words, size, arguments, tolerance):
         ends = run.finish()
     assert len(ends) == 2 * size and not faults.read_text()
     require_equal(ends, run.train_stock(2 * size, PYTHONPATH=str(ROOT / "src")), tolerance)
+
+
+@pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs transformers")
+def test_a_sharded_node_saves_and_uploads_without_the_coordinator(tmp_path):
+    (faults := tmp_path / "faults").touch()
+    env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults)}
+    check_survivor(tmp_path, "step 6", 2, EVALUATING | {"fsdp": True}, **env)

@@ -10,6 +10,7 @@ import torch
 from tests.e2e.nodes import LIMIT
 from tests.nodes.test_survivors import kill_victim, list_disk, run_job
 from tests.nodes.trainers import OFFLINE
+from tests.support import ROOT
 from tests.support.launch import run
 from tests.support.polling import until
 
@@ -24,11 +25,12 @@ def run_trainers(folder, call, disks, trouble="", size=1, least=1, arguments=Non
     return run_job(folder, words, size, disks, least, first, WORKER, **env)
 
 
-def require_stock_weights(folder, file, workers, **env):
+def require_stock_weights(folder, file, workers):
     from safetensors.torch import load_file
 
-    env |= OFFLINE | {"STOCK": str(workers), "NODE_RECORDS": str(folder / "stock.jsonl")}
+    env = OFFLINE | {"STOCK": str(workers), "NODE_RECORDS": str(folder / "stock.jsonl")}
     command = [sys.executable, str(WORKER), "save_model", "{}"]
+    env["PYTHONPATH"] = str(ROOT / "src")  # without a simulated device
     done = run(command, LIMIT, DISK=str(folder / "stock"), **env)
     assert done.returncode == 0, done.stderr
     expected = load_file(folder / "stock/model.safetensors")
@@ -58,7 +60,7 @@ def check_survivor(folder, moment, size, arguments, **env):
         assert min(record.get("step", 99) for record in job.read()) == 6
         assert job.read(event="end", disk="b")[0]["evaluated"] == [3, 6, 9, 10]
         assert "node 1 runs push_to_hub()" in job.launchers[1].err
-    require_stock_weights(folder, "uploaded.safetensors", 2 * size, **env)
+    require_stock_weights(folder, "uploaded.safetensors", 2 * size)
 
 
 @pytest.mark.parametrize(

@@ -269,7 +269,7 @@ def _get_optimizer_state(
 def _load_optimizer_state(
     original: Callable[..., Any], model: Any, optimizers: Any, state: Any, info: Any
 ) -> None:
-    keys, rest = _keys(optimizers), dict(state)
+    keys, rest = _keys(optimizers), dict(state or {})  # None on a rank that gets a broadcast
     in_transit.update({ident: rest.pop(key, {}) or {SHARED: ({},)} for key, ident in keys.items()})
     try:
         original(model, optimizers, rest, info)
