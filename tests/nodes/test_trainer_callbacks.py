@@ -18,11 +18,13 @@ def list_events(job, event):
 
 def test_a_tracker_calls_collectives_and_reports_once_although_the_leader_dies(tmp_path):
     (tmp_path / "kill step 5").touch()
-    with run_trainers(tmp_path, "tracker older", 2, 2, max_steps=12, **BY_STEPS) as run:
+    (tmp_path / "full 0 checkpoint-2").touch()
+    arguments = BY_STEPS | {"max_steps": 12, "save_steps": 2}
+    with run_trainers(tmp_path, "tracker older", 2, 2, **arguments) as run:
         ends, job = run.finish(failures=1), run.job
     assert {end["rank"]: end["should_save"] for end in ends} == {2: True, 3: False}
     assert list_events(job, "tracked") == [(3, 0), (6, 2), (9, 2), (12, 2)]
-    assert list_events(job, "uploaded") == [(4, 0), (8, 2), (12, 2)]
+    assert list_events(job, "uploaded") == [(2, 2), (4, 0), (6, 2), (8, 2), (10, 2), (12, 2)]
     predicted = [(record["step"], record["rows"]) for record in job.read(event="predicted")]
     assert predicted == [(4, 8), (8, 8), (12, 8)]
     assert (tmp_path / "early/model.safetensors").exists()
@@ -36,7 +38,8 @@ def test_a_tracker_that_moves_with_the_leader_changes_no_result(tmp_path, fsdp):
     (faults := tmp_path / "faults").touch()
     env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults)} if fsdp else {}
     arguments = BY_STEPS | {"max_steps": 20, "fsdp": fsdp or None, "eval_on_start": True}
-    with run_trainers(tmp_path, "tracker", 2, 2, env, **arguments) as run:
+    words = "tracker nccl" if fsdp else "tracker"
+    with run_trainers(tmp_path, words, 2, 2, env, **arguments) as run:
         run.train_to(3)
         run.drain(0)
         run.train_until(1)

@@ -4,6 +4,7 @@ With STOCK=N, it is one stock Trainer that accumulates for N workers. Otherwise 
 the file ``go<step>``, and the first process to reach a moment with a file ``kill <moment>`` dies.
 """
 
+import errno
 import json
 import os
 import signal
@@ -27,6 +28,8 @@ WORDS, STOCK = sys.argv[1].split(), int(os.environ.get("STOCK", 0))
 SAMPLES, GATES = 113, Path.cwd()
 os.chdir(os.environ.get("DIRECTORY", "."))
 datasets.disable_progress_bars()
+if "nccl" in WORDS and not STOCK:  # on the simulated device; Accelerate's gathers need it
+    sys.modules["tests.device.simulator.nccl"].install()
 if not STOCK:
     gradsum.torch.init_node_group()
 RANK = -1 if STOCK else gradsum.rank()
@@ -128,6 +131,8 @@ class Uploader(hf.TrainerCallback):
 
 class Tokenizer(hf.PreTrainedTokenizerFast):
     def save_pretrained(self, folder):  # after the weights, before the optimizer
+        if Path(f"full {RANK} {Path(folder).name}").exists():
+            raise OSError(errno.ENOSPC, "No space left on device")
         reach("save" if "checkpoint-" in str(folder) else "export")
         report(event="saved", rank=RANK, folder=Path(folder).name)
 
