@@ -22,6 +22,7 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.gather import failed
+from gradsum.scheduler.members.hangs import Hang, find_hang
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.leases import Leases
 from gradsum.scheduler.members.member import Member
@@ -64,6 +65,7 @@ class FailureDetector:
         self._leases = Leases(config, members)
         self._probes: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
         self._outage_ends = -math.inf
+        self._has_named_hang = False
 
     # -- heartbeats and probes -----------------------------------------------------------------
 
@@ -196,6 +198,25 @@ class FailureDetector:
         for worker, seconds in list(find_hung_workers(members, self._config.evict_after, gathers)):
             text = f"the others have waited {seconds:.0f} s for it, longer than evict_after allows"
             self._departures.lose(worker, text, now)
+        gathers = {} if job is None else job.gathers.waiting(members.active)
+        if (hang := find_hang(members, self._config.evict_after, gathers)) is None:
+            self._has_named_hang = False
+        else:
+            self._end_hang(hang, now)
+
+    def _end_hang(self, hang: Hang, now: float) -> None:
+        """Evict the nodes that hang, unless the job would end: they may still return."""
+        text = (
+            f"it makes no progress, and the others have waited {hang.seconds:.0f} s for it in "
+            f"{hang.where}, longer than evict_after allows"
+        )
+        if hang.remaining >= self._config.min_workers:
+            for worker in hang.workers:
+                self._departures.lose(worker, text, now)
+        elif not self._has_named_hang:
+            self._has_named_hang = True
+            reason = "The job waits until stall_timeout, since --min-workers needs its node"
+            self._outbox.log("warning", f"{hang.workers[0].title} may hang: {text}. {reason}")
 
     def check_reachability(self, now: float) -> None:
         """Evict either the server or the workers when they cannot reach each other (E9)."""

@@ -137,7 +137,7 @@ def find_hung_workers(
 
     Args:
         gathers: The missing ranks of each open gather. Only those of a handover count, since a
-            rank may be loading, saving or evaluating during any other.
+            rank may be loading, saving or evaluating during any other (hangs.py).
     """
     if not (size := find_node_size(members)):
         return

@@ -40,6 +40,7 @@ RENDEZVOUS_GRACE: Final = 30.0
 QUIET_START: Final = 10.0
 """Seconds for which ``gradsum run`` says nothing of missing ranks: torchrun has started them."""
 
+_SHORT_WAIT: Final = 1.0  # seconds up to which a wait for other ranks is not reported
 
 log = logging.getLogger("gradsum.worker")
 
@@ -123,6 +124,12 @@ class CoordinatorHandler:
             unreached=() if servers is None else servers.find_unreached(now),
             servers=None if servers is None else servers.list_used(),
         )
+        if job.declared_node and job.elastic:
+            blocked = job.blocked_for(now)
+            if blocked > _SHORT_WAIT:
+                report = report._replace(blocked=round(blocked, 3), awaits=job.awaits)
+            elif not blocked:
+                report = report._replace(quiet=round(job.quiet, 3), still=round(job.still, 3))
         if core is None or (wait := core.operations.longest_wait(now)) is None:
             return report
         stalled = max(now - self._watchdog.last_progress(core, now), 0.0)

@@ -6,8 +6,10 @@ for this process, all waits fail with the same error: on handles, futures, event
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
@@ -56,6 +58,9 @@ class JobState:
         self.extends_lease = False  # it asks the job to wait that long for a silent member
         self.is_newcomer: bool | None = None  # in its first step after joining; None if it began
         self.is_signaled = False  # the script's own handler has received SIGTERM
+        self.quiet = self.still = 0.0  # seconds without progress; see session/activity.py
+        self.awaits: int | None = None  # the rank that this one stands by for
+        self._blocked: dict[object, float] = {}  # since when each wait for other ranks has lasted
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
         self.waited = WaitTimer(time.monotonic)
         self.step_gate = StepGate()
@@ -136,7 +141,25 @@ class JobState:
         """Return seconds since a training thread last called gradsum."""
         return max(now - self.called, 0.0)
 
+    def blocked_for(self, now: float) -> float:
+        """Return the seconds of the oldest ``record_wait`` in progress, or 0."""
+        return max(now - min(list(self._blocked.values()), default=now), 0.0)
+
     # -- waits --------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def record_wait(self, rank: int | None = None) -> Iterator[None]:
+        """Report that the block waits for the job or for ``rank``, whose node may hang (E11)."""
+        key, before = object(), self.awaits
+        self._blocked[key] = time.monotonic()
+        if rank is not None:
+            self.awaits = rank
+        try:
+            yield
+        finally:
+            del self._blocked[key]
+            if rank is not None:
+                self.awaits = before
 
     def create_future(self, what: str) -> Future:
         """Create a future that is rejected if the job fails. ``what`` describes it in errors."""
@@ -151,7 +174,8 @@ class JobState:
         elif self._coordinator_protocol.gone and not self.closed:
             future.reject(_over())
         try:
-            return future.wait(limit)
+            with self.record_wait():
+                return future.wait(limit)
         finally:
             if future.done():  # else the caller may wait again
                 self._futures.discard(future)

@@ -40,6 +40,7 @@ from gradsum.worker.protocol.events import Join
 from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
+from gradsum.worker.session.activity import ActivityMonitor
 from gradsum.worker.session.drain import Drain
 from gradsum.worker.session.route_requests import RouteRequests
 from gradsum.worker.session.run_id import resolve_run_id
@@ -132,6 +133,7 @@ class Session:
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
         self._waits = Waits()
+        self._activity = ActivityMonitor(self.job, settings.stall_timeout)
         self._speed = PushSpeed()
 
     @classmethod
@@ -356,6 +358,8 @@ class Session:
 
     def declare_node(self, size: int) -> None:
         self.job.declared_node = size
+        if self.elastic:
+            self._activity.start()
         self.io_thread.post(self.protocol.send_heartbeat_soon)
 
     def declare_timeout(self, seconds: float) -> None:
@@ -524,6 +528,7 @@ class Session:
     def loop(self) -> None:
         self.check()
         self.job.step_gate.loops = True
+        self._activity.follow_thread()
         self.drain.watch_signals()
 
     def enter(self) -> None:
@@ -564,7 +569,9 @@ class Session:
         self.check()  # an earlier failure set a previous event, not this one
         self.io_thread.reach_fence()
         limit = self.settings.stall_timeout
-        if not release.wait(limit):
+        with self.job.record_wait():
+            is_released = release.wait(limit)
+        if not is_released:
             raise StallTimeout(
                 f"plan change at step {self.job.step_gate.step}: timed out after {limit:g} s",
                 hint="all ranks must take the same number of steps; see gradsum status",
