@@ -7,6 +7,7 @@ import logging
 import time
 import uuid
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any, cast
 
 import torch
@@ -79,15 +80,31 @@ class Progress:
             for name, group in self._group_exportable().items()
         }
 
-    def restore_callbacks(self, states: dict[str, Any]) -> None:
-        """Give the callbacks their attributes, from states by class as in a checkpoint."""
+    def _pair_attributes(self, states: dict[str, Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
         for name, group in self._group_exportable().items():
             found = states.get(name, [])
-            found = (
-                found[-len(group) :] if isinstance(found, list) else [found]
-            )  # each save appends
+            # For several callbacks of one class, each save appends to a list.
+            found = found[-len(group) :] if isinstance(found, list) else [found]
             for callback, state in zip(group, found, strict=False):
-                vars(callback).update(state.get("attributes", {}))
+                yield callback, state.get("attributes", {})
+
+    def restore_callbacks(self, states: dict[str, Any]) -> None:
+        """Give the callbacks their attributes, from states by class as in a checkpoint."""
+        for callback, attributes in self._pair_attributes(states):
+            vars(callback).update(attributes)
+
+    def warn_of_unrestored(self, states: dict[str, Any]) -> None:
+        """Name the callbacks' numbers that differ from those of a checkpoint."""
+        names = [
+            f"{type(callback).__name__}.{name}"
+            for callback, attributes in self._pair_attributes(states)
+            for name, value in attributes.items()
+            if isinstance(value, int | float)
+            and repr(getattr(callback, name, value)) != repr(value)
+        ]
+        if names and not self._trainer.args.process_index:
+            text = "%s starts anew; to continue it, set restore_callback_states_from_checkpoint"
+            _LOG.warning(text, ", ".join(names))
 
     def _receive_callbacks(self, states: dict[str, list[dict[str, Any]]]) -> None:
         groups = self._group_exportable()

@@ -15,8 +15,6 @@ from transformers.trainer_utils import has_length
 
 from gradsum.huggingface.integrity import get_entry
 from gradsum.strict import warn_of_result
-from gradsum.worker.calls.client import Client
-from gradsum.worker.features.nodes import Node
 from gradsum.worker.tensors.serialization import decode, encode
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -87,12 +85,16 @@ def restore_progress(trainer: Any, saved: dict[str, Any], *, speaks: bool) -> No
     """
     run, state, entry = trainer.elastic_run, trainer.state, get_entry(saved)
     progress, source = run.progress, run.batches.source
-    progress.sums["saved"], progress.sums["tokens"] = state.global_step, state.num_input_tokens_seen
+    progress.sums["tokens"] = state.num_input_tokens_seen
     progress.due = entry.get("due")
     if "on_epoch_end" not in entry.get("due", ()):
         progress.sums["epoch ended"] = state.global_step
-    if progress.due is not None and not trainer.args.restore_callback_states_from_checkpoint:
-        progress.restore_callbacks(saved["stateful_callbacks"])
+    if not trainer.args.restore_callback_states_from_checkpoint:
+        callbacks = saved.get("stateful_callbacks") or {}
+        if progress.due is not None:
+            progress.restore_callbacks(callbacks)
+        elif speaks and state.global_step < state.max_steps:
+            progress.warn_of_unrestored(callbacks)
     if trainer.args.load_best_model_at_end:  # the Trainer forgets one that this disk lacks
         state.best_model_checkpoint = saved.get("best_model_checkpoint")
     if entry:
@@ -188,36 +190,3 @@ def _warn_of_changes(trainer: Any, saved: dict[str, Any]) -> None:
             "is trained: keep the global batch and the data, or set max_steps"
         )
         warn_of_result(_LOG, text, state.global_step, saved["max_steps"], state.max_steps)
-
-
-def choose_size(client: Client, node: Node, trainer: Any, entry: dict[str, Any]) -> int:
-    """Return the job's full size. Collective, unless this node joins."""
-    kept = entry["workers"] if entry.get("batch") == describe_batch(trainer.args) else 0
-    if not client.session.outside:  # the nodes may see different checkpoints
-        offers = client.session.gather("Trainer's size", (entry.get("step", 0), kept))
-        kept = max(offers.values())[1]
-    return int(trainer.elastic_workers or kept or node.places)
-
-
-def restore_position(trainer: Any, entry: dict[str, Any]) -> None:
-    """Continue in the data where the checkpoint with this entry was saved."""
-    run, state = trainer.elastic_run, trainer.state
-    source, sums = run.batches.source, run.progress.sums
-    sums["saved"], sums["tokens"] = state.global_step, state.num_input_tokens_seen
-    if not entry:  # of a stock Trainer
-        cursor = round(state.epoch % 1 * run.rounds) * run.batches.width
-        position = {"epoch": int(state.epoch), "cursor": cursor, "head": None, "mark": None}
-    else:
-        position = decode(base64.b64decode(entry["position"]))
-        run.progress.name, sums["unpadded"] = entry["run"], entry["tokens"]
-        run.progress.compare_data(entry["data"], "the checkpoint")
-        sizes = (
-            math.prod(entry["batch"]) * entry["workers"],
-            math.prod(describe_batch(trainer.args)) * run.workers,
-        )
-        if sizes[0] != sizes[1]:
-            text = "the global batch changes from %d to %d, and training goes on at step %d of %d"
-            _LOG.warning(text, *sizes, state.global_step, state.max_steps)
-    source.set_epoch(position["epoch"])
-    if not trainer.args.ignore_data_skip:
-        source.load_state_dict(position)

@@ -137,7 +137,7 @@ class Start:
     def _warn_of_unused(self) -> None:
         if path := find_checkpoint(self._trainer.args.output_dir, True, joins=False):
             text = "training starts at step 0 although %s exists; if that is this run, call %s"
-            _LOG.warning(text, path, "trainer.train(resume_from_checkpoint=True)")
+            warn_of_result(_LOG, text, path, "trainer.train(resume_from_checkpoint=True)")
 
     @contextmanager
     def hide_false_warnings(self) -> Iterator[None]:

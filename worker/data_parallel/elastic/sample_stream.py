@@ -23,6 +23,7 @@ from torch.utils.data import IterableDataset
 
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
+from gradsum.strict import warn_of_result
 from gradsum.worker.steps.parts import Stateful
 from gradsum.worker.tensors.serialization import encode
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
@@ -154,7 +155,9 @@ class ElasticStream(IterableDataset[Any]):
             yield samples
             first += len(samples)
         if not first:
-            _LOG.warning("the dataset of an ElasticStream has no samples in epoch %d", self._epoch)
+            warn_of_result(
+                _LOG, "the dataset of an ElasticStream has no samples in epoch %d", self._epoch
+            )
 
     def _open_reader(self) -> _Reader:
         if self._reader is None:
@@ -180,11 +183,12 @@ class ElasticStream(IterableDataset[Any]):
 
     def _compare_head(self, head: str) -> None:
         if self._head not in (None, head):
-            _LOG.warning(
+            warn_of_result(
+                _LOG,
                 "the ElasticStream starts with other samples here than on another rank or in the "
                 "checkpoint, so samples may be repeated or skipped. Give every rank the whole "
                 "dataset, without split_dataset_by_node, shuffle it with a fixed seed, and move "
-                "random transforms to collate_fn"
+                "random transforms to collate_fn",
             )
 
     def state_dict(self) -> dict[str, Any]:

@@ -91,7 +91,7 @@ class ElasticSampler(Sampler[int]):
             is_whole = ranks == 1 and self._layout is None and default.client is not None
             self._is_planned_for_all |= is_whole and find_length_use() is LengthUse.DIVIDED
         elif default.client is not None and (self._layout or default.client.session.elastic):
-            default.client.warn_once(
+            default.client.warn_of_result_once(
                 "len(loader) and len(sampler) count only what is left of an ElasticSampler's "
                 "epoch, now %d of %d samples. For a whole epoch, read the length before the loop",
                 rest,
@@ -105,7 +105,7 @@ class ElasticSampler(Sampler[int]):
         if use is not LengthUse.IMPLICIT:
             self._announced = ranks
         if use in (LengthUse.DIVIDED, LengthUse.UNKNOWN):
-            client.warn_once(
+            client.warn_of_result_once(
                 "len(loader) counts the batches of one of %d ranks, %s divides it by the number of "
                 "ranks again, so what it plans with that is too short: remove the division. %s",
                 ranks,
@@ -143,7 +143,7 @@ class ElasticSampler(Sampler[int]):
         if self._is_planned_for_all:
             is_right |= abs(planned / self.share[1] - steps) < 1
         if self._planned and not is_right and default.client is not None:
-            default.client.warn_once(
+            default.client.warn_of_result_once(
                 "len(loader) was %d when the program read it, but an epoch has %d steps with %s. "
                 "A schedule that assumes another number ends at the wrong step: use "
                 "state.batches(loader, global_batch=N), and plan with %s steps per epoch",
@@ -173,7 +173,7 @@ class ElasticSampler(Sampler[int]):
                 turn, order = epoch, self._order(epoch)
             yield order[index]
         if self._announced and default.client is not None:
-            default.client.warn_once(
+            default.client.warn_of_result_once(
                 "len(loader) counted the batches of one of %d ranks, but outside of "
                 "state.batches() the loader has yielded the whole dataset: count the batches of "
                 "such a pass yourself. %s",

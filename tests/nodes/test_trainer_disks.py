@@ -1,0 +1,58 @@
+"""The elastic Trainer resumes on nodes that each have a disk of their own."""
+
+import os
+import shutil
+
+import pytest
+
+from tests.e2e.nodes import NodeJob
+from tests.nodes.trainers import OFFLINE, Trainers, require_equal, run_trainers
+
+ARGUMENTS = {
+    "eval_strategy": "steps",
+    "save_strategy": "steps",
+    "eval_steps": 4,
+    "save_steps": 4,
+    "load_best_model_at_end": True,
+    "greater_is_better": True,  # so the first checkpoint stays the best
+    "restore_callback_states_from_checkpoint": True,
+}
+
+
+@pytest.mark.parametrize(
+    ("size", "arguments"),
+    [
+        (1, {}),
+        pytest.param(2, {"max_steps": 40, "save_on_each_node": True}, marks=pytest.mark.long),
+    ],
+)
+def test_one_disk_gives_all_nodes_the_step_the_size_and_the_best_model(tmp_path, size, arguments):
+    with run_trainers(tmp_path, "early", 1, size, places=3, **ARGUMENTS | arguments) as run:
+        whole, script = run.finish()[0], run.job.script
+    assert whole["step"] == 28, "early stopping has ended it"
+    for step in range(16, 29, 4):
+        shutil.rmtree(tmp_path / f"run/checkpoint-{step}")
+    os.truncate(tmp_path / "run/checkpoint-12/optimizer.pt", 1000)
+    for name in "job", "empty", "new":
+        (tmp_path / name).mkdir()
+    job = NodeJob(tmp_path / "job", script, 2, size, **OFFLINE)
+    try:
+        job.start(2 * size, 1, None, "--min-workers", str(size))
+        for node, disk in enumerate([tmp_path / "empty", tmp_path]):
+            job.launch("--nnodes", "2", "--node-rank", str(node), DIRECTORY=str(disk))
+        run = Trainers(job, tmp_path / "job", OFFLINE)
+        run.train_to(12)
+        run.drain(0)
+        run.train_until(1)
+        run.join(DIRECTORY=str(tmp_path / "new"))
+        run.train_until(2)
+        ends = run.finish()
+    finally:
+        job.kill()
+    assert job.read(event="step")[0]["step"] == 8 and len(ends) == 2 * size
+    require_equal(ends, whole, keys="step eval_loss grad_norm learning_rate")
+    empty, holder, new = (launcher.err for launcher in job.launchers)
+    assert "starting from run/checkpoint-8 of node 1" in empty
+    assert "checkpoint-12 is incomplete (optimizer.pt is truncated or damaged)" in holder
+    for text in "step 0", "does not exist anymore", "no remaining node":
+        assert text not in empty + holder + new
