@@ -56,7 +56,7 @@ class Observer(hf.TrainerCallback):
 
 class Trainer(hf.Trainer):
     def _save(self, *args, **kwargs):
-        if TROUBLE == "full" and self.is_in_train:
+        if TROUBLE == "full" and self.is_in_train and self.args.should_save:
             raise OSError(28, "No space left on device")
         if not self.is_in_train:
             reach("export")

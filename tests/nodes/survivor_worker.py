@@ -14,6 +14,7 @@ import torch
 from records import report, wait_for_file
 
 import gradsum
+from gradsum.worker.session.global_session import default
 
 kind, *habits = sys.argv[1:]
 gradsum.torch.init_node_group()
@@ -80,6 +81,8 @@ for _ in state.epochs(3):
             stop_here()
             gradsum.push_pull(torch.ones(1), name="loss")
         scheduler.step()
+        if "logs" in habits and state.step == stop - 1 and not (local or is_victim):
+            default.get().session.wait_for_end()  # while the node's other rank is a step ahead
         if "full" in habits and is_victim and state.step == 6:
             signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
             os.environ["NODE_RECORDS"] = os.devnull

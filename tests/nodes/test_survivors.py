@@ -63,7 +63,7 @@ def test_a_survivor_saves_the_boundary_without_the_coordinator(tmp_path, words, 
         job.coordinator.kill()
         kill_victim(job)
         assert job.launchers[1].wait(LIMIT) == 3, job.describe()
-        assert list_disk(tmp_path / "b") == ["step-8-epoch-1"], job.launchers[1].err
+        assert list_disk(tmp_path / "b") == ["gradsum-step-8-epoch-1"], job.launchers[1].err
         expected = read_boundary(job, 8, "b")
     with run_job(tmp_path, words, size, "cb") as job:
         assert [each.wait(LIMIT) for each in job.launchers] == [0, 0], job.describe()
@@ -72,19 +72,28 @@ def test_a_survivor_saves_the_boundary_without_the_coordinator(tmp_path, words, 
         assert job.read(event="end")[0]["at"][-1] == {"batches": 15, "steps": list(range(15))}
 
 
+@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=LONG)])
+def test_a_node_saves_although_one_of_its_ranks_waits_in_the_next_step(tmp_path, kind):
+    with run_job(tmp_path, f"{kind} logs", 2, "ab", 2, {"VICTIM": "1"}, STOP="8") as job:
+        job.wait_for(step=8, disk="b", local=1)
+        kill_victim(job)
+        assert job.launchers[1].wait(LIMIT), job.describe()
+        assert list_disk(tmp_path / "b") == ["gradsum-step-8-epoch-1"], job.launchers[1].err
+
+
 def test_one_of_the_survivors_on_a_disk_completes_a_step_that_was_cut_short(tmp_path):
     with run_job(tmp_path, "ddp late", 1, "ass", 3, {"VICTIM": "1"}, STOP="8") as job:
         until(lambda: len(job.read(step=8)) == 3, LIMIT, job.describe)
         kill_victim(job)
         assert all(each.wait(LIMIT) for each in job.launchers), job.describe()
-        assert list_disk(tmp_path / "s") == ["step-9-epoch-1"], job.describe()
+        assert list_disk(tmp_path / "s") == ["gradsum-step-9-epoch-1"], job.describe()
         assert sum(each.err.count("saved step 9") for each in job.launchers) == 1
     with run_job(tmp_path, "ddp", 1, "s") as job:
         assert job.launchers[0].wait(LIMIT) == 0, job.describe()
         position, (_, rate, _, _, seen), _ = read_boundary(job, 9, "s")[0]
         assert (position["cursor"], rate) == (72, pytest.approx(0.01 * 0.9**9))
         assert seen == {"batches": 9, "steps": list(range(9))}
-        assert list_disk(tmp_path / "s") == ["previous"]
+        assert list_disk(tmp_path / "s") == ["gradsum-previous"]
 
 
 def test_the_next_node_saves_when_the_last_checkpoint_has_gone_with_its_disk(tmp_path):

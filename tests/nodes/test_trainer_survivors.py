@@ -84,6 +84,14 @@ def test_a_full_disk_and_a_lost_final_save_cost_nothing(tmp_path):
 
 
 @LONG
+def test_a_full_disk_stops_no_rank_that_waits_for_the_best_checkpoint(tmp_path):
+    best = {"eval_strategy": "steps", "eval_steps": 4, "load_best_model_at_end": True}
+    with run_trainers(tmp_path, "save_model", "ab", "full", 2, arguments=best) as job:
+        assert [each.wait(LIMIT) for each in job.launchers] == [0, 0], job.describe()
+        assert [record["disk"] for record in job.read(event="saved")] == ["b"] * 3
+
+
+@LONG
 def test_the_next_node_saves_when_the_last_checkpoint_has_gone_with_its_disk(tmp_path):
     arguments = {"max_steps": 199, "save_steps": 100}
     with run_trainers(tmp_path, "save_model", "ab", "step 100", arguments=arguments) as job:

@@ -27,6 +27,18 @@ class NodeStore:
         self._store, self._timeout = store, timeout
         self._turns: Counter[str] = Counter()
 
+    def share(self, key: str, value: Any) -> Any:
+        """Return the first rank's value for a key that is used once. That rank does not wait."""
+        key, deadline = f"gradsum/{key}", time.monotonic() + self._timeout
+        if not self.node.local_rank:
+            self._store.set(key, pack(value).hex())
+        while not self._store.check([key]):
+            if time.monotonic() > deadline:
+                peer = f"worker {self.node.ranks[0]}"
+                raise StallTimeout(f"{peer} has not reached {key!r}", peer=peer, hint="see its log")
+            time.sleep(_POLL_INTERVAL)
+        return unpack(bytes.fromhex(self._store.get(key).decode()))
+
     def gather(self, tag: str, value: Any, timeout: float | None = None) -> dict[int, Any]:
         """Return the value of each rank of the node.
 

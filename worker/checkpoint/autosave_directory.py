@@ -1,7 +1,7 @@
 """The directory of ``State.autosave``: the last save, the one before, and those of survivors.
 
-The last save is the directory's own checkpoint. ``previous`` and each ``step-N-epoch-E`` are
-subdirectories with a checkpoint of their own, which ``load_checkpoint`` opens too.
+The last save is the directory's own checkpoint. The subdirectories ``gradsum-previous`` and
+``gradsum-step-N-epoch-E`` have one of their own, which ``load_checkpoint`` opens too.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from gradsum.worker.tensors.saved_state import KEY, SHARED, rank_key, unpack_ent
 
 _LOG = logging.getLogger("gradsum.worker")
 
-_PREVIOUS: Final = "previous"
-_RESCUED: Final = re.compile(r"step-(\d+)-epoch-(\d+)")
+_PREVIOUS: Final = "gradsum-previous"
+_RESCUED: Final = re.compile(r"gradsum-step-(\d+)-epoch-(\d+)")
 _STATE_NAMES: Final = ("_state", "state")
 
 
@@ -50,7 +50,9 @@ def read_position(directory: Path) -> Position | None:
 
 
 def _list_rescued(directory: Path) -> dict[Path, Position]:
-    matches = ((path, _RESCUED.fullmatch(path.name)) for path in directory.glob("step-*-epoch-*"))
+    matches = (
+        (path, _RESCUED.fullmatch(path.name)) for path in directory.glob("gradsum-step-*-epoch-*")
+    )
     return {path: (int(match[1]), int(match[2])) for path, match in matches if match}
 
 
@@ -99,9 +101,10 @@ class AutosaveDirectory:
         self.directory = directory
         self._client, self._state, self._get_trained = client, state, get_trained
         self._boundary = boundary
+        self._is_whole = False  # this rank has loaded or committed the directory's own checkpoint
         self._shown: dict[str, Any] = {}
-        is_whole = find_saving_node(client, get_trained()) is not None
-        self.siblings = client.features.find(NodeStore) if is_whole else None
+        has_all = find_saving_node(client, get_trained()) is not None
+        self.siblings = client.features.find(NodeStore) if has_all else None
 
     def name_parts(self, state: object = None) -> dict[str, Any]:
         """Return the parts of a checkpoint, with another object in place of the State if given."""
@@ -131,6 +134,7 @@ class AutosaveDirectory:
             else:
                 loaded = path
                 break
+        self._is_whole = loaded == self.directory
         self._require_any(loaded, list(damaged.values()))
         is_speaker = session.rank == min(lists)
         for path, damage in damaged.items() if is_speaker else ():
@@ -154,7 +158,10 @@ class AutosaveDirectory:
 
     def save(self) -> None:
         previous = self.directory / _PREVIOUS
+        if self._is_whole and not self._client.session.local_rank:  # so that two need room
+            shutil.rmtree(previous, ignore_errors=True)
         if save_checkpoint(self._client, self.directory, self.name_parts(), previous):
+            self._is_whole = True
             self._remove_rescued((int(self._state.step), int(self._state.epoch)))
 
     def _remove_rescued(self, position: Position, kept: int = 0) -> None:
@@ -179,7 +186,7 @@ class AutosaveDirectory:
         save_on_node(self._client, siblings, scratch, self.name_parts(Saved(self._shown)))
         if siblings.node.local_rank:
             return
-        target = self.directory / "step-{}-epoch-{}".format(*position)
+        target = self.directory / "gradsum-step-{}-epoch-{}".format(*position)
         if read_position(target) is None:  # else another node was faster
             shutil.rmtree(target, ignore_errors=True)
             scratch.rename(target)

@@ -135,8 +135,6 @@ def _save_on_all(
     path = storage.get_data_path(directory, ids[root], rank)
 
     def write() -> int:
-        if rank == root:
-            storage.make_room(directory, previous)
         items = checkpointer.list_items(sorted(ids), ids[root])
         return storage.write_items(path, items, checkpointer.list_keys())
 
@@ -169,8 +167,6 @@ def _save_on_one_node(
             items = checkpointer.list_items(ranks, save_id)
             if node.rank not in ranks:
                 return 0
-            if node.rank == ranks[0]:
-                storage.make_room(directory, previous)
             return storage.write_items(path, items, checkpointer.list_keys())
 
         try:

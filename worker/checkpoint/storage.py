@@ -177,12 +177,6 @@ def _move_checkpoint(replaced: Reader, files: list[Path], target: Path) -> None:
         file.write(replaced.index)
 
 
-def make_room(directory: Path, previous: Path | None) -> None:
-    """Delete the checkpoint before the last, so that a save needs room for only two."""
-    if previous is not None and previous.exists() and _open_whole(directory) is not None:
-        shutil.rmtree(previous, ignore_errors=True)
-
-
 def identify_commit(directory: Path) -> tuple[int, int] | None:
     """Return a value that changes whenever a checkpoint is committed in ``directory``."""
     try:

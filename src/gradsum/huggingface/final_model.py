@@ -49,6 +49,8 @@ class SavingTrainer(CheckpointHooks):
             with _write_apart(directory) as scratch:
                 others = {name: value for name, value in kwargs.items() if name != "output_dir"}
                 super().save_model(scratch, *args[1:], **others)
+        elif self.__has_turn and self.elastic_run is not None:
+            self.elastic_run.saver.save_weights(partial(super().save_model, *args, **kwargs))
         elif self.__has_turn or self.args.save_on_each_node:
             super().save_model(*args, **kwargs)
         elif (leader := self.__find_leader_to_await()) is not None:

@@ -67,6 +67,7 @@ class Saver:
         self._autosave = Autosave(client)  # until that of the run's State exists
         self._is_planned = True  # the Trainer has asked for the save that is running
         self._is_alone = False  # and it is a rescue
+        self._attempt: str | None = None  # the name of the checkpoint that this node is writing
         self._writer = 0  # of the last checkpoint
         self._announced = -1  # the step of the last on_save
 
@@ -147,7 +148,10 @@ class Saver:
                 trainer.callback_handler.follow_leader()
                 if not node.local_rank:
                     (directory / STATE_FILE).unlink(missing_ok=True)
-                save()
+                with set_temporarily(
+                    self, "_attempt", trainer.state.stateful_callbacks[ENTRY]["save"]
+                ):
+                    save()
         except GradsumError:
             raise
         except Exception as caught:
@@ -166,6 +170,23 @@ class Saver:
             if has_failed and not trainer.args.save_on_each_node and not is_whole(directory):
                 shutil.rmtree(directory, ignore_errors=True)
         return error
+
+    def save_weights(self, save: Callable[[], None]) -> None:
+        """Call a ``save_model``. In a checkpoint, all ranks of the node raise if the first does.
+
+        Otherwise they would wait for it in the Trainer's next collective.
+        """
+        attempt, self._attempt = self._attempt, None
+        if attempt is None:
+            save()
+            return
+        try:
+            save()
+        except Exception as error:
+            self._store.share(attempt, describe_error(error))
+            raise
+        if failure := self._store.share(attempt, None):
+            raise OSError(f"rank {self._node.ranks[0]} cannot save the model: {failure[1]}")
 
     def save(self) -> None:
         """Save a checkpoint that the Trainer has not asked for, unless a node has this step."""

@@ -157,7 +157,7 @@ def test_a_damaged_checkpoint_is_skipped_for_the_one_before(tmp_path, caplog, pa
     train(tmp_path, 7)
     damage(next(tmp_path.glob(pattern)))
     assert train(tmp_path) == (list(range(3, 12)), weight)
-    assert f"skipping the checkpoint in {tmp_path} for {tmp_path}/previous" in caplog.text
+    assert f"skipping the checkpoint in {tmp_path} for {tmp_path}/gradsum-previous" in caplog.text
 
 
 def test_the_only_checkpoint_raises_if_it_is_damaged(tmp_path):
@@ -180,11 +180,14 @@ def test_the_newest_of_a_directory_and_its_survivors_is_loaded(tmp_path):
         return model.weight.item()
 
     saved = tmp_path / "saved"
-    for directory, stop in (saved, 7), (saved / "step-3-epoch-0", 4):
+    for directory, stop in (saved, 7), (saved / "gradsum-step-3-epoch-0", 4):
         train(directory, stop)
     train(later := tmp_path / "later", 10)
-    assert load_weight(saved) not in (load_weight(saved / "step-3-epoch-0"), load_weight(later))
-    weight, later = load_weight(later), later.rename(saved / "step-9-epoch-1")
+    assert load_weight(saved) not in (
+        load_weight(saved / "gradsum-step-3-epoch-0"),
+        load_weight(later),
+    )
+    weight, later = load_weight(later), later.rename(saved / "gradsum-step-9-epoch-1")
     assert load_weight(saved) == weight
     assert train(saved)[0] == [9, 10, 11]
-    assert not list(saved.glob("step-*"))
+    assert not list(saved.glob("gradsum-step-*"))

@@ -4,6 +4,7 @@ import contextlib
 import copy
 import threading
 import time
+import weakref
 from collections import Counter
 
 import numpy as np
@@ -14,7 +15,7 @@ import gradsum
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import HashStore
-from gradsum.worker.data_parallel.elastic import boundary, rescue
+from gradsum.worker.data_parallel.elastic import boundary, rescue, value_copies
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
 
@@ -113,9 +114,43 @@ def test_a_step_that_has_yet_to_update_a_value_is_not_saved():
     require_refusal(loop, "has yet to change state.total")
 
 
-def test_a_step_that_has_yet_to_update_a_moving_average_is_not_saved():
+@pytest.mark.parametrize("alias", [torch.Tensor.detach, lambda tensor: tensor.data])
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_weights_that_were_swapped_for_an_evaluation_are_not_saved(alias, has_stepped):
+    loop = Loop(bank=torch.zeros(1 << 19))
+    loop.train(3)
+    if has_stepped:
+        loop.optimizer.step()
+    else:
+        alias(loop.state.bank).add_(1)
+        require_refusal(loop, "state.bank has changed within the step")
+    for parameter in loop.model.parameters():
+        alias(parameter).fill_(7.0)
+    require_refusal(loop, "the weights of 'model' have changed")
+
+
+def test_all_buffers_of_a_large_model_are_rewound():
+    norms = torch.nn.Sequential(*(torch.nn.BatchNorm1d(1) for _ in range(400)))
+    loop = Loop(norms=norms)
+    loop.train(0, lambda: norms(torch.tensor([[1.0], [4.0]])))
+    with loop.boundary.show():
+        assert {norm.running_var.item() for norm in norms} == {1.0}
+
+
+def test_large_tensors_that_each_step_replaces_are_not_kept(caplog, monkeypatch):
+    monkeypatch.setattr(value_copies, "_BUDGET_BYTES", 1 << 20)
+    loop = Loop(average=torch.zeros(1 << 19))
+    loop.train(3, after=lambda: setattr(loop.state, "average", loop.state.average + 1))
+    assert "a copy would double them" in caplog.text
+    old = weakref.ref(loop.state.average.untyped_storage())
+    loop.state.average = 0
+    assert old() is None
+
+
+@pytest.mark.parametrize("alias", [torch.Tensor.detach, lambda tensor: tensor.data])
+def test_a_step_that_has_yet_to_update_a_moving_average_is_not_saved(alias):
     loop = Loop(average=torch.nn.Linear(1, 1).requires_grad_(False))
-    loop.train(3, after=lambda: loop.state.average.bias.add_(1))
+    loop.train(3, after=lambda: alias(loop.state.average.bias).add_(1))
     loop.optimizer.step()
     require_refusal(loop, "has yet to change state.average")
 
@@ -134,13 +169,9 @@ def test_a_scheduler_that_has_stepped_only_once_is_not_stepped():
     require_refusal(loop, "state.scheduler may have yet to step")
 
 
-def test_weights_and_large_tensors_that_were_written_are_not_saved():
-    loop = Loop(bank=torch.zeros(1 << 19))
+def test_weights_that_are_not_finite_are_not_saved():
+    loop = Loop()
     loop.train(2)
-    loop.state.bank += 1
-    require_refusal(loop, "state.bank has changed within the step")
-    loop.model[0].bias.detach().add_(1)
-    require_refusal(loop, "the weights of 'model' have changed")
     loop.model[0].bias.detach().fill_(torch.nan)
     require_refusal(loop, "not finite")
 

@@ -20,6 +20,7 @@ from gradsum.worker.data_parallel.elastic.rescue import (
     FAILURES,
     Checkpoints,
     Position,
+    has_job_failed,
     is_job_lost,
     rescue_state,
 )
@@ -43,6 +44,7 @@ class Autosave(Resource):
         self._saved: Position = (0, 0)
         self._fence: int | None = None
         self._ranks: tuple[int, ...] = ()  # at that fence
+        self._has_postponed = False
         self._is_save_lost = False  # no node that remains has the last checkpoint
         self._can_rescue = False  # a boundary has been recorded since the last rescue
 
@@ -59,9 +61,7 @@ class Autosave(Resource):
                 hint="call it once, right after creating the State",
             )
         self._directory, self._every, self._checkpoints = checkpoints.directory, every, checkpoints
-        for other in self._client.features.select(Autosave):
-            self._client.features.remove(other)
-        self._client.features.add(self, keep_alive=True)  # an error may unwind the script's State
+        self._client.features.add(self)
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
@@ -102,8 +102,13 @@ class Autosave(Resource):
         if can_rescue and checkpoints is not None and checkpoints.siblings is not None:
             rescue_state(self._client, checkpoints.siblings, checkpoints)
 
+    def rescue_if_failed(self) -> None:
+        """Save if the job has failed. A coordinator that is only silent may return."""
+        if has_job_failed(self._client):
+            self.rescue()
+
     def close(self) -> None:
-        """Save if the job has failed, and the script's loop has not noticed."""
+        """Save if the script ends after it has lost the job."""
         if is_job_lost(self._client):
             self.rescue()
 
@@ -119,12 +124,26 @@ class Autosave(Resource):
             self._save(position)
         try:
             self._session.pass_fence_point()
-        except (SystemExit, PeerLost):
+        except (SystemExit, *FAILURES) as error:
+            if not isinstance(error, SystemExit) and self._postpone_failure():
+                return
             if self._drain.is_last:
                 self._save(position)
                 self.rescue()  # the disk of the node that has saved may vanish with it
             self._drain.stop_saving()
             raise
+
+    def _postpone_failure(self) -> bool:
+        """Return True once if the job's error should wait for the next step's gradients.
+
+        Another rank of the node may have passed this boundary, and wait in a collective of the
+        forward pass. It can only agree to a rescue after this rank has taken part in that.
+        """
+        node = self._client.features.find(Node)
+        if self._has_postponed or not self._can_rescue or node is None or node.size == 1:
+            return False
+        self._has_postponed = has_job_failed(self._client)
+        return self._has_postponed
 
     def end_sync(self, position: Position) -> None:
         """Save if that is due, now that all ranks have the same state."""
@@ -167,9 +186,6 @@ class Autosave(Resource):
         with self.enclose_sync() if self.is_enabled else contextlib.nullcontext():
             if position != self._saved:
                 self._save(position)
-        if self.is_enabled:  # from now on, it lives only as long as its State
-            self._client.features.remove(self)
-            self._client.features.add(self)
         if self._drain is not None:
             self._drain.end_loop(is_complete=True)
 
@@ -177,8 +193,7 @@ class Autosave(Resource):
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""
         if self._checkpoints is None:
             return
-        is_lost = is_job_lost(self._client)
-        if is_lost and self._checkpoints.siblings is not None:
+        if has_job_failed(self._client) and self._checkpoints.siblings is not None:
             self.rescue()
         elif step != self._saved[0] and self._session.rank == min(self._session.ranks):
             text = "the loop was left early at step %d: autosave has saved nothing since step %d"
@@ -195,12 +210,20 @@ class Autosave(Resource):
         _, self._every, (step, epoch), name = seen[root]
         self._saved, probe = (step, epoch), self._directory / f".probe-{name}"
 
-        def create_probe() -> None:
-            if session.rank == root:
-                self._directory.mkdir(parents=True, exist_ok=True)
-                probe.touch()
+        def create_probe() -> bool:
+            try:
+                if session.rank == root:
+                    self._directory.mkdir(parents=True, exist_ok=True)
+                    probe.touch()
+            except OSError as error:
+                node = self._client.features.find(Node)
+                if node is None or session.size <= node.size:  # no other node could save
+                    raise
+                _LOG.warning("this node cannot write in %s: %s", self._directory, error)
+                return False
+            return True
 
-        has_probe = root in run_on_all(session, tag, create_probe)
+        has_probe = run_on_all(session, tag, create_probe).get(root)
         found = session.gather(tag, _can_see(probe))
         with contextlib.suppress(OSError):
             probe.unlink()

@@ -9,15 +9,17 @@ changed all that the one before did; a scheduler that steps in every iteration i
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 import torch
 from torch.nn import Module
+from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gradsum.errors import GradsumError, UsageError
@@ -26,19 +28,35 @@ from gradsum.worker.compat.modules import get_unsaved_buffers
 from gradsum.worker.data_parallel.elastic.value_copies import (
     Copies,
     Path,
+    can_sample,
     format_path,
+    list_unequal,
     read_version,
 )
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
 from gradsum.worker.steps.parts import Parts
 from gradsum.worker.steps.tracker import Step, StepListener, StepTracker
-from gradsum.worker.steps.weights import to_local
+from gradsum.worker.steps.weights import sample_weights, to_local
 
 _SLOW_SECONDS: Final = 0.02  # of a record; with _SLOW_SHARE of a step, for _SLOW_STEPS in a row
 _SLOW_SHARE: Final = 0.1
 _SLOW_STEPS: Final = 20
+_SAMPLED_WEIGHTS: Final = 8  # of each module
 _REGULAR_STEPS: Final = 2  # after which a scheduler is known to step in every iteration
 _UPDATE_FIRST: Final = "update the State before any collective that follows optimizer.step()"
+
+
+class _Weights(NamedTuple):
+    """Marks of each module's parameters."""
+
+    versions: dict[Path, int]
+    samples: dict[Path, torch.Tensor]
+
+    def list_changed(self, other: _Weights) -> set[Path]:
+        raised = {
+            path for path, version in self.versions.items() if version != other.versions[path]
+        }
+        return raised | list_unequal(self.samples, other.samples)
 
 
 @dataclass
@@ -48,7 +66,7 @@ class _Record:
     buffers: list[tuple[Module, str, torch.Tensor]]
     options: list[tuple[dict[str, Any], dict[str, Any]]]  # each parameter group, and its copy
     process: dict[str, Any]
-    versions: dict[str, int]  # of each module's parameters
+    weights: _Weights
 
 
 class Boundary(StepListener):
@@ -71,10 +89,13 @@ class Boundary(StepListener):
         ]
         self._record: _Record | None = None
         self._obstacle = UsageError("no step has begun")
-        self._earlier: Copies | None = None
+        self._sampled = {(name,): _choose_sampled(own) for name, own in self._weights.items()}
+        self._stepped: _Weights | None = None  # right after the last optimizer step
+        self._changed: set[Path] = set()  # by the iteration before the boundary
+        self._earlier: dict[Path, torch.Tensor] | None = None  # the samples before that iteration
         self._written: set[Path] = set()
-        self._begun = self._slow_steps = 0
-        self._raises_versions = False
+        self._begun = self._slow_steps = self._large_steps = 0
+        self._raises_versions = self._has_given_up = False
         self._steps: Counter[int] = Counter()  # since the boundary, by the optimizer's ID
         self._usual_steps: Counter[int] = Counter()  # in the iteration before it
         self._regular: Counter[str] = Counter()  # the iterations in a row, by scheduler
@@ -85,6 +106,7 @@ class Boundary(StepListener):
 
     def end_step(self, step: Step) -> None:
         self._steps[id(step.optimizer)] += 1
+        self._stepped = self._mark_weights()
 
     @property
     def has_stepped(self) -> bool:
@@ -97,14 +119,14 @@ class Boundary(StepListener):
 
     def record(self) -> None:
         """Note that this is a step boundary. It never raises, since training does not need it."""
-        if self._slow_steps >= _SLOW_STEPS:
+        if self._has_given_up:
             return
         start, before, self._record = time.monotonic(), self._record, None
         if before is not None:
             self._written.update(before.copies.list_written())
         try:
             self._record = self._copy_state()
-            self._require_speed(start)
+            self._require_economy(start, before, self._record)
         except Exception as error:
             self._record = None
             self._obstacle = error if isinstance(error, UsageError) else UsageError(repr(error))
@@ -117,7 +139,7 @@ class Boundary(StepListener):
     def _copy_state(self) -> _Record:
         copies = Copies(self._written)
         buffers = [
-            (module, name, copies.copy_value(path, getattr(module, name, None)))
+            (module, name, copies.copy_buffer(path, getattr(module, name, None)))
             for path, (module, name) in self._buffers.items()
         ]
         options = []
@@ -126,19 +148,32 @@ class Boundary(StepListener):
                 own = {k: v for k, v in group.items() if k not in ("params", "param_names")}
                 options.append((group, copies.copy_value((name, index), own)))
         values = {name: copies.copy_value((name,), v) for name, v in self._get_values().items()}
-        versions = self._read_versions()
-        copies.marks |= {(name,): version for name, version in versions.items()}
+        weights = self._mark_weights()
+        copies.marks |= weights.versions
+        copies.samples |= weights.samples
         process = self._optimizers.save_process_state()
-        return _Record(copies, values, buffers, options, process, versions)
+        return _Record(copies, values, buffers, options, process, weights)
 
-    def _read_versions(self) -> dict[str, int]:
-        return {name: sum(map(read_version, own)) for name, own in self._weights.items()}
+    def _mark_weights(self) -> _Weights:
+        versions = {(name,): sum(map(read_version, own)) for name, own in self._weights.items()}
+        samples = {p: sample_weights(map(to_local, own)) for p, own in self._sampled.items() if own}
+        return _Weights(versions, samples)
 
-    def _require_speed(self, start: float) -> None:
+    def _require_economy(self, start: float, before: _Record | None, record: _Record) -> None:
+        """Give up for good if the records cost too much memory or time."""
+        is_large = before is not None and before.copies.holds_too_much(record.copies)
+        self._large_steps = self._large_steps + 1 if is_large else 0
+        if self._large_steps > 1:
+            self._has_given_up = True
+            raise UsageError(
+                "each step replaces large tensors of the State, so a copy would double them",
+                hint="update them in place, and return them from state_dict() without a copy",
+            )
         seconds = time.monotonic() - start
         is_slow = seconds > max(_SLOW_SECONDS, _SLOW_SHARE * (start - self._recorded_at))
         self._slow_steps = self._slow_steps + 1 if is_slow else 0
         if self._slow_steps >= _SLOW_STEPS:
+            self._has_given_up = True
             raise UsageError(
                 f"copying the State's values would take {seconds:.2f} s of each step",
                 hint="keep large values as tensors, which state_dict() returns without a copy",
@@ -146,11 +181,13 @@ class Boundary(StepListener):
 
     def _compare_steps(self, before: _Record | None) -> None:
         """Note what the iteration that has just ended has done."""
-        self._usual_steps, self._earlier = self._steps, before and before.copies
+        self._usual_steps, self._earlier = self._steps, None
         if before is None or self._record is None:
             self._regular.clear()
             return
-        self._raises_versions = before.versions != self._record.versions
+        self._earlier = before.copies.samples
+        self._changed = self._record.copies.list_changed(before.copies)
+        self._raises_versions = before.weights.versions != self._record.weights.versions
         for name in self._record.values:
             path = name, "last_epoch"
             first, last = before.copies.marks.get(path), self._record.copies.marks.get(path)
@@ -177,10 +214,9 @@ class Boundary(StepListener):
         record = self._require_record()
         if self.has_stepped:
             raise UsageError("the optimizer has stepped, but the rest of the step has not run")
-        for name, version in self._read_versions().items():
-            if version != record.versions[name]:
-                raise UsageError(f"the weights of {name!r} have changed within the step")
-        for path in record.copies.list_written():
+        for (name,) in self._mark_weights().list_changed(record.weights):
+            raise UsageError(f"the weights of {name!r} have changed within the step")
+        for path in record.copies.list_overwritten():
             raise UsageError(f"{format_path(path)} has changed within the step")
         for path in _list_buffers(self._parts).keys() - self._buffers.keys():
             raise UsageError(f"{format_path(path)} was created after the first step had begun")
@@ -207,11 +243,15 @@ class Boundary(StepListener):
             GradsumError: With the reason, if the iteration has yet to change the State.
         """
         record = self._require_record()
-        if self._earlier is None or self._steps != self._usual_steps:
+        if self._earlier is None or self._stepped is None or self._steps != self._usual_steps:
             _refuse("some of the step's optimizer steps may be missing")
         may_delay = bool(self._client.optimizers())  # cross_barrier updates the weights later
         if may_delay or self._begun != self._steps.total():
             _refuse("an optimizer may not have completed its step")
+        trained = {id(p) for part in self._parts.optimizers.values() for p in parameters_of(part)}
+        for (name,) in self._mark_weights().list_changed(self._stepped):
+            if trained.intersection(map(id, self._weights[name])):
+                raise UsageError(f"the weights of {name!r} have changed after the optimizer step")
         with ExitStack() as stack:
             for name, part in extras.items():
                 if self._is_pending_scheduler(record, name, part):
@@ -220,9 +260,12 @@ class Boundary(StepListener):
                     stack.callback(part.load_state_dict, record.values[name])
                     part.step()
             now = self._copy_state().copies
-            pending = record.copies.list_changed(self._earlier) - now.list_changed(record.copies)
-            for path in sorted(pending, key=repr):
-                is_part = path[0] in extras or path in ((name,) for name in self._weights)
+            usual = self._changed | list_unequal(self._earlier, record.copies.samples)
+            done = now.list_changed(record.copies) | list_unequal(
+                now.samples, record.copies.samples
+            )
+            for path in sorted(usual - done, key=repr):
+                is_part = path[0] in extras or path in self._sampled
                 if is_part and not isinstance(extras.get(path[0]), LRScheduler):
                     _refuse(f"the step has yet to change {format_path(path)}")
             yield
@@ -231,13 +274,10 @@ class Boundary(StepListener):
         if not isinstance(part, LRScheduler) or isinstance(part, ReduceLROnPlateau):
             return False
         path = name, "last_epoch"
-        last, earlier = (
-            record.copies.marks.get(path),
-            self._earlier and self._earlier.marks.get(path),
-        )
+        last = record.copies.marks.get(path)
         if last is None:
             _refuse(f"state.{name} does not tell whether it has stepped")
-        if part.last_epoch != last or last == earlier:
+        if part.last_epoch != last or path not in self._changed:
             return False
         if self._regular[name] < _REGULAR_STEPS:
             _refuse(f"state.{name} may have yet to step")
@@ -246,6 +286,13 @@ class Boundary(StepListener):
 
 def _refuse(reason: str) -> NoReturn:
     raise GradsumError(reason, hint=_UPDATE_FIRST)
+
+
+def _choose_sampled(parameters: list[Any]) -> list[torch.Tensor]:
+    """Return a few parameters from all over a module, trainable ones if it has any."""
+    plain = [p for p in parameters if not is_lazy(p) and can_sample(to_local(p))]
+    chosen = [p for p in plain if p.requires_grad] or plain
+    return chosen[:: max(1, math.ceil(len(chosen) / _SAMPLED_WEIGHTS))]
 
 
 def _list_buffers(parts: Parts) -> dict[Path, tuple[Module, str]]:

@@ -61,14 +61,18 @@ class Checkpoints(Protocol):
         """Write a checkpoint in ``scratch``, and move it into place. For all ranks of the node."""
 
 
-def is_job_lost(client: Client) -> bool:
-    """Return whether the job has failed, or cannot be reached, for one of ``FAILURES``."""
+def has_job_failed(client: Client) -> bool:
+    """Return whether the job has ended for this rank with one of ``FAILURES``."""
     session: Any = client.session
-    if not hasattr(session, "io_thread"):  # it trains alone
-        return False
-    if session.job.failure is not None:
-        return isinstance(session.job.failure, FAILURES)
-    return bool(session.protocol.unreachable)
+    return hasattr(session, "job") and isinstance(session.job.failure, FAILURES)
+
+
+def is_job_lost(client: Client) -> bool:
+    """Return whether the job has failed so, or calls to its coordinator now time out."""
+    session: Any = client.session
+    if hasattr(session, "job") and session.job.failure is None:
+        return bool(session.protocol.unreachable)
+    return has_job_failed(client)
 
 
 def rescue_state(client: Client, siblings: NodeStore, checkpoints: Checkpoints) -> bool:

@@ -280,7 +280,7 @@ class State:
             try:
                 yield from self._run_batches(feed)
             finally:
-                self._autosave.close()
+                self._autosave.rescue_if_failed()
                 feed.close()
 
     def _run_batches(self, feed: Feed) -> Iterator[Any]:
