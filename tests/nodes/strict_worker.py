@@ -67,7 +67,29 @@ def train_workers():
             gradsum.barrier()
 
 
+def run_trainer():
+    """Bypass ``accelerator.backward()`` on the last rank, from its third step on."""
+    import transformers as hf
+
+    class Model(torch.nn.Linear):
+        def forward(self, x):
+            if trainer.state.global_step >= 2 and gradsum.rank() == gradsum.size() - 1:
+                self.bias.grad = torch.ones(1)
+            return {"loss": super().forward(x).square().mean()}
+
+    gradsum.torch.init_node_group()
+    report(event="start")
+    torch.manual_seed(0)
+    args = hf.TrainingArguments("run", max_steps=1000, use_cpu=True, report_to=[])
+    data = [{"x": x} for x in torch.randn(64, 4)]
+    trainer = gradsum.huggingface.elastic(hf.Trainer)(Model(4, 1), args, train_dataset=data)
+    with contextlib.suppress(Exception):
+        trainer.train()
+
+
 if MISTAKE in ("drift", "rates", "unwrapped"):
     train_workers()
+elif MISTAKE == "trainer":
+    run_trainer()
 else:
     train_nodes()

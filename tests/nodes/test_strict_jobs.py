@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from gradsum.errors import StrictError
-from tests.e2e.nodes import LIMIT, run_nodes
+from gradsum.proto.transport.ports import find_lasting_port
+from tests.e2e.nodes import LIMIT, NodeJob, run_nodes
 from tests.support.launch import launch
 from tests.support.processes import Processes
 from tests.support.unmodified import PATH
@@ -32,6 +33,7 @@ dist.destroy_process_group()
         ("hook", 2, "planted"),
         ("data", 1, "train on the same data"),
         ("unattached", 1, "not summed between nodes"),
+        ("trainer", 1, "did not come through accelerator.backward()"),
     ],
 )
 def test_an_elastic_job_ends_on_all_nodes(tmp_path, mistake, size, text):
@@ -41,6 +43,22 @@ def test_an_elastic_job_ends_on_all_nodes(tmp_path, mistake, size, text):
             assert launcher.wait(LIMIT) == 1, job.describe()
             assert StrictError.PREFIX in launcher.err and text in launcher.err, job.describe()
         assert len(job.read(event="start")) == 2 * size, job.describe()
+    assert not list(tmp_path.glob("run/checkpoint-*"))  # the survivors must not save this state
+
+
+def test_failover_does_not_start_the_job_again(tmp_path):
+    job = NodeJob(tmp_path, [WORKER, "hook"], 2, 1, GRADSUM_STRICT="1")
+    listed = ",".join(f"127.0.0.1:{find_lasting_port()}" for _ in range(2))
+    words = f"launch --serve --job=j --failover {listed} --nnodes=2 --min-workers=1".split()
+    try:
+        for rank in range(2):
+            command = f"--node-rank={rank}", "--max-restarts=3", "--", sys.executable, *job.script
+            job.launchers.append(job.gradsum(*words, *command))
+        for launcher in job.launchers:
+            assert launcher.wait(LIMIT) == 1 and "planted" in launcher.err, launcher.tail
+    finally:
+        job.kill()
+    assert len(job.read(event="start")) == 2
 
 
 def test_a_node_that_has_not_entered_fails_alone(tmp_path):
