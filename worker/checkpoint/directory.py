@@ -87,10 +87,11 @@ def save_checkpoint(
         _LOG.warning("%s; %s", error.message, error.hint)
         node = checkpointer.node
         client.session.turns["save_checkpoint" if node is None else WRITER_TAG] -= 1
-        if node is None or error.peer != f"worker {node.ranks[0]}":
+        if node is not None and error.peer == f"worker {node.ranks[0]}":
+            # The other nodes cannot write meanwhile, since they wait for this one.
+            _save_alone(node, _Siblings(node), checkpointer, directory)
+        else:
             drain.exit()
-        # The other nodes cannot write meanwhile, since they wait for this one.
-        _save_alone(node, _Siblings(node), checkpointer, directory)
         return False
 
 

@@ -110,14 +110,16 @@ class Leader(Component):
         session = self._session
         deadline = time.monotonic() + session.settings.stall_timeout
         while (leader := self.find_rank()) not in node:
-            if name in self._records or leader in (None, *self._finished) or session.closed:
-                return Turn.DONE
-            if is_job_lost(self._client):
-                return Turn.LOST
-            session.check()
-            if time.monotonic() > deadline:
-                return Turn.LATE
-            time.sleep(_POLL_INTERVAL)
+            with session.job.record_wait(leader):  # so that a leader that hangs is evicted
+                while self.find_rank() == leader:
+                    if name in self._records or leader in (None, *self._finished) or session.closed:
+                        return Turn.DONE
+                    if is_job_lost(self._client):
+                        return Turn.LOST
+                    session.check()
+                    if time.monotonic() > deadline:
+                        return Turn.LATE
+                    time.sleep(_POLL_INTERVAL)
         return Turn.LEADS
 
     def complete_call(self, name: str) -> None:

@@ -135,7 +135,7 @@ def claim_on_node(
             if siblings.node.local_rank:
                 return None
             scratch = stack.enter_context(claim_step(directory, step, is_saved, patience))
-            return scratch and str(scratch)
+            return None if scratch is None else str(scratch)
 
         name = run_on_all(siblings, "claim", claim)[siblings.node.ranks[0]]
         yield None if name is None else Path(name)

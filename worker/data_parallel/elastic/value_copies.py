@@ -100,8 +100,10 @@ class Copies:
         if isinstance(value, dict | list | tuple | set):
             return self._copy_container(path, value)
         if isinstance(value, Source):
-            is_stream = isinstance(value, ElasticStream)  # whose state dict would open it
-            self.marks[path] = value.position if is_stream else value.state_dict()
+            if isinstance(value, ElasticStream):  # whose state dict would open it
+                self.marks[path] = value.position
+            else:
+                self.marks[path] = value.state_dict()
             return copy.copy(value)
         return copy.deepcopy(value)
 
