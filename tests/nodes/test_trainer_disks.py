@@ -33,12 +33,13 @@ def test_one_disk_gives_all_nodes_the_step_the_size_and_the_best_model(tmp_path,
     for step in range(16, 29, 4):
         shutil.rmtree(tmp_path / f"run/checkpoint-{step}")
     os.truncate(tmp_path / "run/checkpoint-12/optimizer.pt", 1000)
-    for name in "job", "empty", "new":
+    for name in "job", "damaged", "new":
         (tmp_path / name).mkdir()
+    shutil.copytree(tmp_path / "run/checkpoint-12", tmp_path / "damaged/run/checkpoint-12")
     job = NodeJob(tmp_path / "job", script, 2, size, **OFFLINE)
     try:
         job.start(2 * size, 1, None, "--min-workers", str(size))
-        for node, disk in enumerate([tmp_path / "empty", tmp_path]):
+        for node, disk in enumerate([tmp_path / "damaged", tmp_path]):
             job.launch("--nnodes", "2", "--node-rank", str(node), DIRECTORY=str(disk))
         run = Trainers(job, tmp_path / "job", OFFLINE)
         run.train_to(12)
@@ -51,8 +52,8 @@ def test_one_disk_gives_all_nodes_the_step_the_size_and_the_best_model(tmp_path,
         job.kill()
     assert job.read(event="step")[0]["step"] == 8 and len(ends) == 2 * size
     require_equal(ends, whole, keys="step eval_loss grad_norm learning_rate")
-    empty, holder, new = (launcher.err for launcher in job.launchers)
-    assert "starting from run/checkpoint-8 of node 1" in empty
+    damaged, holder, new = (launcher.err for launcher in job.launchers)
+    assert "damaged): starting from run/checkpoint-8 of node 1" in damaged
     assert "checkpoint-12 is incomplete (optimizer.pt is truncated or damaged)" in holder
     for text in "step 0", "does not exist anymore", "no remaining node":
-        assert text not in empty + holder + new
+        assert text not in damaged + holder + new

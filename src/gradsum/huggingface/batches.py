@@ -110,6 +110,11 @@ class Batches:
             self.view = view(stock.dataset, batch_sampler=shard)
         self.width = size * workers
 
+    @property
+    def is_grouped(self) -> bool:
+        """Whether samples are grouped by length."""
+        return self._order is not None and self._order.is_grouped
+
     def describe_grouping(self) -> list[int] | None:
         """Return what ``restore_grouping`` needs to repeat the order of the current epoch."""
         grouping = self._order.grouping if self._order else None
@@ -117,7 +122,7 @@ class Batches:
 
     def restore_grouping(self, grouping: list[int] | None) -> None:
         """Keep the order with which an epoch has begun. The position must be loaded afterwards."""
-        if self._order and self._order.is_grouped and grouping != self._order.grouping:
+        if self._order and self.is_grouped and grouping != self._order.grouping:
             self._order.grouping = grouping
             self.source.set_epoch(self.source.position[0] + 1)  # which drops what it has read
 

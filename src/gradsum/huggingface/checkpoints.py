@@ -58,11 +58,16 @@ def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
     for path in candidates:
         if is_whole(path):
             return str(path)
-    for path in candidates:  # the Trainer writes its state last
-        was_begun = path.is_dir() and _NAME.fullmatch(path.name)
-        if read_state(path) is not None or not (was_begun or joins):
+    for path in candidates:
+        if read_state(path) is not None:  # which the Trainer writes last
             return str(path)
-    return None
+    if joins or not wanted or wanted is True or _was_begun(Path(wanted)):
+        return None
+    return str(Path(wanted))  # for the Trainer to refuse
+
+
+def _was_begun(path: Path) -> bool:
+    return path.is_dir() and _NAME.fullmatch(path.name) is not None
 
 
 def locate_best(trainer: Any) -> str | None:

@@ -184,6 +184,12 @@ def _warn_of_changes(trainer: Any, saved: dict[str, Any]) -> None:
         if before != now and state.global_step < state.max_steps:
             text = "the global batch changes from %d to %d, and training goes on at step %d of %d"
             _LOG.warning(text, before, now, state.global_step, state.max_steps)
+    elif trainer.elastic_run.batches.is_grouped and state.epoch % 1:
+        text = (
+            "the stock Trainer has grouped epoch %d by length in an order that it has not saved, "
+            "so samples may be repeated or skipped: resume a checkpoint from the end of an epoch"
+        )
+        warn_of_result(_LOG, text, state.epoch)
     if state.max_steps <= state.global_step < saved["max_steps"] and trainer.args.max_steps < 0:
         text = (
             "the checkpoint is of step %d of %d, but the epochs now have only %d steps, so no step "

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from gradsum.errors import UsageError
@@ -74,6 +75,8 @@ class Start:
         # An older checkpoint serves if the newest is lost. One of the same step could replace it.
         if own and best and (self._is_newest or (own.step < best.step and not own.damage)):
             self.path = own.path
+        elif own and own.damage and Path(own.path).exists():
+            self._skipped.append(f"{own.path} is incomplete ({own.damage})")
         if self._speaks and best and best.damage:
             text = "%s is incomplete (%s), but no node has a whole checkpoint"
             _LOG.warning(text, self._name_best(), best.damage)
