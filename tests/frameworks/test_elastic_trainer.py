@@ -239,11 +239,15 @@ class Preempted(transformers.TrainerCallback):
             signal.getsignal(signal.SIGTERM).__self__.is_checkpoint_requested = True
 
 
-def test_a_jit_checkpoint_is_of_the_end_of_a_step(node, tmp_path):
+@pytest.mark.parametrize("strategy", ["no", "best"])
+def test_a_jit_checkpoint_is_of_the_end_of_a_step(node, tmp_path, strategy):
     handler = signal.getsignal(signal.SIGTERM)
-    trainer = build(elastic(Trainer), Preempted, max_steps=9, enable_jit_checkpoint=True)
+    options = {"save_strategy": strategy, "metric_for_best_model": "loss", "eval_steps": 1}
+    trainer = build(elastic(Trainer), Preempted, max_steps=9, enable_jit_checkpoint=True, **options)
+    trainer.args.eval_strategy, trainer.eval_dataset = "steps", trainer.train_dataset[:2]
+    trainer.args.learning_rate = 0.0  # so the first evaluation stays the best one
     assert trainer.train().global_step == 3
-    assert [path.name for path in tmp_path.glob("run/checkpoint-*")] == ["checkpoint-3"]
+    assert {path.name for path in tmp_path.glob("run/checkpoint-[2-9]")} == {"checkpoint-3"}
     assert signal.getsignal(signal.SIGTERM) == handler
 
 

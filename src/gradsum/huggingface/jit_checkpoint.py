@@ -16,12 +16,20 @@ class SaveAndStop(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, stock: Any) -> None:
         self._stock = stock
+        self._is_due = False
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         manager = self._stock.jit_manager
         if manager is not None and manager.is_checkpoint_requested:
             manager.is_checkpoint_requested = False
-            control.should_save = control.should_training_stop = True
+            control.should_save = control.should_training_stop = self._is_due = True
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._is_due = False
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if self._is_due:  # with save_strategy="best", an evaluation has canceled the save
+            control.should_save = True
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._stock.on_train_end(args, state, control)
