@@ -241,7 +241,7 @@ class FailoverLauncher(Launcher):
         where = f"the coordinator at {seat.address}" + " on this machine" * self._is_host()
         if host.is_running:
             self._console.note(f"joining the job that runs with {where}")
-        elif host.reply.is_resuming:
+        elif any(reply.is_resuming for reply in self._standby.election.replies):
             self._console.note(f"starting the job again from its newest save, with {where}")
         else:
             self._console.note(

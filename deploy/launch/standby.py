@@ -19,6 +19,7 @@ from gradsum.proto.limits import MAX_LISTED
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.ports import can_listen
 from gradsum.proto.transport.standby_links import StandbyLinks
+from gradsum.scheduler.coordinator.failover import DISCOVERY
 from gradsum.settings.table import Settings
 
 UNKNOWN_SIZES: Final = (1, 1, 0)
@@ -61,7 +62,8 @@ class Standby:
         self.election = Election(
             launcher, len(launch.failover), lease, settings.suspect, time.monotonic()
         )
-        self._links = StandbyLinks(listing.machines, keys_of(settings, "worker"), lease / 2)
+        keys = keys_of(settings, "worker")
+        self._links = StandbyLinks(listing.machines, keys, min(lease, DISCOVERY) / 2)
         self._settings, self._listing, self._note = settings, listing, note
         self._service, self._monitor = service, monitor
         self._number: int | None = None  # of the entry at which its coordinator listens
@@ -147,8 +149,8 @@ class Standby:
             return
         self._sizes = self.report.sizes or UNKNOWN_SIZES
         workers, least, most = map(str, self._sizes)
-        options = ("--stand-by", "--workers", workers, "--servers", "1", "--min-workers", least)
-        options += ("--max-workers", most) if int(most) else ()
+        options = ["--stand-by", "--workers", workers, "--servers", "1", "--min-workers", least]
+        options += ["--max-workers", most] if int(most) else []
         self._service.plan = replace(
             self._service.plan,
             coordinator=str(machines[self._number]),

@@ -29,6 +29,7 @@ from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
 MAX_LAUNCHERS: Final = 4096  # that are alive at once
+DISCOVERY: Final = 5.0  # seconds, or the lease, in which launchers find a new coordinator
 _ENDS: Final = (LauncherState.FINISHED, LauncherState.STOPPED)
 
 
@@ -63,9 +64,9 @@ class LauncherDirectory:
         return any(report.has_trained for report in self._list_active())
 
     @property
-    def has_heard_all(self) -> bool:
-        """Whether every living launcher has had the time to report."""
-        return self._opened is not None and self._now - self._opened >= self._config.lease
+    def age(self) -> float:
+        """The seconds for which launchers have been able to report."""
+        return 0.0 if self._opened is None else self._now - self._opened
 
     def find_rank(self, launcher: str) -> int | None:
         """Return the first rank of a launcher's block, if it has one."""
@@ -206,14 +207,14 @@ class FailoverRendezvous(Rendezvous):
         """Return the workers with which the job starts now, in rank order, or none."""
         launchers, members, config = self.launchers, self._members, self._config
         launchers.update(now)
-        if not launchers.may_start:
+        if not launchers.may_start or launchers.age < min(DISCOVERY, config.lease):
             return []
         if not launchers.is_resuming:
             return super().choose_starters(now)
         ready = list_whole_nodes(members)
         if len(ready) < config.min_workers or len(members.servers) < members.server_count:
             return []
-        may_lack_one = len(ready) < config.places and not launchers.has_heard_all
+        may_lack_one = len(ready) < config.places and launchers.age < config.lease
         return [] if may_lack_one or launchers.list_awaited(ready) else ready
 
     def receive(self, peer: bytes, hello: Hello, now: float) -> Member | None:

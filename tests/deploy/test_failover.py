@@ -79,6 +79,16 @@ def test_a_replacement_does_not_start_a_job_that_has_finished(job):
 
 
 @long
+def test_a_site_restarts_from_preloaded_workers_after_sigterm(job):
+    first, second = job.start_all("--min-workers=1", "--site=east", "--preload=json", "--grace=1")
+    first.terminate()
+    wait_for_output(second, f"running 1 with 1 of 2 at {job.listed[1]}")
+    assert len(json.loads(job.ask("status", "--json"))["relays"]) == 1
+    (job.folder / "finish").touch()
+    assert (first.wait(), second.wait()) == (128 + signal.SIGTERM, 0), second.tail
+
+
+@long
 def test_restarts_end_if_no_machine_has_any_trouble(job):
     launcher = job.launch(0, "--min-workers=1", "--nnodes=1")
     (job.folder / "fail-0").write_text("PeerLost")

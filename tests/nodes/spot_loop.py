@@ -30,6 +30,8 @@ state.autosave("output", every=10)
 def train():
     for _ in state.epochs(10_000):
         for batch in state.batches(loader, global_batch=12):
+            if gradsum.push_pull(torch.tensor([float(is_finishing())]), name="finish").item():
+                return
             optimizer.zero_grad()
             for inputs in batch:
                 batch.scale_loss((model(inputs) - inputs[:, :1]).square().mean()).backward()
@@ -37,8 +39,6 @@ def train():
             end_step(state.step + 1)
             if state.step % 5 == 0:
                 reach("evaluation")
-            if gradsum.push_pull(torch.tensor([float(is_finishing())]), name="finish").item():
-                return
 
 
 train()

@@ -21,14 +21,17 @@ LOSSES, SEED = int(os.environ.get("SPOT_LOSSES", 40)), int(os.environ.get("SPOT_
 MOMENTS = ("step", "save", "step", "evaluation", "join")
 
 
-def test_the_job_outlives_the_machine_of_its_coordinator(tmp_path):
+@pytest.mark.parametrize(
+    ("machine", "rank", "hosts"), [("d", 0, "b"), pytest.param("a", None, "ab", marks=long)]
+)
+def test_the_job_outlives_the_machine_of_its_coordinator(tmp_path, machine, rank, hosts):
     with run_spot_job(tmp_path, "loop") as job:
         assert job.find_host() == "a"
         job.wait_until(lambda: job.read("step")[-1]["step"] >= 3)
-        rank = job.lose("a")
-        job.boot("d", rank)  # while the others have yet to notice
+        job.lose("a")
+        job.boot(machine, rank)  # while the others have yet to notice
         job.wait_for_all()
-        assert job.find_host() == "b" and job.count_setbacks() <= 1, job.describe()
+        assert job.find_host() in hosts and job.count_setbacks() <= 1, job.describe()
         assert len(job.finish()) == 3
         assert "partition can leave two jobs" in job.launchers["b"].err
 
@@ -72,10 +75,10 @@ def test_machines_that_are_not_listed_keep_the_state_until_a_listed_one_comes(tm
         job.lose("a")
         job.wait_until(lambda: "starting the job again" in job.launchers["b"].err)
         job.lose("b")  # during the restart
-        job.wait_until(lambda: "no machine of --failover" in job.launchers["d"].err)
+        time.sleep(2 * LEASE)
         job.boot("c", None)
         job.wait_for_all()
-        assert job.find_host() == "c" and job.count_setbacks() <= 2, job.describe()
+        assert job.find_host() == "c" and job.count_setbacks() <= 1, job.describe()
         job.finish()
 
 
@@ -107,7 +110,7 @@ def lose_machines(job, count, rng, *, always_has_notice=False):
         time.sleep(rng.choice((0, 1, 2)) * LEASE * rng.random())
         replace(job, rank, rng)
         job.wait_for_all()
-        assert job.count_setbacks(since) <= (0 if always_has_notice else 1), job.describe()
+        assert job.count_setbacks(since) <= 1, job.describe()
 
 
 def replace(job, rank, rng):

@@ -125,6 +125,18 @@ def test_without_a_survivor_the_job_waits_for_all_its_ranks():
     ]
 
 
+def test_replacements_for_all_ranks_leave_a_survivor_the_time_to_report():
+    host = Host()
+    for name, rank in ("b", 2), ("a", 0), ("c", 4):
+        host.add(name, rank)
+        host.start_workers(name)
+    host.add("d", 6, has_trained=True)
+    host.run(2 * LEASE)
+    assert not host.has_started
+    host.start_workers("d")
+    assert host.has_started
+
+
 @pytest.mark.parametrize("end", ["finished", "stopped"])
 def test_a_job_that_has_ended_does_not_start_again(end):
     host = Host()
