@@ -133,7 +133,7 @@ class Handover:
         if not (roots := choose_worker_roots(standings)):
             return
         split = split_parts.list_split_parts(client, parts)
-        self._kept, self._compares_frozen = parts.list_sharded() + split, False
+        self._kept = parts.list_sharded() + split
         if not client.features.select(LocalStepper):  # they broadcast shards between replicas
             require_shards(self._kept, standings)
         self._serve(roots, list(standings))

@@ -113,7 +113,7 @@ class Snapshot:
             self._received = {}
         unpacker = Unpacker(self._templates, self.device)
         for name, manifest in manifests.items():
-            own = self._find_targets(name)
+            own = self._find_targets(name, manifest)
             state = unpacker.unpack(manifest, self._get_loading(name), own)
             if own is not None and name in self._parts.modules:  # whose shards arrive separately
                 self.unchanged |= {(name, k) for k, v in manifest[1].items() if v[0] == "unchanged"}
@@ -137,8 +137,8 @@ class Snapshot:
         for name in filter(received.__contains__, self._steppers):
             self._steppers[name].restore(received[name])
 
-    def _find_targets(self, name: str) -> Any:
-        """Return the state whose tensors receive those of a part in place, if any."""
+    def _find_targets(self, name: str, manifest: Any) -> Any:
+        """Return the state whose tensors receive those of a part in place, or stay as they are."""
         return self._save_part(name) if name in self._parts.trained else None
 
     def _get_loading(self, name: str) -> Loading:
@@ -220,14 +220,21 @@ class StartSnapshot(Snapshot):
         self.device = torch.device("cpu")
 
     def pack_halves(self, common: Collection[tuple[str, str]] = ()) -> tuple[Half, Half | None]:
-        states = {_TURNS: dict(self._session.turns)}
+        states: dict[str, Any] = {_TURNS: dict(self._session.turns)}
         states |= {name: self._save_part(name) for name in self._parts}
         shared = {n: s for n, s in states.items() if not any(map(is_shard, tree_leaves(s)))}
+        for name, key in common:
+            if name in shared:
+                shared[name][key] = UNCHANGED
         steps = {name: stepper.state() for name, stepper in self._steppers.items()}
         return self._pack(shared | steps, self._describe()), None
 
-    def _find_targets(self, name: str) -> Any:
-        return None
+    def _find_targets(self, name: str, manifest: Any) -> Any:
+        if name not in self._parts.modules or manifest[0] != "dict":
+            return None
+        unchanged = [key for key, entry in manifest[1].items() if entry[0] == "unchanged"]
+        own = self._save_part(name) if unchanged else {}
+        return {key: own[key] for key in unchanged}
 
     def _get_loading(self, name: str) -> Loading:
         return Loading.WEIGHTS if name in self._parts.modules else Loading.OTHER
