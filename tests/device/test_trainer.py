@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.nodes.test_trainer_survivors import EVALUATING, check_survivor
+from tests.nodes.survivors import EVALUATING, check_survivor
 from tests.nodes.trainers import require_equal, run_trainers
 from tests.support import ROOT
 

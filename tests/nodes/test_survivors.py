@@ -2,41 +2,14 @@
 
 import os
 import signal
-from contextlib import contextmanager, suppress
-from pathlib import Path
 
 import pytest
 
-from tests.e2e.nodes import LIMIT, NodeJob
+from tests.e2e.nodes import LIMIT
+from tests.nodes.survivors import kill_victim, list_disk, run_job
 from tests.support.polling import until
 
-WORKER = Path(__file__).with_name("survivor_worker.py")
 LONG = pytest.mark.long
-
-
-@contextmanager
-def run_job(folder, words, size, disks, least=1, first=None, worker=WORKER, **env):
-    """Start a node on each of ``disks``. ``first`` are further variables of node 0."""
-    job = NodeJob(folder, [worker, *words.split(maxsplit=1)], len(disks), size, **env)
-    (folder / "records.jsonl").write_text("")
-    try:
-        job.start(len(disks) * size, 1, None, f"--min-workers={least * size}")
-        for node, disk in enumerate(disks):
-            own = {} if node else first or {}
-            job.launch(f"--nnodes={len(disks)}", f"--node-rank={node}", DISK=disk, **own)
-        yield job
-    finally:
-        job.kill()
-        for pid in job.find_pids():
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-
-
-def kill_victim(job):
-    until(lambda: len(job.read(event="stopped")) == job.size, LIMIT, job.describe)
-    for record in job.read(event="stopped"):
-        with suppress(ProcessLookupError):  # its launcher was faster
-            os.kill(record["pid"], signal.SIGKILL)
 
 
 def read_boundary(job, step, disk):
@@ -45,10 +18,6 @@ def read_boundary(job, step, disk):
     found = {r["local"]: (r["position"], r["at"], r["local"] or r["buffers"]) for r in records}
     assert len(found) == job.size, job.describe()
     return found
-
-
-def list_disk(path):
-    return sorted(each.name for each in path.glob("*") if each.is_dir())
 
 
 @pytest.mark.parametrize(
