@@ -509,6 +509,7 @@ class LauncherReport(NamedTuple):
     has_trained: bool = False  # its workers have been in a running job, so it may have a save
     is_behind: bool = False  # workers of a job that has ended have yet to exit
     failures: int = 0  # the restarts that --max-restarts has counted
+    trained_under: str = ""  # the launcher that hosted the last job of its workers
 
     def validate(self) -> None:
         """Raise ProtocolError if a field is out of range. The codec has checked the types."""

@@ -5,7 +5,8 @@
   saving. Others are killed and started again when the host or their ranks change.
 - A restart is free if the job was lost around the workers. If a worker has failed by itself,
   ``--max-restarts`` applies, as it does if restarts repeat while no machine has any trouble.
-- A job that has finished or was stopped is not started again.
+- A job that has finished or was stopped is not started again. A launcher that never saw it run
+  may belong to the command's next run, so it waits for all other ranks, and fails without them.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from gradsum.settings.table import Settings
 
 MAX_UNEXPLAINED: Final = 3  # free restarts in a row while no machine has failed or left
 _ADDRESS_UNAVAILABLE: Final = 5  # an exit code
+_NO_START: Final = "the job did not start"  # in the error after ``start_timeout``
 _NODE_ERROR: Final = re.compile(r"Connection (closed|reset) by peer|ncclRemoteError|Broken pipe")
 """How a collective within the node fails when another of its workers has exited."""
 
@@ -71,7 +73,10 @@ class FailoverLauncher(Launcher):
         self._was_running = self._has_lost_host = self._has_changed_host = False
         self._behind_since = self._saving_elsewhere_since = math.inf
         self._end = ""  # how the job has ended, according to other machines
+        self._has_seen_job = launch.join  # it belongs to the run that others report on
+        self._is_next_run = False  # they have reported the end of one that it has not seen
         self._losses = self._unexplained = 0
+        self._started_at = 0.0
 
     def run(self) -> int:
         """Run the job to its end, and return the exit code."""
@@ -112,8 +117,10 @@ class FailoverLauncher(Launcher):
             is_behind=self._behind_since < math.inf,
             failures=self._restarts,
         )
+        if self._has_joined and self._seat is not None:
+            standby.report = standby.report._replace(trained_under=self._seat.owner)
         standby.poll(is_waiting=not (has_workers and self._has_joined))
-        self._end = next((reply.end for reply in standby.election.replies if reply.end), self._end)
+        self._read_end()
         host = self._find_own_host()
         if host is None:
             self._has_changed_host = True
@@ -131,6 +138,19 @@ class FailoverLauncher(Launcher):
         is_saving = host is not None and host.reply.awaits_save
         since = self._saving_elsewhere_since
         self._saving_elsewhere_since = min(now, since) if is_saving else math.inf
+
+    def _read_end(self) -> None:
+        election = self._standby.election
+        self._has_seen_job |= self._has_joined or bool(election.host and election.host.is_running)
+        end = next((reply.end for reply in election.replies if reply.end), "")
+        if end != LauncherState.FINISHED or (self._has_seen_job and not self._is_next_run):
+            self._end = end or self._end
+            self._is_next_run &= bool(end) or not self._has_seen_job
+        elif not self._is_next_run:
+            self._is_next_run = True
+            self._console.note(
+                f"job {self._launch.job!r} has finished; it starts again only with all of its nodes"
+            )
 
     def _find_own_host(self) -> Host | None:
         """Return the host of the latest workers, if it still is the one to follow."""
@@ -236,6 +256,7 @@ class FailoverLauncher(Launcher):
     def _begin_start(self) -> None:
         self._first_restart = self._restarts + self._free_restarts
         self._has_joined = self._is_late = False
+        self._started_at = time.monotonic()
 
     def _describe_start(self, seat: Seat, host: Host) -> None:
         where = f"the coordinator at {seat.address}" + " on this machine" * self._is_host()
@@ -297,6 +318,8 @@ class FailoverLauncher(Launcher):
             self._retired = [each for each in self._retired if each is not child]
         elif child.label == COORDINATOR and child.code == _ADDRESS_UNAVAILABLE:
             self._standby.handle_bind_error()
+        elif self._is_next_run and not child.daemon and _NO_START in child.cause:
+            self._failed.append(child)
         elif self._has_lost_job(child):
             self._lost.append(child)
         else:
@@ -324,9 +347,7 @@ class FailoverLauncher(Launcher):
     def _has_waited_for_save(self, worker: Child) -> bool:
         """Return whether ``start_timeout`` has passed for a worker while another machine saved."""
         waited = time.monotonic() - self._saving_elsewhere_since
-        return (
-            "the job did not start" in worker.cause and 0 <= waited < self._settings.stall_timeout
-        )
+        return _NO_START in worker.cause and 0 <= waited < self._settings.stall_timeout
 
     def _restart_node(self, running: list[Child], waited: float) -> None:
         super()._restart_node(running, waited)
@@ -343,7 +364,8 @@ class FailoverLauncher(Launcher):
             return True
         own = [worker for worker in self._lost if not self._is_excused(worker)]
         worker = (own or self._lost)[0]
-        if self._has_changed_host or self._is_host_silent():
+        has_lasted = time.monotonic() - self._started_at > self._settings.stall_timeout
+        if self._has_changed_host or self._is_host_silent() or has_lasted:
             self._unexplained = 0
         elif not self._has_waited_for_save(worker):
             self._unexplained += 1

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import socket
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -20,6 +20,7 @@ from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.ports import can_listen
 from gradsum.proto.transport.standby_links import StandbyLinks
 from gradsum.scheduler.coordinator.failover import DISCOVERY
+from gradsum.settings.runs import make_id
 from gradsum.settings.table import Settings
 
 UNKNOWN_SIZES: Final = (1, 1, 0)
@@ -52,7 +53,7 @@ class Standby:
             launcher,
             socket.gethostname(),
             launch.job,
-            hashlib.sha256(ascii(launch.command[1:]).encode()).hexdigest()[:32],
+            make_id(*(word for word in launch.command if word != sys.executable)),
             tuple(map(str, launch.failover)),
             None if launch.join else sizes,
             layout.workers,

@@ -264,6 +264,8 @@ class CoordinatorCore:
         launchers.record(report, self._now)
         if launchers.is_standby and self.phase is not JobPhase.IDLE:
             self._stop("--failover, since another machine takes over")
+        elif self._find_stage() is JobStage.SHORT and launchers.may_be_ahead(report):
+            self._stop(f"--failover, since {report.host} may have a newer state")
         if (reply := launchers.answer(report, self._find_stage())) is not None:
             self._outbox.peer(peer, reply)
 

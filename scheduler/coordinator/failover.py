@@ -6,7 +6,8 @@ launchers report to all of them, so each knows which machines are alive:
 - It gives each launcher a block of ranks, by preference the one that it has or asks for.
 - It starts a job again as soon as all launchers that have trained are back, and not before, since
   any of them may have the only newest save.
-- It starts no job that has finished or was stopped.
+- It starts no job that was stopped. One that has finished starts only with new launchers for all
+  ranks, which are no replacements but the next run.
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ class LauncherDirectory:
         return self.owner is not None and not self.owner.hosts
 
     @property
-    def may_start(self) -> bool:
-        """Whether the job is to run here, and has not come to its end."""
-        return self.owner is not None and self.owner.hosts and self.owner.command not in self._ends
+    def end(self) -> str:
+        """How the command of this machine has come to its end, or ""."""
+        return "" if self.owner is None else self._ends.get(self.owner.command, "")
 
     @property
     def is_resuming(self) -> bool:
@@ -67,6 +68,16 @@ class LauncherDirectory:
     def age(self) -> float:
         """The seconds for which launchers have been able to report."""
         return 0.0 if self._opened is None else self._now - self._opened
+
+    def may_be_ahead(self, report: LauncherReport) -> bool:
+        """Return whether a launcher comes from a job that has run elsewhere."""
+        owner = self.owner
+        is_here = owner is not None and report.coordinator == owner.coordinator
+        return (
+            is_here
+            and report.launcher in self._ranks
+            and report.trained_under not in ("", self._owner)
+        )
 
     def find_rank(self, launcher: str) -> int | None:
         """Return the first rank of a launcher's block, if it has one."""
@@ -97,6 +108,9 @@ class LauncherDirectory:
             self._losses += 1
         if report.state in _ENDS and report.has_trained:
             self._ends.setdefault(report.command, report.state)
+        elif before and report.has_trained > before.has_trained:  # the next run has begun
+            if self._ends.get(report.command) == LauncherState.FINISHED:
+                del self._ends[report.command]
         self._assign_ranks()
 
     def update(self, now: float) -> None:
@@ -207,7 +221,10 @@ class FailoverRendezvous(Rendezvous):
         """Return the workers with which the job starts now, in rank order, or none."""
         launchers, members, config = self.launchers, self._members, self._config
         launchers.update(now)
-        if not launchers.may_start or launchers.age < min(DISCOVERY, config.lease):
+        if launchers.is_standby or launchers.age < min(DISCOVERY, config.lease):
+            return []
+        is_next_run = members.complete and not launchers.is_resuming
+        if launchers.end and not (launchers.end == LauncherState.FINISHED and is_next_run):
             return []
         if not launchers.is_resuming:
             return super().choose_starters(now)

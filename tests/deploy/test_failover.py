@@ -89,6 +89,20 @@ def test_a_site_restarts_from_preloaded_workers_after_sigterm(job):
 
 
 @long
+def test_the_same_command_runs_again_right_after_it_has_finished(job):
+    first, second = job.start_all("--min-workers=1")
+    first.send_signal(signal.SIGSTOP)  # the launcher, which so outlasts the other
+    (job.folder / "finish").touch()
+    assert second.wait() == 0
+    again = job.launch(1, "--min-workers=1")
+    wait_for_output(again, "start 0")
+    first.send_signal(signal.SIGCONT)
+    assert first.wait() == 0
+    assert (job.launch(0, "--min-workers=1").wait(), again.wait()) == (0, 0), again.tail
+    assert "with 2 of 2" in again.out
+
+
+@long
 def test_restarts_end_if_no_machine_has_any_trouble(job):
     launcher = job.launch(0, "--min-workers=1", "--nnodes=1")
     (job.folder / "fail-0").write_text("PeerLost")

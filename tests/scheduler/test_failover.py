@@ -9,6 +9,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.control import (
     CONTROL,
     Hello,
+    JobStage,
     LauncherReply,
     LauncherReport,
     Moved,
@@ -147,6 +148,33 @@ def test_a_job_that_has_ended_does_not_start_again(end):
     del host.reports["c"]
     host.run(3 * LEASE)
     assert not host.has_started and (host.replies["b"].end, host.replies["next"].end) == (end, "")
+
+
+def test_new_launchers_for_all_ranks_run_a_finished_command_again():
+    host = Host()
+    host.add("b", 2)
+    host.add("old", 0, has_trained=True, state="finished")
+    host.start_workers("b")
+    host.run(400)  # beyond start_timeout
+    assert not host.has_started
+    for name, rank in ("a", 0), ("c", 4):
+        host.add(name, rank)
+        host.start_workers(name)
+    host.run(LEASE)
+    assert host.has_started
+    host.add("a", 0, has_trained=True)
+    assert host.replies["a"].end == ""
+
+
+def test_a_job_below_its_minimum_ends_for_a_machine_that_has_trained_elsewhere(monkeypatch):
+    host = Host()
+    host.add("b", 2, has_trained=True, trained_under="b")
+    host.start_workers("b")
+    monkeypatch.setattr(host.core, "_find_stage", lambda: JobStage.SHORT)
+    host.add("new", 0)
+    assert host.core.members.workers
+    host.add("c", 4, has_trained=True, trained_under="a")
+    assert not host.core.members.workers
 
 
 def test_a_coordinator_that_yields_dismisses_its_workers_and_names_the_host():
