@@ -146,7 +146,8 @@ def _is_changed(trainer: Any, saved: dict[str, Any]) -> bool:
 
 
 def _count_epoch_steps(trainer: Any) -> int:
-    return max(1, math.ceil(trainer.elastic_run.rounds / trainer.args.gradient_accumulation_steps))
+    steps: int = math.ceil(trainer.elastic_run.rounds / trainer.args.gradient_accumulation_steps)
+    return max(1, steps)
 
 
 def _holds_all_steps(trainer: Any, position: Position) -> bool:

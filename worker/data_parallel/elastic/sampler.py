@@ -283,7 +283,8 @@ def _count_initial_ranks() -> int:
     welcome = getattr(getattr(client.session, "protocol", None), "welcome", None)
     if welcome is not None and welcome.late:
         return int(round(welcome.share * welcome.places))
-    return client.session.settings.world_size or client.session.size
+    launched = client.session.size if welcome is None else welcome.world
+    return int(client.session.settings.world_size or launched)
 
 
 def sampler_of(loader: DataLoader[Any]) -> tuple[ElasticSampler, int]:
