@@ -56,6 +56,14 @@ def test_a_tracker_that_moves_with_the_leader_changes_no_result(tmp_path, fsdp):
 
 
 @pytest.mark.long
+def test_a_leader_that_uploads_for_long_is_not_evicted(tmp_path):
+    env = {"GRADSUM_EVICT_AFTER": "4"}
+    with run_trainers(tmp_path, "tracker slow", 2, 1, env, max_steps=4, **BY_STEPS) as run:
+        assert len(run.finish()) == 2
+    assert list_events(run.job, "uploaded") == [(4, 0)]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_jit_checkpoints_leave_sigterm_to_the_job(tmp_path, reentrant):
     arguments = {"enable_jit_checkpoint": True, "max_steps": 12, "gradient_checkpointing": True}

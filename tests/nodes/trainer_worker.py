@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -126,6 +127,9 @@ class Uploader(hf.TrainerCallback):
     def on_save(self, args, state, control, **_):
         if args.should_save:
             assert Path(args.output_dir, f"checkpoint-{state.global_step}").is_dir()
+            busy_until = time.monotonic() + (8 if "slow" in WORDS else 0)
+            while time.monotonic() < busy_until:
+                Path("bucket").write_bytes(bytes(1 << 16))
             self.write(event="uploaded", rank=RANK, step=state.global_step)
 
 

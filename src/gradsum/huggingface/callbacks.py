@@ -186,7 +186,8 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
                 if not self._lacks_tracker(callback, error):
                     raise
                 self._client.warn_once(
-                    "%s.%s raised %r on rank %d, which does not report. Training goes on; log "
+                    "%s.%s raised %r on rank %d, which does not report. The rest of that call "
+                    "is skipped here, so a collective in it would hang on the other ranks: log "
                     "only under 'if state.is_world_process_zero'",
                     type(callback).__name__,
                     event,

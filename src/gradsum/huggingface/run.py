@@ -128,6 +128,7 @@ class Run(ExitStack):
         elif event == "on_epoch_end":
             self._end_epoch(control)
         elif self.phases.is_collective(event):
+            self._await_callbacks()
             self._vote(control)
         elif self.phases.current is Phase.IN_STEP:
             self._ballot.hold_stops(control)
@@ -136,6 +137,10 @@ class Run(ExitStack):
         """Free the weights that FSDP keeps after a forward pass, which one node may run alone."""
         if self._is_sharded:
             reshard(self._trainer.model)
+
+    def _await_callbacks(self) -> None:
+        """Wait for a leader that uploads or predicts, which a vote would evict as a late node."""
+        self._client.session.gather("Trainer's callbacks", None)
 
     def _agree_on_leader(self) -> None:
         """Let all ranks of a node take over the reporting at the same event. Collective."""
@@ -155,6 +160,7 @@ class Run(ExitStack):
                 control.should_training_stop = True
         self.progress.sums["epoch ended"] = self._trainer.state.global_step
         self.saver.record_boundary()
+        self._await_callbacks()
         self._vote(control)
 
     def _join_job(self) -> None:
