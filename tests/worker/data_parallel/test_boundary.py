@@ -102,6 +102,17 @@ def test_a_step_whose_optimizer_has_stepped_is_completed(has_scheduled, caplog):
     assert "step 3 counts as complete" in caplog.text
 
 
+def test_a_first_step_is_completed_if_it_has_changed_everything():
+    loop = Loop(sums={"loss": 0.0})
+    loop.train(0)
+    loop.optimizer.step()
+    require_refusal(loop, "state.scheduler may have yet to step")
+    loop.scheduler.step()
+    require_refusal(loop, r"has yet to change state.sums\['loss'\]")
+    loop.state.sums["loss"] += 1
+    assert loop.show()[0] == (1, 0)
+
+
 def require_refusal(loop, reason):
     with pytest.raises(GradsumError, match=reason):
         loop.show()

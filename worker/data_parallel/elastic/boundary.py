@@ -243,7 +243,11 @@ class Boundary(StepListener):
             GradsumError: With the reason, if the iteration has yet to change the State.
         """
         record = self._require_record()
-        if self._earlier is None or self._stepped is None or self._steps != self._usual_steps:
+        if self._earlier is None:  # in a node's first iteration, anything may be due
+            parents = {path[:-1] for path in record.copies.marks}
+            self._changed = record.copies.marks.keys() - parents | self._sampled.keys()
+            self._usual_steps = Counter(id(tracker.optimizer) for tracker in self._trackers)
+        if self._stepped is None or self._steps != self._usual_steps:
             _refuse("some of the step's optimizer steps may be missing")
         may_delay = bool(self._client.optimizers())  # cross_barrier updates the weights later
         if may_delay or self._begun != self._steps.total():
@@ -260,7 +264,7 @@ class Boundary(StepListener):
                     stack.callback(part.load_state_dict, record.values[name])
                     part.step()
             now = self._copy_state().copies
-            usual = self._changed | list_unequal(self._earlier, record.copies.samples)
+            usual = self._changed | list_unequal(self._earlier or {}, record.copies.samples)
             done = now.list_changed(record.copies) | list_unequal(
                 now.samples, record.copies.samples
             )
