@@ -23,6 +23,9 @@ NODE: Final = "node"
 HANDOVER: Final = "handover: "
 """The prefix of the tags of the gathers in which ranks hand over their state."""
 
+DECISIONS: Final = "Trainer/decisions"
+"""The prefix of the sums in which Trainers wait for callbacks, which may upload or predict."""
+
 
 def find_node_size(members: Membership) -> int:
     """Return the number of ranks of the job's nodes, or 0 if it has not declared any."""
@@ -142,12 +145,15 @@ def find_hung_workers(
     if not (size := find_node_size(members)):
         return
     workers = {rank: members.workers[rank] for rank in members.training_ranks}
-    awaited = [(wait["missing"], wait["seconds"]) for wait in waits(workers.values())]
+    awaited = [
+        (wait["missing"], wait["seconds"], wait.get("tensor", "").startswith(DECISIONS))
+        for wait in waits(workers.values())
+    ]
     for tag, missing in gathers.items():
         if tag.startswith(HANDOVER):
             waiting = (worker.idle for rank, worker in workers.items() if rank not in missing)
-            awaited.append((missing, max(waiting, default=0.0)))
-    for missing, seconds in awaited:
+            awaited.append((missing, max(waiting, default=0.0), False))
+    for missing, seconds, allows_work in awaited:
         for worker in (workers[rank] for rank in missing if rank in workers and seconds > limit):
             own = [rank for wait in waits([worker]) for rank in wait["missing"]]
             is_waiting = any(rank // size != worker.rank // size for rank in own)
@@ -155,7 +161,11 @@ def find_hung_workers(
                 other.idle <= limit or (other.report.waits and other.report.stalled <= limit)
                 for other in list_node(members, worker)
             )
-            if not (is_waiting or is_active):
+            is_working = allows_work and any(
+                other.report.quiet <= limit and not (other.report.waits or other.report.blocked)
+                for other in list_node(members, worker)
+            )
+            if not (is_waiting or is_active or is_working):
                 yield worker, seconds
 
 

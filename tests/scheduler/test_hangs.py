@@ -77,3 +77,12 @@ def test_e11_a_node_that_the_job_needs_is_named_once_and_awaited():
     assert not list_evicted(driver)
     (warning,) = driver.logs("warning")
     assert "rank 0" in warning and "'save'" in warning and "--min-workers needs" in warning
+
+
+@pytest.mark.parametrize(
+    ("tensor", "own", "evicted"),
+    [("Trainer/decisions", {}, []), ("Trainer/decisions", HANGS, [0, 1]), ("weight", {}, [0, 1])],
+)
+def test_e11_a_trainers_callback_may_work_while_the_others_wait_in_a_sum(tensor, own, evicted):
+    waiting = {"waits": LongestWait(301.0, tensor, (0,)), "stalled": 301.0}
+    assert list_evicted(judge(dict.fromkeys(range(1, 6), waiting) | {0: own})) == evicted

@@ -191,3 +191,13 @@ def test_nodes_start_alike_if_the_first_sender_has_reached_only_some(monkeypatch
 
     monkeypatch.setattr(stream, "receive_chunks", receive_chunks)
     assert run_nodes(3, work) == [1, 1, 1]
+
+
+@pytest.mark.parametrize("loaded", [100, 900])
+def test_a_node_that_joins_with_a_newer_checkpoint_says_so(loaded, caplog):
+    def work(client, rank):
+        standing = Standing(rank == 1, rank == 1, (loaded if rank else 100, 0, True), True)
+        Handover(client, client.features.find(Node), Parts({}), print).run(standing)
+
+    run_nodes(2, work)
+    assert caplog.text.count("node 1 has loaded step") == (loaded > 100)

@@ -40,6 +40,7 @@ from gradsum.worker.data_parallel.elastic.standings import (
     find_whole_node,
     name_parameters,
     require_shards,
+    warn_if_ahead,
 )
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
@@ -118,6 +119,8 @@ class Handover:
         if not waiting:
             return self._ranks
         if running:
+            if self._has_nodes and node.rank in standings:
+                warn_if_ahead(node, standings)
             for stepper in () if own.begins else self._client.features.select(LocalStepper):
                 stepper.apply_pending()
             self._serve(running[:: node.size], waiting)

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from gradsum.errors import MismatchError, PeerLost
 from gradsum.ranges import format_ranges
+from gradsum.strict import warn_of_result
 from gradsum.worker.calls import counterparts
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
@@ -190,6 +191,21 @@ def _list_newest(node: Node, parts: Parts, standings: dict[int, Standing]) -> li
                 hint="load the checkpoint after attach() and broadcast_parameters()",
             )
     return [rank for rank, position in usable.items() if position == newest]
+
+
+def warn_if_ahead(node: Node, standings: dict[int, Standing]) -> None:
+    """Warn if this node joins with a checkpoint that is newer than the running job."""
+    own = standings[node.rank]
+    step = max(each.position[0] for each in standings.values() if not each.begins)
+    if own.joins and own.position[2] and own.position[0] > step and not node.local_rank:
+        warn_of_result(
+            _LOG,
+            "node %d has loaded step %d, but gets the state of the running job at step %d: to "
+            "keep those steps, stop the job before it saves, and start all nodes together",
+            node.number,
+            own.position[0],
+            step,
+        )
 
 
 def choose_worker_roots(standings: dict[int, Standing]) -> list[int]:
