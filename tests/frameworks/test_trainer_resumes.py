@@ -1,5 +1,6 @@
 """An elastic Trainer that resumes, beside a stock one, in one process."""
 
+import dataclasses
 import json
 import os
 import shutil
@@ -19,6 +20,7 @@ import gradsum
 from gradsum.huggingface import elastic
 from gradsum.huggingface.integrity import find_damage
 from gradsum.huggingface.resuming import describe_entry
+from gradsum.worker.session.global_session import default
 
 
 @pytest.fixture(autouse=True)
@@ -295,6 +297,17 @@ def test_a_count_of_early_stopping_that_starts_anew_is_a_warning(caplog):
         assert "starts anew" not in caplog.text
         build(False, EarlyStoppingCallback(5), **options).train(path)
     assert "early_stopping_patience_counter starts anew" in caplog.text
+
+
+def test_an_automatic_restart_that_discards_progress_warns(monkeypatch, caplog):
+    session = default.client.session
+    monkeypatch.setattr(session, "settings", dataclasses.replace(session.settings, restart_count=1))
+    for path in None, True:
+        build(False, save_only_model=True).train(path)
+    assert "the job restarts" not in caplog.text
+    build(False).train("run/checkpoint-8")
+    assert "checkpoint-8 although run/checkpoint-24 exists" in caplog.text
+    assert "so the schedule starts again" in caplog.text
 
 
 class Lost(Exception):

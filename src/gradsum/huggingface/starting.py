@@ -57,6 +57,7 @@ class Start:
     def __init__(self, client: Client, node: Node, trainer: Any, wanted: Any) -> None:
         self._trainer, self._wanted, joins = trainer, wanted, client.session.outside
         self._speaks = not (joins or node.local_rank)
+        self._is_restart = client.session.settings.restart_count > 0
         self._offers: dict[int, Offer] = {}  # by node
         self._skipped: list[str] = []
         own = self._find_offer(joins) if joins or self._speaks else None
@@ -136,6 +137,23 @@ class Start:
             _LOG.info("starting from %s", where)
         elif not (self._wanted or step):
             self._warn_of_unused()
+        if self._is_restart and self._wanted and best and not is_lost:
+            self._warn_of_setback(best)
+
+    def _warn_of_setback(self, best: Offer) -> None:
+        """Warn if an automatic restart, which nobody has chosen, has discarded progress."""
+        if not best.has_optimizer and best.step < self._trainer.state.max_steps:
+            text = (
+                "the job restarts from %s, which has only the model, so the schedule starts again"
+            )
+            warn_of_result(_LOG, text, self._name_best())
+        path = find_checkpoint(self._trainer.args.output_dir, True, joins=False)
+        if self._wanted is True or path is None or find_damage(path):
+            return
+        if (read_state(path) or {}).get("global_step", 0) > best.step:
+            text = "the job restarts from %s although %s exists; if that is this run, call %s"
+            call = "trainer.train(resume_from_checkpoint=True)"
+            warn_of_result(_LOG, text, self._name_best(), path, call)
 
     def _warn_of_unused(self) -> None:
         if path := find_checkpoint(self._trainer.args.output_dir, True, joins=False):
