@@ -29,6 +29,7 @@ from gradsum.deploy.launch.standby import UNKNOWN_SIZES, Standby
 from gradsum.errors import ConfigError, GradsumError, Refused, Unreachable
 from gradsum.proto.control import JobStage, LauncherState
 from gradsum.repeated_warning import Reminder
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
 
 MAX_UNEXPLAINED: Final = 3  # free restarts in a row while no machine has failed or left
@@ -249,6 +250,7 @@ class FailoverLauncher(Launcher):
         self._was_running = self._has_lost_host = self._has_changed_host = False
         self._begin_start()
         variables = {} if is_first else {"GRADSUM_RESTART_COUNT": str(self._first_restart)}
+        variables[FAILOVER_VARIABLE] = str(self._node.path.parent)
         if self._settings.origin("request_timeout") == "default":
             variables["GRADSUM_REQUEST_TIMEOUT"] = str(self._settings.lease)
         self._start_workers(seat.address, **variables)

@@ -8,7 +8,6 @@ import gradsum
 
 class SavedPart:
     def state_dict(self):
-        reach("save")  # also when it is sent to a node that joins
         return {}
 
     def load_state_dict(self, state):
@@ -21,6 +20,7 @@ torch.manual_seed(0)
 data = torch.randn(240, 8)
 model = gradsum.torch.attach(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1)))
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
+optimizer.register_state_dict_pre_hook(lambda _: reach("save"))  # also for a node that joins
 loader = torch.utils.data.DataLoader(data, batch_size=2, sampler=gradsum.ElasticSampler(data))
 parts = {"model": model, "optimizer": optimizer, "sampler": loader.sampler, "part": SavedPart()}
 state = gradsum.State(**parts)
@@ -30,8 +30,6 @@ state.autosave("output", every=10)
 def train():
     for _ in state.epochs(10_000):
         for batch in state.batches(loader, global_batch=12):
-            if gradsum.push_pull(torch.tensor([float(is_finishing())]), name="finish").item():
-                return
             optimizer.zero_grad()
             for inputs in batch:
                 batch.scale_loss((model(inputs) - inputs[:, :1]).square().mean()).backward()
@@ -39,6 +37,8 @@ def train():
             end_step(state.step + 1)
             if state.step % 5 == 0:
                 reach("evaluation")
+            if gradsum.push_pull(torch.tensor([float(is_finishing())]), name="finish").item():
+                return
 
 
 train()

@@ -55,7 +55,7 @@ args = hf.TrainingArguments(
 )
 cls = Trainer if STOCK else gradsum.huggingface.elastic(Trainer)
 trainer = cls(model, args, train_dataset=rows, eval_dataset=rows[:8], callbacks=[Observer()])
-output = trainer.train(resume_from_checkpoint=not STOCK)
+output = trainer.train(resume_from_checkpoint=not (STOCK or "SPOT_PLAIN" in os.environ))
 trainer.save_model()
 weights = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 report("stock" if STOCK else "end", step=output.global_step, weights=weights.tolist())

@@ -37,6 +37,17 @@ def test_the_job_outlives_the_machine_of_its_coordinator(tmp_path, machine, rank
 
 
 @long
+def test_a_trainer_continues_although_its_script_does_not_resume(tmp_path, monkeypatch):
+    monkeypatch.setenv("SPOT_PLAIN", "1")
+    with run_spot_job(tmp_path, "trainer") as job:
+        job.wait_until(lambda: job.read("step")[-1]["step"] >= 13)
+        job.lose("a")
+        job.wait_until(lambda: job.find_host() == "b")
+        assert job.count_setbacks() <= 1, job.describe()
+        job.finish()
+
+
+@long
 def test_the_next_step_follows_within_two_leases_and_the_start_of_the_script(tmp_path):
     with run_spot_job(tmp_path, "loop") as job:
         time.sleep(LEASE)

@@ -68,7 +68,7 @@ class Run(ExitStack):
         self.workers = start.workers
         self.enter_context(start.hide_false_warnings())
         self.progress = Progress(trainer)
-        self.saver = Saver(client, node, trainer)
+        self.saver = Saver(client, node, trainer, start.note)
         self.accumulation: Accumulation | None = None
         self.phases = Phases()
         self._ballot = Ballot()
@@ -200,6 +200,7 @@ class Run(ExitStack):
             _LOG.info("each step trains %d samples, as on %d workers", total, self.workers)
         self._state.sync()
         self._start.announce()
+        self.saver.note_start()
         if self.progress.due is not None:
             with set_temporarily(self, "_is_making_up", True):
                 self._make_up(self.progress.due)

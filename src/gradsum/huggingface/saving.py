@@ -8,6 +8,7 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -20,6 +21,7 @@ from gradsum.huggingface import resuming
 from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
+from gradsum.huggingface.restart_note import RestartNote
 from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
@@ -59,8 +61,8 @@ class Saver:
     _boundary: Boundary
     _books: _Books
 
-    def __init__(self, client: Client, node: Node, trainer: Any) -> None:
-        self._client, self._node, self._trainer = client, node, trainer
+    def __init__(self, client: Client, node: Node, trainer: Any, note: RestartNote) -> None:
+        self._client, self._node, self._trainer, self._note = client, node, trainer, note
         self.directory = Path(trainer.args.output_dir)
         self._store = client.features.get(NodeStore)
         self.siblings: NodeStore | None = self._store
@@ -68,6 +70,7 @@ class Saver:
         self._is_planned = True  # the Trainer has asked for the save that is running
         self._is_alone = False  # and it is a rescue
         self._attempt: str | None = None  # the name of the checkpoint that this node is writing
+        self._abandoned: list[dict[str, Any]] = []
         self._writer = 0  # of the last checkpoint
         self._announced = -1  # the step of the last on_save
 
@@ -90,6 +93,11 @@ class Saver:
     def _read_scheduler(self) -> dict[str, Any]:
         return {"scheduler": self._trainer.lr_scheduler.state_dict()}
 
+    def _note_step(self) -> None:
+        if not self._node.local_rank:
+            trainer = self._trainer
+            self._note.write(trainer.elastic_run.progress.name, trainer.state.global_step)
+
     # -- with the job -------------------------------------------------------------------------
 
     def save_checkpoint(self, save: Callable[[], None]) -> None:
@@ -102,6 +110,7 @@ class Saver:
             self._autosave.record_boundary()  # which now includes the step's evaluation
         entry = resuming.describe_entry(trainer, is_planned=self._is_planned)
         trainer.state.stateful_callbacks[ENTRY] = entry
+        self._note_step()
         self._writer = self._save_on_one_node(save)
         if not trainer.args.save_only_model:
             self._autosave.note_saved((trainer.state.global_step, 0))
@@ -207,12 +216,23 @@ class Saver:
             trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
     def find_newest(self) -> Position | None:
-        name = self._trainer.elastic_run.progress.name
-        for path in list_candidates(str(self.directory), True, joins=False):
-            entry = read_entry(path) or {}
-            if entry.get("run") == name and has_optimizer(path) and is_whole(path):
+        for path, entry in self._list_own():
+            if entry not in self._abandoned and has_optimizer(path) and is_whole(path):
                 return entry["step"], 0
         return None
+
+    def _list_own(self) -> Iterator[tuple[Path, dict[str, Any]]]:
+        name = self._trainer.elastic_run.progress.name
+        for path in list_candidates(str(self.directory), True, joins=False):
+            if (entry := read_entry(path) or {}).get("run") == name:
+                yield path, entry
+
+    def note_start(self) -> None:
+        """Disregard the later checkpoints of a run that the script has taken back."""
+        step = self._trainer.state.global_step
+        if self._autosave.is_enabled and not self._node.local_rank:
+            later = takewhile(lambda found: found[1]["step"] > step, self._list_own())
+            self._abandoned = [entry for _, entry in later]
 
     # -- without the job ----------------------------------------------------------------------
 
@@ -244,13 +264,14 @@ class Saver:
             for owner, attributes in books.attributes:
                 stack.callback(vars(owner).update, dict(vars(owner)))
                 vars(owner).update(attributes)
+            self._note_step()
             yield trainer.state.global_step, 0
 
     def write_apart(self, siblings: NodeStore, scratch: Path, position: Position) -> None:
         trainer, books = self._trainer, self._books
         if len(set(siblings.gather("collectives", count_collectives()).values())) > 1:
             raise MismatchError("its ranks have stopped in different collectives")
-        entry = books.entry | resuming.describe_position(books.source)
+        entry = books.entry | resuming.describe_position(books.source) | {"save": scratch.name}
         trainer.state.stateful_callbacks[ENTRY] = entry
         trainer.elastic_run.expect_nothing()
         name = f"checkpoint-{position[0]}"

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from gradsum.errors import UsageError
 from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates
 from gradsum.huggingface.integrity import find_damage, get_entry, has_optimizer, read_state
+from gradsum.huggingface.restart_note import RestartNote
 from gradsum.huggingface.resuming import describe_batch, restore_progress
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
@@ -51,12 +52,17 @@ class Start:
 
     Attributes:
         path: The checkpoint that this node loads.
+        note: Where this call continues after a failover.
         workers: The job's full size. A node that joins corrects it when it gets the state.
     """
 
     def __init__(self, client: Client, node: Node, trainer: Any, wanted: Any) -> None:
         self._trainer, self._wanted, joins = trainer, wanted, client.session.outside
         self._speaks = not (joins or node.local_rank)
+        self.note = RestartNote(client)
+        if wanted is not True and self._speaks:
+            self._wanted = self.note.find_checkpoint(trainer.args.output_dir) or wanted
+        self._is_noted = self._wanted is not wanted
         self._is_restart = client.session.settings.restart_count > 0
         self._offers: dict[int, Offer] = {}  # by node
         self._skipped: list[str] = []
@@ -148,7 +154,7 @@ class Start:
             )
             warn_of_result(_LOG, text, self._name_best())
         path = find_checkpoint(self._trainer.args.output_dir, True, joins=False)
-        if self._wanted is True or path is None or find_damage(path):
+        if self._wanted is True or self._is_noted or path is None or find_damage(path):
             return
         if (read_state(path) or {}).get("global_step", 0) > best.step:
             text = "the job restarts from %s although %s exists; if that is this run, call %s"

@@ -27,3 +27,7 @@ def leave_marker(folder: Path, name: str) -> None:
     with suppress(OSError):
         restore(folder)
         (folder / name).touch()
+
+
+FAILOVER_VARIABLE: Final = "_GRADSUM_FAILOVER_NOTES"
+"""With --failover, names a directory in which workers leave notes for their successors."""
