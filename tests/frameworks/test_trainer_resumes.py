@@ -20,6 +20,7 @@ import gradsum
 from gradsum.huggingface import elastic
 from gradsum.huggingface.integrity import find_damage
 from gradsum.huggingface.resuming import describe_entry
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.session.global_session import default
 
 
@@ -370,3 +371,19 @@ def test_what_was_due_at_an_unplanned_save_is_made_up(strategy, best, step, is_b
     with pytest.raises(Lost):
         train("run", Survivor())
     assert train("run") == expected
+
+
+@pytest.mark.parametrize("wanted", [None, "run/checkpoint-8"])
+def test_a_failover_continues_where_the_call_had_come_to(monkeypatch, tmp_path, wanted):
+    class Stop(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 18:
+                raise InterruptedError
+
+    build(False).train()  # whose checkpoint-24 is of a run that the script takes back
+    monkeypatch.setenv(FAILOVER_VARIABLE, str(tmp_path))
+    with pytest.raises(InterruptedError):
+        build(False, Stop()).train(wanted)
+    default.get().turns["Trainer's note"] -= 1  # as in a new process
+    (trainer := build(False)).train(wanted)
+    assert [step for step, _ in trainer.steps.rates] == list(range(17, 25))
