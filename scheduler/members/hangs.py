@@ -86,5 +86,6 @@ def _is_stuck(worker: Member, wait: _Wait, limit: float) -> bool:
     report = worker.report
     if report.waits is not None and report.stalled <= limit:  # its link is slow
         return False
-    may_poll = wait.allows_polling or not report.loops  # before the loop, as for its data
-    return (report.still if may_poll else report.quiet) > limit
+    if not report.loops:  # before the loop, it may wait for its data or for a lock
+        return False
+    return (report.still if wait.allows_polling else report.quiet) > limit

@@ -1,6 +1,7 @@
 """An elastic Trainer that resumes, beside a stock one, in one process."""
 
 import dataclasses
+import http
 import json
 import os
 import shutil
@@ -22,6 +23,7 @@ from gradsum.huggingface.integrity import find_damage
 from gradsum.huggingface.resuming import describe_entry
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.session.global_session import default
+from gradsum.worker.tensors.serialization import encode
 
 
 @pytest.fixture(autouse=True)
@@ -387,3 +389,31 @@ def test_a_failover_continues_where_the_call_had_come_to(monkeypatch, tmp_path, 
     default.get().turns["Trainer's note"] -= 1  # as in a new process
     (trainer := build(False)).train(wanted)
     assert [step for step, _ in trainer.steps.rates] == list(range(17, 25))
+
+
+def test_habits_of_subclasses_and_callbacks_survive_a_resume():
+    class Mode(transformers.TrainerCallback):
+        level = http.HTTPStatus.OK
+
+        def on_train_begin(self, args, state, control, **_):
+            self.level = self.level
+
+    class Exported(transformers.TrainerCallback, transformers.trainer_callback.ExportableState):
+        def __init__(self, strategy=transformers.IntervalStrategy.STEPS):
+            self.strategy = strategy
+
+        def state(self):
+            return {"args": {"strategy": self.strategy}, "attributes": {}}
+
+    class Sent(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            encode(trainer.elastic_run.progress.state_dict())
+
+    trainer = build(False, Mode(), Exported(), Sent(), restore_callback_states_from_checkpoint=True)
+    assert trainer.train().global_step == 24
+    for name in "optimizer.pt", "scheduler.pt":  # on purpose, to start them anew
+        Path("run/checkpoint-16", name).unlink()
+    (trainer := build(False, output_dir="other")).train("run/checkpoint-16")
+    assert trainer.steps.rates[0][0] == 17
+    Path("run/checkpoint-24/model.safetensors").rename("run/checkpoint-24/weights.npz")
+    assert find_damage("run/checkpoint-24") is None

@@ -62,7 +62,7 @@ def test_one_of_the_survivors_on_a_disk_completes_a_step_that_was_cut_short(tmp_
         position, (_, rate, _, _, seen), _ = read_boundary(job, 9, "s")[0]
         assert (position["cursor"], rate) == (72, pytest.approx(0.01 * 0.9**9))
         assert seen == {"batches": 9, "steps": list(range(9))}
-        assert list_disk(tmp_path / "s") == ["gradsum-previous"]
+        assert list_disk(tmp_path / "s") == []
 
 
 def test_the_next_node_saves_when_the_last_checkpoint_has_gone_with_its_disk(tmp_path):

@@ -47,6 +47,7 @@ def list_evicted(driver):
         ("barrier", {0: HANGS}, [0, 1]),
         ("barrier", {0: POLLS}, []),
         ("load", {0: POLLS | {"loops": False}}, []),
+        ("barrier", {0: {"quiet": 999.0, "still": 999.0, "loops": False}}, []),
         ("save", {0: {"quiet": 299.0}}, []),
         ("save", {0: {}, 1: HANGS}, []),  # its sibling saves
         ("save", {0: {}, 2: HANGS}, []),  # it may wait for the files of another node

@@ -1,7 +1,7 @@
 """The directory of ``State.autosave``: the last save, the one before, and those of survivors.
 
-The last save is the directory's own checkpoint. The subdirectories ``gradsum-previous`` and
-``gradsum-step-N-epoch-E`` have one of their own, which ``load_checkpoint`` opens too.
+The last save is the directory's own checkpoint, and the files of the one before have a suffix. A
+survivor's is a subdirectory ``gradsum-step-N-epoch-E``, which ``load_checkpoint`` opens too.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import contextlib
 import logging
 import re
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -33,7 +34,7 @@ from gradsum.worker.tensors.saved_state import KEY, SHARED, rank_key, unpack_ent
 
 _LOG = logging.getLogger("gradsum.worker")
 
-_PREVIOUS: Final = "gradsum-previous"
+_PREVIOUS: Final = storage.METADATA + storage.PREVIOUS
 _RESCUED: Final = re.compile(r"gradsum-step-(\d+)-epoch-(\d+)")
 _STATE_NAMES: Final = ("_state", "state")
 
@@ -69,7 +70,7 @@ def find_latest(directory: Path) -> Path:
 def list_checkpoints(directory: Path) -> list[Path]:
     """Return the checkpoints in the order in which a job tries to resume from them."""
     positions, own = _list_rescued(directory), read_position(directory)
-    has_previous = (directory / _PREVIOUS / storage.METADATA).exists()
+    has_previous = (directory / _PREVIOUS).exists()
     has_data = any(directory.glob(storage.get_data_path(directory, "*", "*").name))
     has_own = (directory / storage.METADATA).exists() or (has_previous and has_data)
     later = [path for path in positions if own is not None and positions[path] > own]
@@ -123,7 +124,7 @@ class AutosaveDirectory:
         loaded, damaged = None, {}
         for path in [self.directory / name for name in lists[min(lists)]] or [self.directory]:
             try:
-                load_checkpoint(self._client, path, self.name_parts())
+                self._load_from(path)
             except FileNotFoundError:
                 if lists[min(lists)]:
                     damaged[path] = UsageError(f"{path / storage.METADATA} is missing")
@@ -142,6 +143,15 @@ class AutosaveDirectory:
             _LOG.warning(text, path, loaded or "that of another node", damage.message)
         return loaded
 
+    def _load_from(self, path: Path) -> None:
+        if path.name != _PREVIOUS:
+            load_checkpoint(self._client, path, self.name_parts())
+            return
+        with tempfile.TemporaryDirectory(prefix="gradsum-previous-") as view:
+            for file in storage.list_previous(self.directory):
+                Path(view, file.name.removesuffix(storage.PREVIOUS)).symlink_to(file)
+            load_checkpoint(self._client, Path(view), self.name_parts())
+
     def _list_names(self) -> list[str]:
         return [str(path.relative_to(self.directory)) for path in list_checkpoints(self.directory)]
 
@@ -157,10 +167,9 @@ class AutosaveDirectory:
                 raise rebuild_error(failure, f"autosave failed on rank {rank}: ")
 
     def save(self) -> None:
-        previous = self.directory / _PREVIOUS
         if self._is_whole and not self._client.session.local_rank:  # so that two need room
-            shutil.rmtree(previous, ignore_errors=True)
-        if save_checkpoint(self._client, self.directory, self.name_parts(), previous):
+            storage.remove_previous(self.directory)
+        if save_checkpoint(self._client, self.directory, self.name_parts(), is_autosave=True):
             self._is_whole = True
             self._remove_rescued((int(self._state.step), int(self._state.epoch)))
 

@@ -64,13 +64,13 @@ _Run = Callable[[Callable[[], Any]], dict[int, Any]]
 
 
 def save_checkpoint(
-    client: Client | None, directory: Path, parts: dict[str, Any], previous: Path | None = None
+    client: Client | None, directory: Path, parts: dict[str, Any], is_autosave: bool = False
 ) -> bool:
     """Write ``parts`` to ``directory`` atomically; see ``gradsum.save_checkpoint``.
 
     Args:
-        previous: For ``autosave``, the directory that keeps the checkpoint before. A node that
-            cannot write is then replaced by the next.
+        is_autosave: If True, the checkpoint before is kept, and a node that cannot write is
+            replaced by the next.
 
     Returns:
         Whether this rank has committed the checkpoint together with the job.
@@ -78,8 +78,10 @@ def save_checkpoint(
     checkpointer = _Checkpointer(client, Parts(parts))
     try:
         if client is not None and checkpointer.node is not None:
-            return _save_on_one_node(client, checkpointer.node, checkpointer, directory, previous)
-        return _save_on_all(client, checkpointer, directory, previous)
+            return _save_on_one_node(
+                client, checkpointer.node, checkpointer, directory, is_autosave
+            )
+        return _save_on_all(client, checkpointer, directory, is_autosave)
     except PeerLost as error:
         drain: Drain | None = getattr(client and client.session, "drain", None)
         if client is None or drain is None or not error.message.startswith(STRANDED):
@@ -126,7 +128,7 @@ def _save_alone(node: Node, siblings: Ranks, checkpointer: _Checkpointer, direct
 
 
 def _save_on_all(
-    client: Client | None, checkpointer: _Checkpointer, directory: Path, previous: Path | None
+    client: Client | None, checkpointer: _Checkpointer, directory: Path, is_autosave: bool
 ) -> bool:
     run: _Run = functools.partial(run_on_all, checkpointer, "save_checkpoint")
     ids = run(lambda: uuid.uuid4().hex[:16])
@@ -148,13 +150,13 @@ def _save_on_all(
         with contextlib.suppress(OSError):
             path.unlink()
         raise
-    commit = functools.partial(storage.commit, directory, ids[root], offsets, previous)
+    commit = functools.partial(storage.commit, directory, ids[root], offsets, is_autosave)
     _require_ranks({root: None}, run(commit if rank == root else lambda: None))
     return rank == root
 
 
 def _save_on_one_node(
-    client: Client, node: Node, checkpointer: _Checkpointer, directory: Path, previous: Path | None
+    client: Client, node: Node, checkpointer: _Checkpointer, directory: Path, is_autosave: bool
 ) -> bool:
     """Have the lowest node write and commit a checkpoint, until one survives that."""
     if client.session.outside:  # its initial state must not replace the job's checkpoint
@@ -176,7 +178,7 @@ def _save_on_one_node(
             with contextlib.suppress(OSError):
                 path.unlink()
             raise
-        commit = functools.partial(storage.commit, directory, save_id, offsets, previous)
+        commit = functools.partial(storage.commit, directory, save_id, offsets, is_autosave)
         commits = node.rank == ranks[0]
         return len(offsets) == node.size and ranks[0] in run(commit if commits else lambda: None)
 
@@ -195,7 +197,7 @@ def _save_on_one_node(
                 return node.rank == ranks[0]
             _LOG.warning("the node that saved %s was lost: the next one saves it again", directory)
         except OSError as error:
-            if previous is None or isinstance(error, GradsumError):  # a StallTimeout
+            if not is_autosave or isinstance(error, GradsumError):  # a StallTimeout
                 raise
             failures[ranks[0] // node.size] = error
 

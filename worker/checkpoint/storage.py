@@ -13,7 +13,6 @@ import math
 import os
 import pickle  # noqa: TID251  (only for its errors)
 import re
-import shutil
 import zipfile
 import zlib
 from collections.abc import Iterable, Mapping
@@ -36,6 +35,7 @@ from gradsum.worker.tensors.serialization import decode, encode
 
 _ARRAY: Final = "\0ndarray "  # begins a string that holds one, since torch.load refuses NumPy
 METADATA: Final = ".metadata"
+PREVIOUS: Final = ".previous"
 DAMAGED: Final = "the checkpoint file "
 """Begins the error for a file that is missing, truncated or unreadable."""
 Key = tuple[str, ...]
@@ -133,12 +133,12 @@ def _deserialize(file: Any) -> Any:
 
 
 def commit(
-    directory: Path, save_id: str, offsets: Mapping[int, int], previous: Path | None = None
+    directory: Path, save_id: str, offsets: Mapping[int, int], keeps_previous: bool = False
 ) -> None:
     """Make the ranks' data files the directory's checkpoint, and delete older data files.
 
     Args:
-        previous: A directory to which the checkpoint so far moves, if it is whole.
+        keeps_previous: Whether the files of the checkpoint so far stay, with the suffix PREVIOUS.
     """
     files = {get_data_path(directory, save_id, rank): offsets[rank] for rank in sorted(offsets)}
     metadata = _build_metadata(files)
@@ -149,12 +149,12 @@ def commit(
         *(set(directory.glob(get_data_path(directory, "*", "*").name)) - files.keys()),
         *(path for path in tables if not path.name.startswith(f"gradsum-{save_id}-")),
     ]
-    replaced = None if previous is None else _open_whole(directory)
+    replaced = _open_whole(directory) if keeps_previous else None
     with replace_file(directory / METADATA, durable=True) as file:
         file.write(encode_index(metadata))
-    if previous is not None and replaced is not None:
+    if replaced is not None:
         with contextlib.suppress(OSError):  # the new checkpoint does not need it
-            _move_checkpoint(replaced, outdated, previous)
+            _keep_checkpoint(replaced, outdated)
     for path in outdated:
         path.unlink(missing_ok=True)
 
@@ -166,15 +166,26 @@ def _open_whole(directory: Path) -> Reader | None:
         return None
 
 
-def _move_checkpoint(replaced: Reader, files: list[Path], target: Path) -> None:
+def _keep_checkpoint(replaced: Reader, files: list[Path]) -> None:
     prefixes = tuple(name.rpartition("-")[0] + "-" for name in replaced.file_names)
-    shutil.rmtree(target, ignore_errors=True)
-    target.mkdir()
+    remove_previous(replaced.directory)
     for path in files:
         if path.name.startswith(prefixes):
-            path.rename(target / path.name)
-    with replace_file(target / METADATA) as file:
+            path.rename(path.with_name(path.name + PREVIOUS))
+    with replace_file(replaced.directory / (METADATA + PREVIOUS)) as file:
         file.write(replaced.index)
+
+
+def list_previous(directory: Path) -> list[Path]:
+    """Return the files of the checkpoint before the last, its index first."""
+    return [*directory.glob(METADATA + PREVIOUS), *directory.glob(f"gradsum-*{PREVIOUS}")]
+
+
+def remove_previous(directory: Path) -> None:
+    """Delete the checkpoint before the last, as far as that is possible."""
+    with contextlib.suppress(OSError):
+        for path in list_previous(directory):
+            path.unlink(missing_ok=True)
 
 
 def identify_commit(directory: Path) -> tuple[int, int] | None:

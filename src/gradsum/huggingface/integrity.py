@@ -29,7 +29,7 @@ _WEIGHTS: Final = (
 _ADAPTERS: Final = ("adapter_model.safetensors", "adapter_model.bin")
 _ADAPTER_CONFIG: Final = "adapter_config.json"
 _FSDP_WEIGHTS: Final = "pytorch_model_fsdp"
-_TENSOR_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt")
+_TEXT_SUFFIXES: Final = ".json .txt .md .py .yaml .jinja .model .spm .bpe .codes .tiktoken".split()
 _STOCK: Final = re.compile(r"^(training_args|optimizer|sc\w+ler|rng_state|\.)|_fsdp|\d-of-\d")
 
 
@@ -94,7 +94,8 @@ def _list_model_files(directory: Path) -> Iterator[Path]:
         return
     weights = _choose_file(directory, _WEIGHTS)
     others = (path for path in directory.rglob("*") if not _STOCK.search(path.name))
-    if weights.exists() or not any(path.suffix in _TENSOR_SUFFIXES for path in others):
+    others = (path for path in others if path.is_file() and not path.name.startswith(_WEIGHTS))
+    if weights.exists() or all(path.suffix in _TEXT_SUFFIXES for path in others):
         yield weights  # otherwise a subclass has saved the model in its own way
 
 

@@ -72,13 +72,14 @@ class Progress:
         return groups
 
     def _describe_callbacks(self) -> dict[str, list[dict[str, Any]]]:
-        keys = ["attributes"]
+        groups = self._group_exportable()
+        return {name: list(map(self._describe_callback, group)) for name, group in groups.items()}
+
+    def _describe_callback(self, callback: Any) -> dict[str, Any]:
+        description = {"attributes": callback.state().get("attributes", {})}
         if self._trainer.args.restore_callback_states_from_checkpoint:
-            keys.append("args")  # which are then those of the checkpoint
-        return {
-            name: [{key: each.state().get(key, {}) for key in keys} for each in group]
-            for name, group in self._group_exportable().items()
-        }
+            description["args"] = _read_arguments(callback)  # which may be a checkpoint's
+        return description
 
     def _pair_attributes(self, states: dict[str, Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
         for name, group in self._group_exportable().items():
@@ -113,7 +114,7 @@ class Progress:
         _require_same("the list of callbacks with a state", here, there)
         for name, group in groups.items():
             for callback, state in zip(group, states[name], strict=True):
-                own = callback.state().get("args", {})
+                own = _read_arguments(callback)
                 for key, value in state.get("args", {}).items():
                     if key in vars(callback) and own.get(key) != value:
                         setattr(callback, key, value)
@@ -147,7 +148,7 @@ class Progress:
                 value is not getattr(self._trainer, part, ...) for part in ("model", "ref_model")
             )
         }
-        numbers = {name: value for name, value in values.items() if isinstance(value, int | float)}
+        numbers = {n: float(value) for n, value in values.items() if isinstance(value, int | float)}
         initial = self._initial = numbers if self._initial is None else self._initial
         return [
             name
@@ -191,3 +192,10 @@ class Progress:
                 "implement transformers.trainer_callback.ExportableState",
                 ", ".join(state_dict["unsent"]),
             )
+
+
+def _read_arguments(callback: Any) -> dict[str, Any]:
+    """Return a callback's arguments as a checkpoint has them, with enums as plain values."""
+    text = json.dumps(callback.state().get("args", {}), default=lambda value: type(value).__name__)
+    arguments: dict[str, Any] = json.loads(text)
+    return arguments

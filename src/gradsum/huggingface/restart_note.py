@@ -23,6 +23,11 @@ class RestartNote:
         folder, number = os.environ.get(FAILOVER_VARIABLE), client.turn("Trainer's note")
         self._path = Path(folder, f"trainer-{number}.json") if folder else None
 
+    @property
+    def is_kept(self) -> bool:
+        """Whether the launcher restarts the job by itself."""
+        return self._path is not None
+
     def write(self, run: str, step: int) -> None:
         """Note that this node's disk may now have a checkpoint of this step."""
         if self._path is not None:

@@ -91,7 +91,7 @@ def restore_progress(trainer: Any, saved: dict[str, Any], *, speaks: bool) -> No
         progress.sums["epoch ended"] = state.global_step
     if not trainer.args.restore_callback_states_from_checkpoint:
         callbacks = saved.get("stateful_callbacks") or {}
-        if progress.due is not None:
+        if progress.due is not None and not entry.get("stopped"):
             progress.restore_callbacks(callbacks)
         elif speaks and state.global_step < state.max_steps:
             progress.warn_of_unrestored(callbacks)
@@ -105,7 +105,9 @@ def restore_progress(trainer: Any, saved: dict[str, Any], *, speaks: bool) -> No
     if _is_changed(trainer, saved) and not _holds_all_steps(trainer, position):
         position = _derive_position(trainer, speaks)
     elif entry and position["cursor"] and not trainer.args.ignore_data_skip:
-        grouping = entry.get("grouping") or [position["epoch"], math.prod(entry["batch"])]
+        size, grouping = math.prod(entry["batch"]), entry.get("grouping")
+        if grouping is None and size != math.prod(describe_batch(trainer.args)):
+            grouping = [position["epoch"], size]
         run.batches.restore_grouping(grouping)
     source.set_epoch(position["epoch"])
     if not trainer.args.ignore_data_skip:

@@ -98,6 +98,12 @@ class Saver:
             trainer = self._trainer
             self._note.write(trainer.elastic_run.progress.name, trainer.state.global_step)
 
+    def _describe_end(self) -> dict[str, bool]:
+        """Mark a job that the user starts again, whose callbacks follow the Trainer's option."""
+        drain = getattr(self._client.session, "drain", None)
+        is_drained = drain is not None and (drain.is_last or drain.is_short)
+        return {"stopped": True} if is_drained and not self._note.is_kept else {}
+
     # -- with the job -------------------------------------------------------------------------
 
     def save_checkpoint(self, save: Callable[[], None]) -> None:
@@ -109,7 +115,7 @@ class Saver:
         if self._is_planned:
             self._autosave.record_boundary()  # which now includes the step's evaluation
         entry = resuming.describe_entry(trainer, is_planned=self._is_planned)
-        trainer.state.stateful_callbacks[ENTRY] = entry
+        trainer.state.stateful_callbacks[ENTRY] = entry | self._describe_end()
         self._note_step()
         self._writer = self._save_on_one_node(save)
         if not trainer.args.save_only_model:
@@ -272,7 +278,7 @@ class Saver:
         if len(set(siblings.gather("collectives", count_collectives()).values())) > 1:
             raise MismatchError("its ranks have stopped in different collectives")
         entry = books.entry | resuming.describe_position(books.source) | {"save": scratch.name}
-        trainer.state.stateful_callbacks[ENTRY] = entry
+        trainer.state.stateful_callbacks[ENTRY] = entry | self._describe_end()
         trainer.elastic_run.expect_nothing()
         name = f"checkpoint-{position[0]}"
         with (

@@ -47,7 +47,7 @@ class Work(NamedTuple):
 
 def list_tasks(excluded: Container[int | None]) -> dict[int, Path]:
     """Return the directories in /proc of this process's threads and descendants, by ID."""
-    tasks = {}
+    tasks: dict[int, Path] = {}
     with contextlib.suppress(OSError, psutil.Error):
         threads = Path("/proc/self/task").iterdir()
         tasks |= {int(each.name): each for each in threads if int(each.name) not in excluded}

@@ -155,9 +155,10 @@ def flip_bits(file):
 def test_a_damaged_checkpoint_is_skipped_for_the_one_before(tmp_path, caplog, pattern, damage):
     _, weight = train(tmp_path / "whole")
     train(tmp_path, 7)
+    assert all(path.is_file() for path in (tmp_path / "whole").iterdir())  # for a script to copy
     damage(next(tmp_path.glob(pattern)))
     assert train(tmp_path) == (list(range(3, 12)), weight)
-    assert f"skipping the checkpoint in {tmp_path} for {tmp_path}/gradsum-previous" in caplog.text
+    assert f"skipping the checkpoint in {tmp_path} for {tmp_path}/.metadata.previous" in caplog.text
 
 
 def test_the_only_checkpoint_raises_if_it_is_damaged(tmp_path):

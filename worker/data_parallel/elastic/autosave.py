@@ -216,8 +216,7 @@ class Autosave(Resource):
                     self._directory.mkdir(parents=True, exist_ok=True)
                     probe.touch()
             except OSError as error:
-                node = self._client.features.find(Node)
-                if node is None or session.size <= node.size:  # no other node could save
+                if self._client.features.find(Node) is None:
                     raise
                 _LOG.warning("this node cannot write in %s: %s", self._directory, error)
                 return False

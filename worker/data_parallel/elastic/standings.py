@@ -88,7 +88,9 @@ def digest_replica(client: Client, parts: Parts) -> bytes:
     summed = {id(p) for optimizer in client.optimizers() for p in parameters_of(optimizer)}
     if (parallel := client.features.find(ParallelModels)) is not None:
         summed |= {id(p) for model in parallel.models for p in model.parameters()}
-    named = [(name, p) for name, p in named if id(p) in summed] or named
+    summed |= {id(p) for name in parts.list_sharded() for p in parts.list_tensors(name)}
+    if not (named := [(name, p) for name, p in named if id(p) in summed]):
+        return b""  # the script keeps its nodes in step itself, if at all
     ignored = {
         id(p)
         for part in parts.modules.values()
@@ -122,7 +124,8 @@ def count_restored(parts: Parts) -> int:
     optimizers = [find_zero_shard(part) or part for part in parts.optimizers.values()]
     schedulers = [part for part in parts.values() if isinstance(part, LRScheduler)]
     stepped = [any(unwrap_optimizer(optimizer).state.values()) for optimizer in optimizers]
-    return sum(stepped) + sum(getattr(each, "last_epoch", 0) > 0 for each in schedulers)
+    stepped += [getattr(each, "last_epoch", 0) > 0 for each in schedulers]
+    return sum(stepped)
 
 
 def choose_node_roots(node: Node, parts: Parts, standings: dict[int, Standing]) -> list[int]:
