@@ -39,6 +39,7 @@ def test_a_survivor_saves_the_boundary_without_the_coordinator(tmp_path, words, 
         assert min(record.get("step", 99) for record in job.read()) == 8
         assert read_boundary(job, 8, "b") == expected
         assert job.read(event="end")[0]["at"][-1] == {"batches": 15, "steps": list(range(15))}
+        assert list_disk(tmp_path / "b") == ["gradsum-step-15-epoch-3", "gradsum-step-8-epoch-1"]
 
 
 @pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=LONG)])

@@ -96,11 +96,11 @@ class Autosave(Resource):
             self.rescue()
             raise
 
-    def rescue(self) -> None:
-        """Save the last boundary on this node's disk, without the job."""
+    def rescue(self, saved: Position | None = None) -> None:
+        """Save the last boundary on this node's disk, without the job; see ``rescue_state``."""
         checkpoints, can_rescue, self._can_rescue = self._checkpoints, self._can_rescue, False
         if can_rescue and checkpoints is not None and checkpoints.siblings is not None:
-            rescue_state(self._client, checkpoints.siblings, checkpoints)
+            rescue_state(self._client, checkpoints.siblings, checkpoints, saved)
 
     def rescue_if_failed(self) -> None:
         """Save if the job has failed. A coordinator that is only silent may return."""
@@ -129,7 +129,7 @@ class Autosave(Resource):
                 return
             if self._drain.is_last:
                 self._save(position)
-                self.rescue()  # the disk of the node that has saved may vanish with it
+                self.rescue(self._saved)  # the disk of the node that has saved may vanish with it
             self._drain.stop_saving()
             raise
 
@@ -186,6 +186,8 @@ class Autosave(Resource):
         with self.enclose_sync() if self.is_enabled else contextlib.nullcontext():
             if position != self._saved:
                 self._save(position)
+            if self._session.elastic:  # the leader may yet be lost while it exports the model
+                self.rescue(self._saved)
         if self._drain is not None:
             self._drain.end_loop(is_complete=True)
 

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
 import os
@@ -75,14 +76,22 @@ def is_job_lost(client: Client) -> bool:
     return has_job_failed(client)
 
 
-def rescue_state(client: Client, siblings: NodeStore, checkpoints: Checkpoints) -> bool:
+def rescue_state(
+    client: Client, siblings: NodeStore, checkpoints: Checkpoints, saved: Position | None = None
+) -> bool:
     """Save the last step boundary on this node's disk, and return whether this node has written.
 
     All ranks of the node must call this. It logs why it fails, and leaves raising to its caller.
+
+    Args:
+        saved: The boundary's position, if the job has just saved it on one node.
     """
     node, settings = siblings.node, client.session.settings
     try:
-        siblings.gather("the save of a failed job", None, settings.request_timeout + settings.lease)
+        has_copy = saved is not None and not node.local_rank and _has_saved(checkpoints, saved)
+        limit = settings.request_timeout + settings.lease if saved is None else None
+        if any(siblings.gather("the save of a failed job", has_copy, limit).values()):
+            return False
         with ExitStack() as stack:
             shown = run_on_all(
                 siblings, "rescue", lambda: stack.enter_context(checkpoints.show_boundary())
@@ -96,6 +105,10 @@ def rescue_state(client: Client, siblings: NodeStore, checkpoints: Checkpoints) 
         return False
 
 
+def _has_saved(checkpoints: Checkpoints, position: Position) -> bool:
+    return position <= (checkpoints.find_newest() or (0, 0))
+
+
 def _require_same_step(shown: dict[int, Position]) -> Position:
     steps = {rank: f"step {position[0]}" for rank, position in shown.items()}
     if len(set(map(tuple, shown.values()))) > 1:
@@ -107,20 +120,18 @@ def _require_same_step(shown: dict[int, Position]) -> Position:
 def _write_once(
     siblings: NodeStore, checkpoints: Checkpoints, position: Position, patience: float
 ) -> bool:
-    def is_saved() -> bool:
-        return position <= (checkpoints.find_newest() or (0, 0))
-
+    is_saved = functools.partial(_has_saved, checkpoints, position)
     directory, node = checkpoints.directory, siblings.node
     with claim_on_node(siblings, directory, position[0], is_saved, patience) as scratch:
         if scratch is None:
             return False
         if not node.local_rank:
-            _LOG.info("node %d saves step %d, since the job is over", node.number, position[0])
+            _LOG.info("node %d saves step %d on its own disk", node.number, position[0])
         # No rank may exit before all is in place, since its launcher would kill the others.
         run_on_all(siblings, "rescue", lambda: checkpoints.write_apart(siblings, scratch, position))
     if not node.local_rank:
         remove_claims(directory, position[0])
-        _LOG.warning("the job has ended early: saved step %d in %s", position[0], directory)
+        _LOG.info("saved step %d in %s", position[0], directory)
     return True
 
 
