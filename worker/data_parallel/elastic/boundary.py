@@ -160,7 +160,7 @@ class Boundary(StepListener):
         return _Weights(versions, samples)
 
     def _require_economy(self, start: float, before: _Record | None, record: _Record) -> None:
-        """Give up for good if the records cost too much memory or time."""
+        """Stop recording if the records cost too much memory or time."""
         is_large = before is not None and before.copies.holds_too_much(record.copies)
         self._large_steps = self._large_steps + 1 if is_large else 0
         if self._large_steps > 1:

@@ -37,7 +37,7 @@ class Turn(Enum):
 
     DONE = auto()
     LEADS = auto()  # a rank of this node leads
-    LOST = auto()  # the job has failed, so nobody knows whether the leader still lives
+    LOST = auto()  # the job has failed, so it is unknown whether the leader still runs
     LATE = auto()  # the leader may hang
 
 
