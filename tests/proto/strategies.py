@@ -9,8 +9,8 @@ from typing import Any
 import msgpack
 from hypothesis import strategies as st
 
-from gradsum.proto.control import MAX_TIMEOUT, LongestWait, MemberReport
-from gradsum.proto.limits import MAX_INT
+from gradsum.proto.control import MAX_TIMEOUT, LauncherReport, LongestWait, MemberReport
+from gradsum.proto.limits import MAX_INT, MAX_RANKS
 
 Strategy = st.SearchStrategy[Any]
 
@@ -23,6 +23,7 @@ VALUES: Strategy = st.recursive(
 
 COUNTS, SECONDS = st.integers(0, MAX_INT), st.floats(0, MAX_TIMEOUT)
 RANGED = {
+    LauncherReport: {"workers": st.integers(1, MAX_RANKS)},
     LongestWait: {"seconds": st.floats(0, MAX_TIMEOUT, exclude_min=True)},
     MemberReport: {
         **dict.fromkeys(("paused", "node"), COUNTS),

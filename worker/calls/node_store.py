@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from gradsum.errors import StallTimeout
 from gradsum.proto.codec import pack, unpack
 from gradsum.ranges import format_ranges
-from gradsum.worker.compat.c10d import Store
 from gradsum.worker.features.nodes import Node
+
+if TYPE_CHECKING:  # some builds of torch have no torch.distributed
+    from gradsum.worker.compat.c10d import Store
 
 _POLL_INTERVAL: Final = 0.01
 

@@ -208,6 +208,11 @@ def is_fsdp_result_read() -> bool:
     return True
 
 
+def find_current_frame(thread: int) -> FrameType | None:
+    """Return the innermost frame of a thread, if it runs."""
+    return sys._current_frames().get(thread)
+
+
 def is_called_by_autograd() -> bool:
     """Return whether C++ code of a backward pass, such as DDP's reducer, has called the backend."""
     return calling_module() in ("", "torch.autograd", "torch.autograd.graph")

@@ -10,7 +10,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Final, NamedTuple
 
 from gradsum.system import process_work
 from gradsum.system.process_work import Work
+from gradsum.worker.compat.stack import find_current_frame
 from gradsum.worker.network.job_state import JobState
 
 INTERVAL: Final = 1.0
@@ -96,7 +96,7 @@ class ActivityMonitor:
 
     def _stays_in_collective(self) -> bool:
         """Return whether the training thread is in the same collective as at the last sample."""
-        frame = sys._current_frames().get(self._ident)
+        frame = find_current_frame(self._ident)
         if frame is not None and frame.f_globals.get("__name__") != _COLLECTIVES:
             frame = None
         before, self._collective = self._collective, frame

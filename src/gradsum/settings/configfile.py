@@ -32,11 +32,11 @@ _COMMAND_OPTIONS: Final[Mapping[str, str]] = {
         "doctor": "device deadline",
         "launch": "standalone nproc_per_node max_restarts preload join nnodes node_rank "
         "master_addr master_port module no_python grace verbose relay_shards serve "
-        "leave_exit_code finished_file",
+        "leave_exit_code finished_file failover",
         "server": "shards shard relay jobs",
         "table-server": "memory",
         "coordinator": "workers servers min_workers max_workers share journal once port_file "
-        "outlive_job",
+        "outlive_job stand_by",
     }.items()
     for option in names.split()
 }

@@ -23,7 +23,7 @@ def warnings(monkeypatch):
     logged = []
     logger = logging.getLogger("gradsum.worker")
     gradsum.init()
-    monkeypatch.setattr(logger, "warning", lambda text, *args: logged.append(text % args))
+    monkeypatch.setattr(logger, "warning", lambda text, *args, **_: logged.append(text % args))
     yield logged
     gradsum.shutdown()
 

@@ -13,6 +13,7 @@ from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.steps.parts import Parts
 from tests.worker.naive import NaiveCluster, NaiveSession
 from tests.worker.naive_nodes import run_nodes
@@ -128,7 +129,9 @@ def test_loaded_weights_that_a_broadcast_has_replaced_are_refused():
         run_nodes(2, work)
 
 
-@pytest.mark.parametrize("difference", [None, "weights", "data", "optimizer", "ignored", "local"])
+@pytest.mark.parametrize(
+    "difference", [None, "weights", "data", "optimizer", "ignored", "local", "by hand"]
+)
 def test_nodes_that_resume_one_step_keep_their_own_state_only_if_it_is_alike(difference, caplog):
     def work(client, rank):
         model, sampler = torch.nn.Linear(1, 1), ElasticSampler(range(8))
@@ -142,9 +145,11 @@ def test_nodes_that_resume_one_step_keep_their_own_state_only_if_it_is_alike(dif
         with contextlib.ExitStack() as stack:
             if difference == "local":
                 stack.enter_context(LocalSteps(client, model, optimizer, 2))
+            elif difference != "by hand":  # as attach() does
+                client.features.get(ParallelModels).models.add(model)
             model._ddp_params_and_buffers_to_ignore = ["bias"] * (difference == "ignored")
             model.weight.data.fill_(1)
-            model.bias.data.fill_(rank * (difference in ("weights", "ignored", "local")))
+            model.bias.data.fill_(rank * (difference in ("weights", "ignored", "local", "by hand")))
             sampler.advance(2 + rank * (difference == "data"))
             state.step = 3
             state.load_state_dict(state.state_dict())
@@ -159,7 +164,7 @@ def test_nodes_that_resume_one_step_keep_their_own_state_only_if_it_is_alike(dif
     marks, biases, cursors, states = zip(*run_nodes(2, work), strict=True)
     expected = {"weights": (0, 0), "data": (0, 0), "optimizer": (1, 1)}
     assert marks == expected.get(difference, (0, 1))
-    assert biases == (0, difference in ("ignored", "local"))
+    assert biases == (0, difference in ("ignored", "local", "by hand"))
     assert (cursors, states) == ((2, 2), (2, 2))
     assert ("whose state all nodes now get" in caplog.text) == (difference in expected)
 
