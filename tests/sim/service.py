@@ -27,6 +27,7 @@ from gradsum.worker.network.io_thread import IOThread
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.protocol import handle
 from gradsum.worker.session import drain, session
+from gradsum.worker.session.activity import ActivityMonitor
 from tests.scheduler.driver import hello
 from tests.sim import threads
 from tests.sim.network import Stream
@@ -257,4 +258,5 @@ def simulate_sessions(coordinator, **common):
         for module in (session, drain, job_state, step_gate, handle, coordinator_handler, watchdog):
             for name in replacements.keys() & vars(module).keys():
                 stack.enter_context(patch.object(module, name, replacements[name]))
+        stack.enter_context(patch.object(ActivityMonitor, "start"))  # it would watch this process
         yield
