@@ -24,21 +24,15 @@ def take_order(name):
     return True
 
 
-class Disk:
-    """A part whose saving is slow, or hangs."""
-
-    def state_dict(self):
-        if take_order("save slowly"):
-            for _ in range(int(SLOW * 10)):
-                Path("upload").write_text("more")
-                time.sleep(0.1)
-            report(done="save")
-        if take_order("hang in save"):
-            threading.Event().wait()
-        return {}
-
-    def load_state_dict(self, state_dict):
-        pass
+def disturb_save(optimizer):
+    """Make a save slow, or hang it."""
+    if take_order("save slowly"):
+        for _ in range(int(SLOW * 10)):
+            Path("upload").write_text("more")
+            time.sleep(0.1)
+        report(done="save")
+    if take_order("hang in save"):
+        threading.Event().wait()
 
 
 def train():
@@ -47,7 +41,8 @@ def train():
     model = fully_shard(model) if sys.argv[1] == "fsdp" else DistributedDataParallel(model)
     gradsum.torch.attach(model)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    state = gradsum.State(model=model, optimizer=optimizer, disk=Disk())
+    optimizer.register_state_dict_pre_hook(disturb_save)
+    state = gradsum.State(model=model, optimizer=optimizer)
     state.autosave("saved", every=3)
     for step in state.steps(10**9):
         optimizer.zero_grad()

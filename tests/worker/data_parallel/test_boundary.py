@@ -197,6 +197,10 @@ def test_a_value_that_cannot_be_copied_in_time_is_named_and_training_goes_on(cap
     loop = Loop()
     loop.train(21)
     require_refusal(loop, "would take")
+    monkeypatch.setattr(boundary, "_SLOW_TOTAL", 0.0)
+    loop = Loop()
+    loop.train(1)
+    require_refusal(loop, "would take")
 
 
 class Disk:

@@ -41,6 +41,7 @@ from gradsum.worker.steps.weights import sample_weights, to_local
 _SLOW_SECONDS: Final = 0.02  # of a record; with _SLOW_SHARE of a step, for _SLOW_STEPS in a row
 _SLOW_SHARE: Final = 0.1
 _SLOW_STEPS: Final = 20
+_SLOW_TOTAL: Final = 5.0  # seconds, after which fewer steps suffice
 _SAMPLED_WEIGHTS: Final = 8  # of each module
 _REGULAR_STEPS: Final = 2  # after which a scheduler is known to step in every iteration
 _UPDATE_FIRST: Final = "update the State before any collective that follows optimizer.step()"
@@ -172,7 +173,8 @@ class Boundary(StepListener):
         seconds = time.monotonic() - start
         is_slow = seconds > max(_SLOW_SECONDS, _SLOW_SHARE * (start - self._recorded_at))
         self._slow_steps = self._slow_steps + 1 if is_slow else 0
-        if self._slow_steps >= _SLOW_STEPS:
+        is_costly = self._slow_steps > 1 and self._slow_steps * seconds > _SLOW_TOTAL
+        if self._slow_steps >= _SLOW_STEPS or is_costly:
             self._has_given_up = True
             raise UsageError(
                 f"copying the State's values would take {seconds:.2f} s of each step",
