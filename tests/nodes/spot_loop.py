@@ -1,7 +1,10 @@
 """A loop with autosave and a global batch, which ends at the first step after the file "finish"."""
 
+import os
+
 import torch
 from spot_records import end_step, is_finishing, reach, report
+from torch.distributed.fsdp import fully_shard
 
 import gradsum
 
@@ -18,7 +21,9 @@ report("start")
 gradsum.torch.init_node_group()
 torch.manual_seed(0)
 data = torch.randn(240, 8)
-model = gradsum.torch.attach(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1)))
+layer = torch.nn.Linear(8, 2)
+wrap = fully_shard if "SPOT_FSDP" in os.environ else torch.nn.parallel.DistributedDataParallel
+model = gradsum.torch.attach(wrap(layer))
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
 optimizer.register_state_dict_pre_hook(lambda _: reach("save"))  # also for a node that joins
 loader = torch.utils.data.DataLoader(data, batch_size=2, sampler=gradsum.ElasticSampler(data))
@@ -42,4 +47,4 @@ def train():
 
 
 train()
-report("end", weights=model.module.weight.flatten().tolist())
+report("end", weights=getattr(layer.weight, "full_tensor", layer.weight.detach)().tolist())

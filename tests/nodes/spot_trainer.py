@@ -28,7 +28,7 @@ class Observer(hf.TrainerCallback):
 class Model(hf.LlamaForCausalLM):
     def save_pretrained(self, *args, **kwargs):
         super().save_pretrained(*args, **kwargs)
-        reach("save")  # after the weights, before the optimizer
+        reach("save" if trainer.is_in_train else "export")  # after the weights
 
 
 report("start")

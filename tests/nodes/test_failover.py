@@ -48,6 +48,26 @@ def test_a_trainer_continues_although_its_script_does_not_resume(tmp_path, monke
 
 
 @long
+def test_the_final_model_outlives_the_machine_that_saves_it(tmp_path):
+    with run_spot_job(tmp_path, "trainer") as job:
+        for name in "export", "finish":
+            (tmp_path / name).touch()
+        job.wait_until(lambda: job.read("export"))
+        job.lose("a")
+        (tmp_path / "export").unlink()
+        assert len(job.finish()) == 2
+        assert all((tmp_path / each / "output/model.safetensors").exists() for each in "bc")
+
+
+@long
+def test_sharded_nodes_outlive_random_losses(tmp_path, monkeypatch):
+    monkeypatch.setenv("SPOT_FSDP", "1")
+    with run_spot_job(tmp_path, "loop", size=2) as job:
+        lose_machines(job, min(LOSSES, 7), random.Random(SEED + 1))
+        assert len(job.finish()) == 6
+
+
+@long
 def test_the_next_step_follows_within_two_leases_and_the_start_of_the_script(tmp_path):
     with run_spot_job(tmp_path, "loop") as job:
         time.sleep(LEASE)
