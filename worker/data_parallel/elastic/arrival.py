@@ -18,15 +18,15 @@ from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
 import torch
-from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.agreement import format_by_rank
-from gradsum.worker.compat.tensors import get_version, tree_leaves
+from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.data_parallel.elastic.value_copies import read_version
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.parts import Parts
 
@@ -207,4 +207,4 @@ def _mark(part: Any) -> list[Any]:
 
 
 def _mark_tensor(tensor: torch.Tensor) -> tuple[int, int]:
-    return id(tensor), 0 if is_lazy(tensor) or tensor.is_inference() else get_version(tensor)
+    return id(tensor), read_version(tensor)

@@ -107,7 +107,8 @@ class Boundary(StepListener):
 
     def end_step(self, step: Step) -> None:
         self._steps[id(step.optimizer)] += 1
-        self._stepped = self._mark_weights()
+        if self._record is not None:  # a job that records no boundary pays nothing
+            self._stepped = self._mark_weights()
 
     @property
     def has_stepped(self) -> bool:
