@@ -356,8 +356,8 @@ class FailoverLauncher(Launcher):
         if self._node_killed_at is None:
             self._begin_start()
 
-    def _close_unneeded_spares(self, workers: list[Child]) -> None:
-        """Keep all spares, since there is no last restart."""
+    def _close_unneeded_starters(self, workers: list[Child]) -> None:
+        """Keep all preloaded processes, since there is no last restart."""
 
     def _may_restart(self) -> bool:
         """Count the restart of workers that have exited, or record their failure."""

@@ -36,7 +36,7 @@ from typing import Any
 
 import psutil
 
-from gradsum.deploy.launch import leftovers, spares, unmodified_scripts, worker_environment
+from gradsum.deploy.launch import leftovers, preloaded, unmodified_scripts, worker_environment
 from gradsum.deploy.launch.child_processes import (
     Child,
     descendants,
@@ -95,7 +95,7 @@ class Launcher:
         self._id = uuid.uuid4().hex
         self._node = NodeDirectory(folder)
         self._workers: list[Child] = []  # of the last start that was no restart
-        self._spares: dict[str, spares.Spare] = {}  # by the worker's local rank
+        self._starters: dict[str, preloaded.Starter] = {}  # by the worker's local rank
         self._node_killed_at: float | None = None  # while the workers exit for a restart
         self._named: set[psutil.Process] = set()  # leftovers that the output has named
         self._done = False  # a worker has finished its work
@@ -146,7 +146,7 @@ class Launcher:
                 env = worker_environment.without_global_rank(env)
                 label, name = f"new{local}", f"new worker {local}"
             if self._launch.preload:
-                self._spares.setdefault(env[_SLOT], spares.Spare(self._launch.preload))
+                self._starters.setdefault(env[_SLOT], preloaded.Starter(self._launch.preload))
             self._spawn(self._launch.command, env, label, name, has_stdin=local == 0)
         self._workers = self._monitor.children[before:]
 
@@ -185,7 +185,7 @@ class Launcher:
         *,
         has_stdin: bool = False,
     ) -> None:
-        start = self._spares[env[_SLOT]].start_process if self._spares else start_process
+        start = self._starters[env[_SLOT]].start_process if self._starters else start_process
         try:
             child = spawn(
                 command,
@@ -250,12 +250,12 @@ class Launcher:
         elif workers and not self._failed and self._node.is_stuck():
             self._fail_node(workers[0], "the job has evicted this node, whose workers do not exit")
         else:
-            self._close_unneeded_spares(workers)
+            self._close_unneeded_starters(workers)
 
-    def _close_unneeded_spares(self, workers: list[Child]) -> None:
+    def _close_unneeded_starters(self, workers: list[Child]) -> None:
         needed = {worker.env[_SLOT] for worker in workers if self._restartable}
-        for slot in self._spares.keys() - needed:
-            self._spares[slot].close()
+        for slot in self._starters.keys() - needed:
+            self._starters[slot].close()
 
     def _has_lost_its_node(self, worker: Child) -> bool:
         """Return whether another worker has taken the node out of the job without this one."""
@@ -286,7 +286,7 @@ class Launcher:
 
     def _kill_workers(self) -> None:
         self._node.announce_failure()
-        kept = {spare.find_pid() for spare in self._spares.values()}
+        kept = {starter.find_pid() for starter in self._starters.values()}
         processes = descendants(excluded=self._monitor.running(daemons=True))
         self._name_leftovers("killing")
         send((process for process in processes if process.pid not in kept), signal.SIGKILL)
@@ -409,7 +409,7 @@ class Launcher:
 
     def _name_leftovers(self, action: str) -> None:
         """Name the processes of the script that have outlived their worker, each once."""
-        kept = {spare.find_pid() for spare in self._spares.values()}
+        kept = {starter.find_pid() for starter in self._starters.values()}
         found = descendants(excluded=[child for child in self._monitor.children if child.running])
         self._named |= {process for process in found if process.pid in kept}
         for line in leftovers.describe(action, set(found) - self._named):
@@ -423,8 +423,8 @@ class Launcher:
         self._node.announce_termination(self._launch.grace)
         if monitor.signals:
             self._service.announce_stop()
-        for spare in self._spares.values():
-            spare.close()
+        for starter in self._starters.values():
+            starter.close()
         plan = self._service.plan
         is_needed = bool((plan.is_shared or plan.site) and (self._workers or self._launch.failover))
         signaled: set[psutil.Process] = set()

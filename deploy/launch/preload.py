@@ -1,11 +1,12 @@
-"""The worker's side of ``--preload``: imports modules, and forks a spare before the script starts.
+"""The worker's side of ``--preload``: imports modules, and forks before the script starts.
 
-This runs in ``sitecustomize``. The spare waits there until its launcher restarts the worker, forks
-the next spare, and returns. So Python itself runs the script and exits, as in any other process.
+This runs in ``sitecustomize``. The fork, a *preloaded process*, waits there until its launcher
+restarts the worker, forks the next one, and returns. So Python itself runs the script and exits, as
+in any other process.
 
-A spare is a child of the launcher, which adopts it, and shares one socket with it. The launcher
-receives the spare's PID, and later sends the restart's variables with three file descriptors:
-stdout, stderr and the socket for the next spare. A spare exits when the launcher closes the socket.
+A preloaded process is a child of the launcher, which adopts it, and shares one socket with it. The
+launcher receives its PID, and later sends the restart's variables with three file descriptors:
+stdout, stderr and the socket for the next one. It exits when the launcher closes the socket.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from gradsum.system.parent_death import end_with_parent
 VARIABLE: Final = "_GRADSUM_PRELOAD"
 """JSON: the launcher's PID, the socket's file descriptor, and the names of the modules."""
 
-SPARE_NAME: Final = "gradsum-spare"  # the process name, as top shows it
+PROCESS_NAME: Final = "gradsum-spare"  # as ps shows it; scripts may match it, so it must not change
+SPARE_NAME: Final = PROCESS_NAME
 MAX_MESSAGE: Final = 1 << 16
 
 _NAME: Final = Path("/proc/self/comm")
@@ -61,12 +63,12 @@ def start() -> None:
             "name only libraries, and none that computes or uses a device when it is imported"
         )
     else:
-        while _fork_spare(channel):
+        while _fork_preloaded(channel):
             try:
                 channel = _wait_for_restart(channel)
                 end_with_parent(launcher)
                 reset_generators()
-            except BaseException:  # otherwise Python would run the script in this spare
+            except BaseException:  # otherwise Python would run the script in this process
                 traceback.print_exc()
                 os._exit(1)
     channel.close()
@@ -111,7 +113,7 @@ def _postpone_cuda() -> Iterator[None]:
 def _import_modules(names: Sequence[str]) -> Callable[[], None]:
     """Import torch and ``names``. Returns a function that resets the random number generators.
 
-    It gives a spare the generators of a new process: with new seeds, except for those that the
+    It gives a fork the generators of a new process: with new seeds, except for those that the
     modules have used, and so may have seeded.
     """
     torch_rng, numpy_rng = import_module("torch").default_generator, import_module("numpy.random")
@@ -153,7 +155,7 @@ def _list_open_files() -> set[str]:
 
 
 def _list_obstacles(inherited: set[str]) -> list[str]:
-    """Describe what a spare would lack or share, other than the ``inherited`` open files."""
+    """Describe what a fork would lack or share, other than the ``inherited`` open files."""
     if not (child := _fork()):  # some libraries, such as OpenBLAS, stop their threads for a fork
         os._exit(0)
     os.waitpid(child, 0)
@@ -169,31 +171,31 @@ def _list_obstacles(inherited: set[str]) -> list[str]:
     return obstacles + [f"an open file {name!r}" for name in sorted(_list_open_files() - inherited)]
 
 
-def _fork_spare(channel: socket.socket) -> bool:
+def _fork_preloaded(channel: socket.socket) -> bool:
     """Fork a process that the launcher adopts, and report its PID. Returns True in that process."""
     sys.stdout.flush()
     sys.stderr.flush()
     if child := _fork():
         os.waitpid(child, 0)
         return False
-    spare = -1
+    pid = -1
     try:
-        if spare := _fork():
-            channel.send(str(spare).encode())
+        if pid := _fork():
+            channel.send(str(pid).encode())
     finally:
-        if spare:
+        if pid:
             os._exit(0)
     return True
 
 
 def _wait_for_restart(channel: socket.socket) -> socket.socket:
-    """Wait as a spare, and then take over the worker's output and variables.
+    """Wait as a preloaded process, and then take over the worker's output and variables.
 
-    Returns the socket for the next spare. There is no deadline: the wait ends with the launcher.
+    Returns the socket for the next one. There is no deadline: the wait ends with the launcher.
     """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _USER_SIGNALS)
     name = _NAME.read_bytes().removesuffix(b"\n")
-    _NAME.write_text(SPARE_NAME)
+    _NAME.write_text(PROCESS_NAME)
     os.setsid()
     with open(os.devnull, "wb") as null:  # the worker's pipes must close when it exits
         os.dup2(null.fileno(), 1)

@@ -6,7 +6,7 @@ import sys
 from dataclasses import replace
 
 from gradsum.deploy.commands.local_jobs import PREFIX
-from gradsum.deploy.launch import spares
+from gradsum.deploy.launch import preloaded
 from gradsum.deploy.launch.addresses import choose_site_address
 from gradsum.deploy.launch.child_processes import become_reaper
 from gradsum.deploy.launch.launcher import Launcher
@@ -35,8 +35,8 @@ def run(launch: Launch) -> int:
         )
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
     if launch.preload:
-        spares.validate_command(launch.command)
-        if warning := spares.describe_late_setup(launch.command):
+        preloaded.validate_command(launch.command)
+        if warning := preloaded.describe_late_setup(launch.command):
             console.note(warning)
     if launch.site and (launch.servers or not (launch.serve or launch.coordinator)):
         launch = launch.without_site()  # the whole job is on this machine

@@ -9,8 +9,8 @@ import sys
 import psutil
 import pytest
 
-from gradsum.deploy.launch.preload import SPARE_NAME
-from gradsum.deploy.launch.spares import describe_late_setup, validate_command
+from gradsum.deploy.launch.preload import PROCESS_NAME
+from gradsum.deploy.launch.preloaded import describe_late_setup, validate_command
 from gradsum.errors import ConfigError
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.support.polling import until
@@ -84,8 +84,8 @@ def finish(stubs, launcher, code=0):
     return launcher.wait(), launcher.out, launcher.err
 
 
-def find_spares(record):
-    return [p for p in psutil.Process(record["parent"]).children() if p.name() == SPARE_NAME]
+def find_preloaded(record):
+    return [p for p in psutil.Process(record["parent"]).children() if p.name() == PROCESS_NAME]
 
 
 def test_a_restarted_worker_imports_nothing_and_is_like_a_new_one(stubs):
@@ -110,7 +110,7 @@ def test_a_restarted_worker_imports_nothing_and_is_like_a_new_one(stubs):
         assert record["process"] == plain
 
 
-def test_a_node_restarts_each_rank_from_its_own_spare_and_keeps_the_seeds_of_imports(stubs):
+def test_a_node_restarts_each_rank_from_its_own_process_and_keeps_the_seeds_of_imports(stubs):
     seeds = (
         "import random, numpy, torch\nrandom.seed(1); numpy.random.seed(2); torch.manual_seed(3)"
     )
@@ -124,18 +124,18 @@ def test_a_node_restarts_each_rank_from_its_own_spare_and_keeps_the_seeds_of_imp
         assert new["random"] == old["random"] and new["node"] != old["node"]
 
 
-def test_a_worker_without_a_spare_imports_again_and_nothing_outlives_the_launcher(stubs):
+def test_a_worker_that_lost_its_fork_imports_again_and_nothing_outlives_the_launcher(stubs):
     launcher = launch(stubs, restarts=3)
     first = wait_for_start(launcher, 0)
-    until(lambda: find_spares(first), LIMIT)
-    (spare,) = find_spares(first)
-    spare.kill()
-    until(lambda: not spare.is_running(), LIMIT)
+    until(lambda: find_preloaded(first), LIMIT)
+    (preloaded,) = find_preloaded(first)
+    preloaded.kill()
+    until(lambda: not preloaded.is_running(), LIMIT)
     second = restart(launcher, first)
     third = restart(launcher, second)
     assert second["importer"] == third["importer"] == second["pid"]
-    until(lambda: find_spares(third), LIMIT)
-    processes = [psutil.Process(third["pid"]), *find_spares(third)]
+    until(lambda: find_preloaded(third), LIMIT)
+    processes = [psutil.Process(third["pid"]), *find_preloaded(third)]
     os.kill(third["parent"], signal.SIGKILL)
     until(lambda: not set(stubs.find_pids()) & {process.pid for process in processes}, LIMIT)
     assert len(launcher.out.splitlines()) == 3
@@ -156,14 +156,14 @@ sys.path.insert(0, "vendor")
     assert "--preload has put vendor first on sys.path" in err
 
 
-def test_a_spare_gets_no_user_signal_and_ends_with_the_last_restart(stubs):
+def test_a_preloaded_process_gets_no_user_signal_and_ends_with_the_last_restart(stubs):
     handler = (
         "import signal\nsignal.signal(signal.SIGUSR1, lambda *_: ASKED.append(print('asked')))"
     )
     launcher = launch(stubs, library=handler, restarts=1)
     first = wait_for_start(launcher, 0)
-    until(lambda: find_spares(first), LIMIT)
-    find_spares(first)[0].send_signal(signal.SIGUSR1)
+    until(lambda: find_preloaded(first), LIMIT)
+    find_preloaded(first)[0].send_signal(signal.SIGUSR1)
     second = restart(launcher, first)
     until(lambda: len(psutil.Process(first["parent"]).children()) == 1, LIMIT)
     launcher.send_signal(signal.SIGUSR1)

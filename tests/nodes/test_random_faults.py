@@ -12,7 +12,7 @@ import psutil
 import pytest
 import torch
 
-from gradsum.deploy.launch.preload import SPARE_NAME
+from gradsum.deploy.launch.preload import PROCESS_NAME
 from tests.e2e.nodes import LIMIT
 from tests.nodes import faults_model as shared
 from tests.nodes.random_faults import SIZE, Faults, run_faulty_job
@@ -28,9 +28,9 @@ def group_by(records, *keys):
     return [groups[key] for key in sorted(groups)]
 
 
-def count_spares(job):
+def count_preloaded(job):
     launchers = [psutil.Process(job.launchers[number].pid) for number in job.list_launchers()]
-    return sum(child.name() == SPARE_NAME for each in launchers for child in each.children())
+    return sum(child.name() == PROCESS_NAME for each in launchers for child in each.children())
 
 
 def check_steps(steps, kind):
@@ -67,13 +67,13 @@ def test_replicas_stay_equal_through_random_faults(kind, count, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_replicas_stay_equal_when_nodes_restart_from_spares(tmp_path):
+def test_replicas_stay_equal_when_nodes_restart_from_preloaded_processes(tmp_path):
     with run_faulty_job(tmp_path, "fsdp", "digests", preload=True) as job:
         job.wait_for_all()
         Faults(job, SEED).cause(20)
         job.wait_for_all()
         assert job.alive, job.describe()
-        assert count_spares(job) == SIZE * len(job.list_launchers())
+        assert count_preloaded(job) == SIZE * len(job.list_launchers())
     check_steps(job.steps, "fsdp")
 
 
@@ -103,7 +103,7 @@ def test_nodes_that_leave_and_join_train_like_one_process(kind, preload, tmp_pat
         admit(shared.JOINS_AT, launcher=3)
         job.wait_for_all()
         job.wait_for_all()
-        assert count_spares(job) == preload * SIZE * len(job.list_launchers())
+        assert count_preloaded(job) == preload * SIZE * len(job.list_launchers())
     check_steps(job.steps, kind)
     steps = group_by(job.steps, "step")[:-1]  # the last one may lack reports
     members = [sorted({(r["launcher"], r["life"]) for r in records}) for records in steps]

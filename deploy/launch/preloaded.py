@@ -1,4 +1,7 @@
-"""The launcher's side of ``--preload``: restarts workers from their spares. See ``preload``."""
+"""The launcher's side of ``--preload``: restarts workers from preloaded processes.
+
+The module ``preload`` forks those in the workers.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _SETUP: Final = re.compile(
 
 
 def validate_command(command: Sequence[str]) -> None:
-    """Raise ConfigError if a spare could not stand in for a new start of ``command``."""
+    """Raise ConfigError if a preloaded process could not replace a new start of ``command``."""
     if not _PYTHON.fullmatch(os.path.basename(command[0])):
         raise ConfigError(
             f"--preload needs a Python command, since a restart would not run {command[0]} again",
@@ -94,7 +97,7 @@ def _locate(node: ast.stmt) -> tuple[int, int]:
 
 @dataclass(slots=True)
 class _AdoptedProcess:
-    """A spare that has become a worker. It stands in for a ``Popen``."""
+    """A preloaded process that has become a worker. It stands in for a ``Popen``."""
 
     pid: int
     stdout: IO[bytes] | None
@@ -115,8 +118,8 @@ def _is_running(pid: int) -> bool:
         return False
 
 
-class Spare:
-    """Starts one worker, from its spare if there is one, and otherwise as a new process."""
+class Starter:
+    """Starts one worker, from its preloaded process if there is one, and otherwise anew."""
 
     def __init__(self, modules: Sequence[str]) -> None:
         self._modules = modules
@@ -125,7 +128,7 @@ class Spare:
         self._env: Mapping[str, str] = {}
 
     def find_pid(self) -> int | None:
-        """Return the spare's PID, or close its socket and return None if it has not sent one."""
+        """Return the preloaded process's PID. If it has sent none, close its socket instead."""
         if self._channel is not None and self._pid is None:
             try:
                 self._pid = int(self._channel.recv(preload.MAX_MESSAGE, socket.MSG_DONTWAIT))
@@ -134,7 +137,7 @@ class Spare:
         return self._pid
 
     def start_process(self, command: Sequence[str], env: Mapping[str, str], stdin: bool) -> Process:
-        """Start the worker, which forks the next spare. Raises OSError."""
+        """Start the worker, which forks the next preloaded process. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             process = self._wake(env, theirs)
@@ -147,10 +150,10 @@ class Spare:
         return process
 
     def _wake(self, env: Mapping[str, str], channel: socket.socket) -> Process | None:
-        """Turn the spare into a worker with these variables. Returns None if there is no spare."""
+        """Turn the preloaded process, if there is one, into a worker with these variables."""
         if (pid := self.find_pid()) is None or self._channel is None or not _is_running(pid):
             return None
-        if self._env.keys() - env.keys():  # a spare cannot unset variables
+        if self._env.keys() - env.keys():  # a preloaded process cannot unset variables
             return None
         changed = json.dumps({k: v for k, v in env.items() if self._env.get(k) != v}).encode()
         (out, its_out), (err, its_err) = os.pipe(), os.pipe()
@@ -167,7 +170,7 @@ class Spare:
         return process
 
     def close(self) -> None:
-        """Let the spare exit."""
+        """Let the preloaded process exit."""
         if self._channel is not None:
             self._channel.close()
         self._channel = self._pid = None
