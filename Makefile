@@ -22,7 +22,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 
 help:
-	@echo "make demo       install, then train a model by 2 workers and 2 summation servers"
+	@echo "make demo       install, train a model with 2 workers, and count its bytes on a link beside all-reduce"
 	@echo "make test       install, check types and imports, run the tests, try the built wheel"
 	@echo "make test-e2e   jobs of real processes: scenarios, combinations of features, the launcher and tools"
 	@echo "make test-faults  the simulator, and real processes under faults and junk"
@@ -52,6 +52,7 @@ install: $(VENV)/.installed
 
 demo: $(VENV)/.installed
 	$(BIN)/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
+	$(BIN)/python -m gradsum.examples.link_bytes
 
 test: $(VENV)/.installed-test
 	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel
