@@ -28,7 +28,7 @@ from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import node_training, step_log
 from benchmarks.workloads.node_training import FINISH, RANKS_PER_NODE
-from gradsum.deploy.launch.preload import SPARE_NAME
+from gradsum.deploy.launch.preload import PROCESS_NAME
 from gradsum.deploy.plan.run import GOODPUT
 from gradsum.system.parent_death import end_with_parent
 
@@ -183,7 +183,7 @@ class KilledNode(Workload):
         for child in psutil.Process(self._processes[-1].pid).children():
             with suppress(psutil.NoSuchProcess):
                 is_last = child.environ().get("LOCAL_RANK") == str(self.ranks_per_node - 1)
-                if is_last and child.name() != SPARE_NAME:
+                if is_last and child.name() != PROCESS_NAME:
                     return child
         return None
 

@@ -33,7 +33,6 @@ VARIABLE: Final = "_GRADSUM_PRELOAD"
 """JSON: the launcher's PID, the socket's file descriptor, and the names of the modules."""
 
 PROCESS_NAME: Final = "gradsum-spare"  # as ps shows it; scripts may match it, so it must not change
-SPARE_NAME: Final = PROCESS_NAME
 MAX_MESSAGE: Final = 1 << 16
 
 _NAME: Final = Path("/proc/self/comm")

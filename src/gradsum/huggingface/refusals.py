@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn
 from gradsum.errors import UsageError
 from gradsum.worker.compat.library_versions import require_version, warn_if_untested
 
-_RESTART: Final = "start the stock trainer with gradsum run, which restarts it from a checkpoint"
+_RESTART: Final = "start the stock trainer with gradsum run --max-restarts N, and let it resume"
 _LOADING: Final = ("get_train_dataloader", "get_batch_samples")
 
 
