@@ -11,7 +11,9 @@ from transformers.trainer_callback import CallbackHandler
 
 from gradsum.errors import GradsumError
 from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.huggingface.trackers import may_call_collectives
 from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.leader import find_leader
 from gradsum.worker.features.nodes import Node
@@ -37,18 +39,10 @@ def _is_reporter(callback: Any) -> bool:
     return is_tracker or type(callback) in (PrinterCallback, ProgressCallback)
 
 
-def _is_stock_reporter(callback: Any) -> bool:
-    return _is_reporter(callback) and type(callback).__module__.startswith("transformers.")
-
-
-def _is_tracker_subclass(callback: Any) -> bool:
-    return _is_reporter(callback) and not _is_stock_reporter(callback)
-
-
 class Callbacks(CallbackHandler):  # type: ignore[misc]
     """Runs the progress bar and trackers on the leader only, and passes all events to the run.
 
-    A subclass of a tracker may call collectives, so it runs on all ranks of the leader's node.
+    A subclass of a tracker that calls collectives runs on all ranks of the leader's node.
     A node that comes to lead repeats ``on_train_begin`` for these callbacks, and for each one that
     asked there whether it is on process zero: it has yet to open its files.
     """
@@ -58,6 +52,7 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         self._client, self._node, self._trainer = client, node, trainer
         self._waiting: list[Any] = []
         self._leader: int | None = None
+        self._collectives: dict[int, tuple[Any, bool]] = {}  # by the ID of a reporter
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         run, writer = self._trainer.elastic_run, self._trainer.leadership.writer
@@ -114,12 +109,23 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         """
         if self._node.size == 1 or self._trainer.elastic_run is None:
             return False
-        if any(map(_is_tracker_subclass, self.callbacks)):
+        if any(map(self._reports_on_node, self.callbacks)):
             return True
-        return not all(map(_is_stock_reporter, self._waiting))
+        return not all(map(_is_reporter, self._waiting))
+
+    def _reports_on_node(self, callback: Any) -> bool:
+        """Return whether a callback is a tracker that needs the other ranks of its node."""
+        if not _is_reporter(callback):
+            return False
+        if id(callback) not in self._collectives:
+            modules = self._trainer.model.modules()
+            is_sharded = self._trainer.is_fsdp_enabled or any(map(is_fsdp_module, modules))
+            calls = may_call_collectives(callback, is_sharded=is_sharded)
+            self._collectives[id(callback)] = callback, calls
+        return self._collectives[id(callback)][1]
 
     def _runs_here(self, callback: Any) -> bool:
-        if _is_stock_reporter(callback):
+        if _is_reporter(callback) and not self._reports_on_node(callback):
             return self._leader == self._node.rank
         return self._leader in self._node.ranks or not _is_reporter(callback)
 
@@ -200,4 +206,4 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         """Return whether a subclass may have used a tracker that only the leader has opened."""
         if isinstance(error, GradsumError | RuntimeError):  # of the job, a device or a collective
             return False
-        return bool(self._node.local_rank) and _is_tracker_subclass(callback)
+        return bool(self._node.local_rank) and self._reports_on_node(callback)
