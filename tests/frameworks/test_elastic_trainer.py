@@ -151,6 +151,14 @@ def test_a_checkpoint_of_release_0_4_0_seeks_in_its_stream(node, caplog):
     assert "other samples" not in caplog.text
 
 
+def test_a_survivors_checkpoint_of_release_0_5_0_resumes(node, caplog):
+    resumed, whole = make_trainer.build(seed=1), make_trainer.build(seed=0)
+    assert resumed.train(str(ROOT / "tests/samples/v0_5_0/trainer")).global_step == 24
+    whole.train()
+    torch.testing.assert_close(flatten(resumed.model), flatten(whole.model))
+    assert "other samples" not in caplog.text
+
+
 def test_incomplete_checkpoints_are_skipped(node, tmp_path):
     assert find_checkpoint("run", True, joins=False) is None
     for step, text in {2: "{}", 10: "{}", 11: '{"epo', 12: "{}", 13: ""}.items():
