@@ -98,6 +98,7 @@ class Spare(NamedTuple):
     """Asks a server for a backup of a running value, a total that it keeps across steps.
 
     The backup is wanted only if it includes more than ``known`` pushes (R3).
+    The name is part of the wire format, and has nothing to do with spare machines.
     """
 
     key: int

@@ -48,7 +48,7 @@ class PortGuard:
         self._trusted: dict[Hashable, dict[Ends, int]] = {}  # descriptors, by owner
         self._limited = RateLimited(log, 60.0)
         self._null = os.open(os.devnull, os.O_RDONLY)
-        self._spare = os.dup(self._null)  # reserved, so that it works at the limit of open files
+        self._reserved = os.dup(self._null)  # so that it works at the limit of open files
 
     def watch(self, descriptor: int, now: float) -> None:
         """Limit the bytes and the lifetime of a connection that has been accepted."""
@@ -105,16 +105,16 @@ class PortGuard:
 
     @contextmanager
     def _duplicate(self, descriptor: int) -> Iterator[socket.socket]:
-        os.dup2(descriptor, self._spare, inheritable=False)
+        os.dup2(descriptor, self._reserved, inheritable=False)
         try:
-            with borrow_socket(self._spare) as connection:
+            with borrow_socket(self._reserved) as connection:
                 yield connection
         finally:
-            os.dup2(self._null, self._spare, inheritable=False)
+            os.dup2(self._null, self._reserved, inheritable=False)
 
     def close(self) -> None:
         """Close the guard's own descriptors."""
-        os.close(self._spare)
+        os.close(self._reserved)
         os.close(self._null)
 
 

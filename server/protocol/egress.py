@@ -108,14 +108,14 @@ class Egress:
         elif (answer := slot.explain_wait(version, self._level)) is not None:
             self.links.tell(rank, answer)
 
-    def send_spare(self, slot: Slot, rank: int, record: peer.Spare) -> None:
+    def send_backup(self, slot: Slot, rank: int, record: peer.Spare) -> None:
         """Send a rank a backup of a running value (a total kept on the servers), or an empty
         reply if it is up to date (R3).
         """
         if slot.gathering is not None:
             self._postpone(rank, slot, record)
-        elif (spare := slot.make_spare(rank, record.known)) is not None:
-            self.enqueue(slot, spare)
+        elif (backup := slot.make_backup(rank, record.known)) is not None:
+            self.enqueue(slot, backup)
 
     def request_deferred(self, slot: Slot) -> None:
         """Ask peers to resend the pushes that the slot could not accept on arrival (C4)."""

@@ -352,7 +352,7 @@ class Engine:
         elif isinstance(record, peer.Pull):
             self._egress.answer_pull(slot, rank, record.version)
         elif isinstance(record, peer.Spare):
-            self._egress.send_spare(slot, rank, record)
+            self._egress.send_backup(slot, rank, record)
         elif isinstance(record, peer.Report):
             self._takeover.record_report(slot, rank, record)
         else:

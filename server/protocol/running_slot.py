@@ -165,7 +165,7 @@ class RunningSlot(Slot):
         self.answers[rank] = done
         return done
 
-    def make_spare(self, rank: int, known: int) -> CompletedRound:
+    def make_backup(self, rank: int, known: int) -> CompletedRound:
         """Create a reply that gives ``rank`` a backup copy of the value.
 
         It is empty if the value is not initialized, or if the rank's copy, which includes ``known``

@@ -472,7 +472,7 @@ class Slot:
         """
         return None
 
-    def make_spare(self, rank: int, known: int) -> CompletedRound | None:
+    def make_backup(self, rank: int, known: int) -> CompletedRound | None:
         """Return None, since ordinary sums need no backup copy on a worker (R3).
 
         ``RunningSlot`` overrides this to give ``rank`` a copy of its running total.

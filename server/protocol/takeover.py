@@ -108,5 +108,5 @@ class Takeover:
             if isinstance(record, peer.Release):
                 self._egress.acknowledge(rank, record.entries)
             else:
-                self._egress.send_spare(slot, rank, record)
+                self._egress.send_backup(slot, rank, record)
         self._egress.request_deferred(slot)

@@ -183,7 +183,7 @@ class Cluster:
         if informed and not self.ranks[rank].killed:
             self._kill(rank)
         elif informed and all(
-            core.plan and rank not in core.plan.members and not core._spares._wanted
+            core.plan and rank not in core.plan.members and not core._backups._wanted
             for core in cores
         ):
             self._fail(0)

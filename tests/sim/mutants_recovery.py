@@ -13,13 +13,13 @@ from gradsum.server.protocol.rounds import Rounds
 from gradsum.server.protocol.slot import Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.worker.network.connection import Connection
+from gradsum.worker.protocol.backups import Backups
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Reconnect
 from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.phases import Phase
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.sender import Sender
-from gradsum.worker.protocol.spares import Spares
 from tests.sim.mutants import carries, go_on_when_stored, skip
 
 
@@ -122,8 +122,8 @@ def c4_a_takeover_drops_releases(patch):
     skip(patch, Egress, "acknowledge", inside=(Takeover, "_open"))
 
 
-def c4_a_takeover_drops_spare(patch):
-    skip(patch, Egress, "send_spare", inside=(Takeover, "_open"))
+def c4_a_takeover_drops_backup(patch):
+    skip(patch, Egress, "send_backup", inside=(Takeover, "_open"))
 
 
 def c4_a_sum_of_a_newer_epoch_is_dropped(patch):
@@ -170,8 +170,8 @@ def c5_standing_is_not_repeated(patch):
     skip(patch, Core, "_send_standing", inside=(Core, "_recover"))
 
 
-def c5_spare_is_not_repeated(patch):
-    skip(patch, Spares, "request", inside=(Core, "_recover"))
+def c5_backup_is_not_repeated(patch):
+    skip(patch, Backups, "request", inside=(Core, "_recover"))
 
 
 def c5_sums_are_not_repeated_on_a_new_connection(patch):

@@ -10,7 +10,7 @@ from gradsum.server.protocol.slot import ByteBudget, CompletedRound, Push, Slot,
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol import failover
-from gradsum.worker.protocol.spares import Spares
+from gradsum.worker.protocol.backups import Backups
 from tests.sim.mutants import Mutant, Patch
 
 
@@ -71,7 +71,7 @@ def r3_a_rank_keeps_no_answer(patch: Patch) -> None:
 
 
 def r3_nobody_keeps_what_only_a_lost_rank_has_read(patch: Patch) -> None:
-    patch.setattr(Spares, "guard", lambda self, gone, left: None)
+    patch.setattr(Backups, "guard", lambda self, gone, left: None)
 
 
 def r3_what_an_adopted_value_has_is_added_again(patch: Patch) -> None:

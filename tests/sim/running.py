@@ -117,7 +117,7 @@ class Answers:
         rank that has read a push are lost at the same time, nobody who is left has seen it."""
         killed = cluster.oracle.killed
         for rank in [rank for rank in cluster.ranks if rank.rank not in killed]:
-            if rank.port.core._spares._wanted:
+            if rank.port.core._backups._wanted:
                 raise Violation(f"rank {rank.rank} waits for values that it is to keep")
         for (key, place), by_rank in self._seen.items():
             sure = {rank for rank in by_rank if not self._job.failures or rank not in killed}

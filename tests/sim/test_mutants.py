@@ -44,7 +44,7 @@ FIRST = {
     "c4_a_sum_of_a_newer_epoch_is_dropped": 20,
     "c4_a_takeover_drops_pushes": 5,
     "c4_a_takeover_drops_releases": 23,
-    "c4_a_takeover_drops_spare": 12,
+    "c4_a_takeover_drops_backup": 12,
     "c4_the_backlog_drops_records": 11,
     "c5_fetch_is_not_repeated": 6,
     "c5_stored_is_not_repeated": 21,
@@ -129,7 +129,7 @@ FOCUS = {
     "c1_": ({"faults": "mangles"}, ""),
     "progress_timer": ({"faults": "hangs"}, ""),
     "c2_a_busy": ({"faults": "pauses"}, ""),
-    "drops_spare": (LATE, "losses failures"),
+    "drops_backup": (LATE, "losses failures"),
     "takeover": (LATE, "failures"),
     "a_fetch": (LATE, "failures"),
     "fetch": (EPOCHS, "failures"),
@@ -149,7 +149,7 @@ def job_of(name: str, seed: int) -> Job:
     """Return the job of a seed, of the kind in which a planted bug can show."""
     if name in CONDENSING:
         job = draw_large(seed)
-    elif name in RUNNING or "spare" in name or "running" in name:
+    elif name in RUNNING or "backup" in name or "running" in name:
         job = with_values(seed, losses=True)
     elif name in RELAYS:
         job = settle(draw(seed, losses=True), seed)

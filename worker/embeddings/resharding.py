@@ -60,7 +60,7 @@ class Placement:
         self.replicas = Replicas(spec, self._calls, holders)
         self._generation = 0
         self._is_moving = False
-        self._spares: list[Server] = []
+        self._replacements: list[Server] = []
         self._retries: dict[str, tuple[float, float]] = {}  # the time of the next, and its delay
 
     @property
@@ -88,11 +88,11 @@ class Placement:
 
     def wants_reshard(self) -> bool:
         """Return whether this rank knows of a reason to call ``reshard``."""
-        if None in self.slots and self._session.rank == 0 and not self._spares:
-            self._spares = self._find_spares()
-        return bool(self._calls.lost or self._spares or self._is_moving)
+        if None in self.slots and self._session.rank == 0 and not self._replacements:
+            self._replacements = self._find_replacements()
+        return bool(self._calls.lost or self._replacements or self._is_moving)
 
-    def _find_spares(self) -> list[Server]:
+    def _find_replacements(self) -> list[Server]:
         now, used = time.monotonic(), {server.id for server in self.slots if server}
         used |= self._calls.connected
         reports = [
@@ -107,10 +107,12 @@ class Placement:
         """Agree on the lost servers, fill vacant slots, and copy some of the missing shards."""
         self._calls.wait()
         self._generation += 1
-        spares, self._spares = self._agree_on_losses(self._spares), []
-        for spare in spares:
-            self.slots[self.slots.index(None)] = spare
-            self._log_on_root(logging.INFO, "table server %s replaces a lost one", spare.address)
+        replacements, self._replacements = self._agree_on_losses(self._replacements), []
+        for replacement in replacements:
+            self.slots[self.slots.index(None)] = replacement
+            self._log_on_root(
+                logging.INFO, "table server %s replaces a lost one", replacement.address
+            )
         before, after = self.replicas.holders, self._plan_moves()
         added = [[s for s in new if s not in old] for old, new in zip(before, after, strict=True)]
         if routes := make_routes(added):
@@ -127,11 +129,11 @@ class Placement:
                 logging.INFO, "all rows are in place (partitions=%d)", len(self.slots)
             )
 
-    def _agree_on_losses(self, spares: list[Server]) -> list[Server]:
-        """Remove the servers that any rank has lost. Return the spares of rank 0."""
+    def _agree_on_losses(self, replacements: list[Server]) -> list[Server]:
+        """Remove the servers that any rank has lost. Return the replacements of rank 0."""
         calls = self._calls
         reasons = {server: reason[:200] for server, reason in calls.lost.items()}
-        views = self._session.gather(f"table {self._spec.name}", (reasons, spares))
+        views = self._session.gather(f"table {self._spec.name}", (reasons, replacements))
         for losses, _ in views.values():
             for server, reason in losses.items():
                 calls.lose(server, reason)
@@ -145,7 +147,7 @@ class Placement:
         held = self.replicas.holders
         self.replicas.assign([tuple(s for s in servers if s not in calls.lost) for servers in held])
         calls.lost.clear()
-        return [Server(*spare) for spare in views[0][1]]
+        return [Server(*replacement) for replacement in views[0][1]]
 
     def _plan_moves(self) -> list[tuple[str, ...]]:
         """Return the holders after the next bounded set of moves."""

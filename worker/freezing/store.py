@@ -99,9 +99,9 @@ class Store:
         """Delete the ``obsolete`` keys, and add as many of ``values`` as fit."""
         rows = [(k, model, prefix, time.time(), _checksum(k, v), v) for k, v in values.items()]
         with self._tolerate_errors(), self._connect() as db:
-            spare = max(0, shutil.disk_usage(self.path).free - _RESERVE) // _PAGE
+            free_pages = max(0, shutil.disk_usage(self.path).free - _RESERVE) // _PAGE
             db.execute("BEGIN IMMEDIATE")
-            limit = min(self._max_pages, _read_pragma(db, "page_count") + spare)
+            limit = min(self._max_pages, _read_pragma(db, "page_count") + free_pages)
             db.executemany("DELETE FROM features WHERE key = ?", [(key,) for key in obsolete])
             for row in rows:
                 needed = len(row[-1]) // (_PAGE - 4) + 8  # allows for splits of the B-trees

@@ -8,7 +8,7 @@ handles plans, connections and the epoch of records. Its parts:
 - UsedServers: the servers that need a connection
 - Sender: open rounds and their pushes
 - Receiver: sums, and the servers' control records
-- Failover and Spares: recovery after the loss of a member
+- Failover and Backups: recovery after the loss of a member
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.scheduler.transfer.savings import name_counters
+from gradsum.worker.protocol.backups import Backups
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import (
     Action,
@@ -49,7 +50,6 @@ from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import Allocate, Op, private
 from gradsum.worker.protocol.sender import PULL_FIRST, Sender
-from gradsum.worker.protocol.spares import Spares
 from gradsum.worker.protocol.used_servers import UsedServers
 
 
@@ -82,11 +82,11 @@ class Core:
         self._servers = UsedServers(rank, self.links)
         self.operations.on_first_use = self._servers.add_unit
         self._failover = Failover(self.operations, self._sender, self._servers)
-        self._spares = Spares(self.operations, self.links)
+        self._backups = Backups(self.operations, self.links)
         self._receiver = Receiver(
             self.operations,
             self._sender,
-            self._spares,
+            self._backups,
             self.counters,
             self._actions,
             delivery or Delivery(),
@@ -240,7 +240,7 @@ class Core:
                 self._servers.add_heirs(stream.unit for stream in operations.streams.values())
             self._recover(set(plan.alive))
             self._failover.report_all()
-            self._spares.guard(before.members.keys() - plan.members.keys(), frozenset())
+            self._backups.guard(before.members.keys() - plan.members.keys(), frozenset())
             self._open_all(now)
         else:
             operations.layout = plan.layout(operations.table)
@@ -297,7 +297,7 @@ class Core:
         """Resend what these servers have not answered, after a reconnect or a new plan (C5)."""
         self._sender.recover(servers)
         self._failover.recover(servers)
-        self._spares.request(servers)
+        self._backups.request(servers)
         self._send_standing(servers)
 
     def _declare_absent(self, ranks: tuple[int, ...]) -> None:

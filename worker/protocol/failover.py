@@ -13,10 +13,10 @@ from gradsum.proto import peer
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.scheduler.plan.slicing import Unit
+from gradsum.worker.protocol.backups import newest
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase
 from gradsum.worker.protocol.sender import Sender
-from gradsum.worker.protocol.spares import newest
 from gradsum.worker.protocol.used_servers import UsedServers
 
 
@@ -46,7 +46,7 @@ class Failover:
         dead = plan.dead
         for key, stream in self._operations.streams.items():
             stream.unit = layout.units[key]
-            for round_ in filter(None, (stream.last, stream.spare, stream.round)):
+            for round_ in filter(None, (stream.last, stream.backup, stream.round)):
                 for flight in round_.flights:
                     if flight.slice.server in dead:
                         flight.slice = stream.unit.slices[flight.slice.number]

@@ -15,13 +15,13 @@ from gradsum.proto import peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.levels import speaks_for
+from gradsum.worker.protocol.backups import Backups, drop_stale_backups
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnect
 from gradsum.worker.protocol.operations import Operations, gone_error, refusal_error
 from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender
-from gradsum.worker.protocol.spares import Spares, drop_stale_spares
 
 _EMPTY: Final = memoryview(b"")
 
@@ -37,7 +37,7 @@ class Receiver:
         self,
         operations: Operations,
         sender: Sender,
-        spares: Spares,
+        backups: Backups,
         counters: dict[str, int],
         actions: list[Action],
         delivery: Delivery,
@@ -46,7 +46,7 @@ class Receiver:
         self.unknown: set[int] = set()  # keys whose sums were parked for lack of a plan or table
         self._operations = operations
         self._sender = sender
-        self._spares = spares
+        self._backups = backups
         self._counters = counters
         self._actions = actions
         self._delivery = delivery
@@ -58,7 +58,7 @@ class Receiver:
 
         Those sums fail when the replies arrive.
         """
-        self._spares.guard(event.ranks - self._left, event.ranks)
+        self._backups.guard(event.ranks - self._left, event.ranks)
         self._left, self._least = event.ranks, event.least
         self._sender.pulls_all = True
         for stream in self._operations.streams.values():
@@ -102,7 +102,7 @@ class Receiver:
                 tensor=operations.table.name(unit.key),
             )
         if stream.running and not header.version:
-            self._spares.keep(stream, header, payload)
+            self._backups.keep(stream, header, payload)
             return
         if header.version <= stream.base:
             self._counters["ignored"] += 1
@@ -175,7 +175,7 @@ class Receiver:
             self._operations.complete(op)
         round_.release_source()
         if stream.running:
-            drop_stale_spares(stream)
+            drop_stale_backups(stream)
         self._sender.open_round(stream, now)
         if self.parked:
             self.replay(stream.unit.key, now)

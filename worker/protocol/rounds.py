@@ -314,7 +314,7 @@ class Stream:
         "reads",
         "round",
         "running",
-        "spare",
+        "backup",
         "unit",
         "writes",
     )
@@ -330,7 +330,7 @@ class Stream:
         self.base = base
         self.round: UnitRound | None = None
         self.last: UnitRound | None = None
-        self.spare: UnitRound | None = None  # a running value that is kept for others (R3)
+        self.backup: UnitRound | None = None  # a running value that is kept for others (R3)
         self.awaited: dict[int, int] = {}  # by slice: the version that a server waits for (F3)
         self._buffer: memoryview | None = None
         self._given = 0

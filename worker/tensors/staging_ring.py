@@ -46,16 +46,16 @@ class SegmentPool:
         self.segment_bytes = min(1 << (pinned // MIN_SEGMENTS).bit_length() - 1, MAX_SEGMENT)
         self.lock = threading.Lock()
         """Guards this pool and its rings."""
-        self._spare = pinned // self.segment_bytes  # segments that may still be allocated
+        self._unallocated = pinned // self.segment_bytes  # in segments
         self._idle: defaultdict[Lanes, list[Pinned]] = defaultdict(list)
 
     def take_segment(self, lanes: Lanes, *, is_first: bool) -> Pinned | None:
         """Return an unused segment, or None if the pool is full and the series has one."""
         if self._idle[lanes]:
             return self._idle[lanes].pop()
-        if self._spare <= 0 and not is_first:
+        if self._unallocated <= 0 and not is_first:
             return None
-        self._spare -= 1
+        self._unallocated -= 1
         return Pinned(lanes, self.segment_bytes)
 
     def return_segment(self, segment: Pinned) -> None:

@@ -167,7 +167,7 @@ class Handover:
         )
 
     def evict_drifted(self) -> None:
-        """Have the nodes with other weights than the job's leave, if it can spare them."""
+        """Have the nodes with other weights than the job's leave, if it can do without them."""
         self._compare_weights("weights", True, -1, [])
 
     def _gather(self, subject: str, value: Any) -> dict[int, Any]:

@@ -79,7 +79,7 @@ class BucketRound:
         """This rank's gradients by the index of their parameter."""
         self.sum: SumInFlight | None = None
         self.counts: SumInFlight | None = None
-        """The sum of the presence flags, if sent separately so that compression spares them."""
+        """The sum of the presence flags, if sent separately so that they are not compressed."""
         self._computed: list[tuple[Lanes, Ready, torch.Tensor]] = []
         self._counts: list[float] = []
 

@@ -18,7 +18,7 @@ from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
 
 
-class Spares:
+class Backups:
     """Fetches backup copies of the servers' running values after a rank leaves.
 
     A running value is a total that the servers keep and add to across steps.
@@ -66,8 +66,8 @@ class Spares:
         """
         self._wanted.pop((header.key, header.slice), None)
         if header.present > newest(stream, header.slice)[1]:
-            stream.spare = stream.spare or UnitRound(stream, 0, ())
-            stream.spare.flights[header.slice].sum = header, payload
+            stream.backup = stream.backup or UnitRound(stream, 0, ())
+            stream.backup.flights[header.slice].sum = header, payload
 
 
 def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
@@ -76,18 +76,18 @@ def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
     A running value is a total that the servers keep and add to across steps.
     """
     found: tuple[Flight | None, int] = None, 0
-    for round_ in (stream.round, stream.last, stream.spare) if stream is not None else ():
+    for round_ in (stream.round, stream.last, stream.backup) if stream is not None else ():
         flight = None if round_ is None else round_.flights[number]
         if flight is not None and flight.sum is not None and flight.sum[0].present > found[1]:
             found = flight, flight.sum[0].present
     return found
 
 
-def drop_stale_spares(stream: Stream) -> None:
+def drop_stale_backups(stream: Stream) -> None:
     """Free the backups of a running value that newer results have superseded.
 
     A running value is a total that the servers keep and add to across steps.
     """
-    for flight in () if stream.spare is None else stream.spare.flights:
+    for flight in () if stream.backup is None else stream.backup.flights:
         if newest(stream, flight.slice.number)[0] is not flight:
             flight.sum = None
