@@ -281,6 +281,7 @@ def test_others_take_over_from_a_killed_server_and_a_new_one_from_the_last(
     require_next_job(service)
 
 
+@pytest.mark.alone
 def test_a_killed_coordinator_is_named_and_servers_end_when_told(tmp_path: Path) -> None:
     """By what needs it; the rest goes on, see test_restarts."""
     with running(tmp_path, workers=2, servers=2, env=QUICK) as daemons:

@@ -78,12 +78,10 @@ def test_a_processor_that_is_busy_16_percent_is_no_limit(name: str, waiting: flo
 
 
 def test_a_full_machine_is_named_instead_of_its_server() -> None:
-    assert classify_alike({"waiting": 0.25}, {"busy": 0.16, "load": 0.99}) == (
-        "processor",
-        "server 0",
-        "workers wait for sums 25% of the time; "
-        "the cores of the machine of server 0 are busy 99% of the time",
-    )
+    kind, member, text = classify_alike({"waiting": 0.25}, {"busy": 0.16, "load": 0.99})
+    assert (kind, member) == ("processor", "server 0")
+    assert re.findall(r"\d+%", text) == ["25%", "99%"], "not the 16% of the server's own thread"
+    assert re.search(r"workers wait .*25%.* cores .*machine of server 0 .*busy 99%", text)
 
 
 SENDS = {"waiting": 0.9, "sending": 0.9, "uplink": 1e8}

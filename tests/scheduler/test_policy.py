@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgpack
 import pytest
 
 from gradsum.errors import NotBuilt, UsageError
+from gradsum.proto.codec import pack
 from gradsum.scheduler.plan.policy import STATE, Policy, validate_policy
+from gradsum.scheduler.plan.table import TensorSpec, parse_spec
 
 
 def test_everybody_writes_and_reads_a_sum() -> None:
@@ -62,7 +65,10 @@ def test_a_domain_that_is_none_is_refused_by_name(policy: Policy) -> None:
     ],
 )
 def test_supported_policies_are_accepted(policy: Policy) -> None:
+    """Also by the process that receives them, which must read the same policy."""
     validate_policy(policy, "w")
+    sent = pack(TensorSpec("w", "float32", "float32", (2,), policy))
+    assert parse_spec(msgpack.unpackb(sent, use_list=False)).policy == policy
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import socket
 import threading
+import time
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -17,6 +18,7 @@ from gradsum.proto.control import Welcome
 from gradsum.proto.plans import Fence
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.scheduler.transfer.batching import NO_BATCH
 from gradsum.worker.session.session import Session
 from tests.support.polling import until
 
@@ -72,20 +74,37 @@ def test_e6_a_late_rank_leaves_cleanly_before_its_admission(unanswered) -> None:
     assert session.job.failure is None
 
 
-def test_a_paused_io_thread_reports_no_silent_peer(unanswered) -> None:
+def test_a_paused_io_thread_reports_no_silent_peer(unanswered, monkeypatch) -> None:
     """By a call that keeps the interpreter's lock: what others have sent is still to be read."""
-    comm = Session(load({"coordinator": unanswered}, {}, None)).io_thread
-    told: list[float] = []
-    comm.server_io.servers = Mock(discount_pause=told.append, flush=lambda now: now, batch=())
-    comm._coordinator = Mock(next_deadline=lambda: 0.0, at_fence=False)
-    protocol = comm._coordinator_protocol
-    protocol.last_heard = heard = comm._last_turn
-    comm._last_turn -= 600.0
-    comm._turn()
-    comm._turn()
-    assert [round(seconds, -1) for seconds in told] == [600.0]
-    assert round(protocol.last_heard - heard, -1) == 600.0
-    comm._close()
+    pauses, told = [], []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(pauses))
+    monkeypatch.setattr("gradsum.worker.network.io_thread.time", clock)
+    session = Session(load({"coordinator": unanswered, "connect_timeout": "300"}, {}, None))
+    io_thread = session.io_thread
+    io_thread.server_io.servers = Mock(
+        discount_pause=told.append, flush=lambda now: math.inf, batch=NO_BATCH, describe=dict
+    )
+
+    def call(work):
+        """Return the result of ``work()`` on the I/O thread."""
+        results = []
+        io_thread.post(lambda now: results.append(work()))
+        until(lambda: results or session.job.failure, 30.0, "the I/O thread has done the work")
+        assert session.job.failure is None
+        return results[0]
+
+    io_thread.start()
+    try:
+        heard = call(lambda: session.protocol.last_heard)
+        call(lambda: pauses.append(6000.0))
+        until(lambda: sum(told) >= 6000 or session.job.failure, 30.0, "the pause is noticed")
+        call(lambda: None)  # in a further turn, it does not count again
+        assert sum(told) == pytest.approx(6000, abs=30), "the servers get that time"
+        assert call(lambda: session.protocol.last_heard) - heard == pytest.approx(6000, abs=30)
+    finally:
+        io_thread.stop()
+        io_thread.join(30.0)
+    assert session.job.failure is None
 
 
 def test_e1_a_sum_submitted_just_before_a_fence_is_not_deferred(unanswered) -> None:
