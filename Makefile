@@ -3,7 +3,9 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-PIP    := $(BIN)/python -m pip install -qq --disable-pip-version-check -c constraints.txt
+PAPER  := .venv-paper
+INSTALL := -m pip install -qq --disable-pip-version-check -c constraints.txt
+PIP    := $(BIN)/python $(INSTALL)
 DEMO   := -m gradsum.examples.digits --compare
 ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
 KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
@@ -11,27 +13,35 @@ KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
 E2E    := tests/e2e tests/combinations tests/deploy
 FAULTS := tests/sim tests/chaos $(patsubst %,tests/e2e/test_%.py,bad_input capture junk lost_members restarts)
-QUICK  := -q -n 3 --dist loadfile --no-loadscope-reorder -m "not long and not alone and not deploy and not platforms"
 COMPILE := tests/platforms/test_compile.py
-FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
+PROGRAMS := tests/promises/v0_4_0
+NODES  := tests/nodes $(PROGRAMS)
+FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py --ignore=$(PROGRAMS)
+
+# The option for so many pytest workers per core. Most tests wait for a part of their time.
+workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
+BY_FILE := -q --dist loadfile --no-loadscope-reorder
+USUAL  := $(BY_FILE) -m "not long and not alone and not deploy and not platforms"
+PARALLEL = $(call workers,1.5) $(USUAL)
 
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-e2e test-faults test-frameworks test-nodes test-device device-library test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo       install, train a model with 2 workers, and count its bytes on a link beside all-reduce"
+	@echo "make quick      lint, the cores and a few real jobs, in minutes; ARGS= takes other paths, or -k"
 	@echo "make test       install, check types and imports, run the tests, try the built wheel"
 	@echo "make test-e2e   jobs of real processes: scenarios, combinations of features, the launcher and tools"
 	@echo "make test-faults  the simulator, and real processes under faults and junk"
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
-	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT"
+	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT; programs written for 0.4.0"
 	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
 	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
 	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
-	@echo "make test-long  the tests that take minutes"
+	@echo "make test-long  the tests that take minutes; ARGS= selects tests"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
@@ -42,11 +52,12 @@ help:
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
-	@echo "make paper      all figures of the manual, into build/paper.json and build/paper: two hours; needs root"
+	@echo "make paper      all figures of the manual, into build/paper.json and build/paper: two and a half hours; needs root, installs into $(PAPER)"
 	@echo "make install    only install, into $(VENV)"
-	@echo "make lint       ruff, mypy, import-linter"
+	@echo "make lint       ruff, mypy, import-linter, and actionlint if it is installed"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"
 	@echo "make clean      remove everything that make made"
+	@echo "PYTEST_WORKERS=n sets the number of pytest's workers, which otherwise follows the cores"
 
 install: $(VENV)/.installed
 
@@ -54,33 +65,36 @@ demo: $(VENV)/.installed
 	$(BIN)/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
 	$(BIN)/python -m gradsum.examples.link_bytes
 
+quick: lint
+	$(BIN)/python -m pytest -p tests.support.quick $(call workers,1.5) $(BY_FILE) $(ARGS)
+
 test: $(VENV)/.installed-test
 	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
-	$(BIN)/python -m pytest $(QUICK) $(addprefix --ignore=,$(E2E) $(FAULTS) tests/frameworks tests/nodes tests/device $(COMPILE))
+	$(BIN)/python -m pytest $(PARALLEL) $(addprefix --ignore=,$(E2E) $(FAULTS) tests/frameworks $(NODES) tests/device $(COMPILE))
 
 test-e2e: $(VENV)/.installed-test
-	$(BIN)/python -m pytest $(QUICK) $(E2E) $(addprefix --ignore=,$(FAULTS))
+	$(BIN)/python -m pytest $(PARALLEL) $(E2E) $(addprefix --ignore=,$(FAULTS))
 
 test-faults: $(VENV)/.installed-test
-	$(BIN)/python -m pytest $(QUICK) $(FAULTS)
+	$(BIN)/python -m pytest $(PARALLEL) $(FAULTS)
 
 test-frameworks: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest $(QUICK) tests/frameworks
+	$(BIN)/python -m pytest $(PARALLEL) tests/frameworks
 
 test-nodes: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest $(subst -n 3,-n 2,$(QUICK)) tests/nodes
+	$(BIN)/python -m pytest $(call workers,1) $(USUAL) $(NODES)
 
 # worksteal hands out runs of adjacent tests, so that the ranks of a habit start once.
 test-device: device-library
-	$(BIN)/python -m pytest -q -n 2 --dist worksteal tests/device
-	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q -n 2 --dist loadfile tests/gpu tests/device/units
+	$(BIN)/python -m pytest -q $(call workers,1) --dist worksteal tests/device
+	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q $(call workers,1) --dist loadfile tests/gpu tests/device/units
 
 device-library: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
 
 test-long: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest -q -m "long and not download"
+	$(BIN)/python -m pytest -q -m "long and not download" $(ARGS)
 
 test-finetune: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py
@@ -107,7 +121,7 @@ test-asan: $(VENV)/.installed-test
 coverage: $(VENV)/.installed-frameworks
 	@$(PIP) 'coverage>=7.10.3'
 	rm -rf build/coverage
-	$(BIN)/coverage run -m pytest $(QUICK) --ignore=tests/device $(ARGS); code=$$?; \
+	$(BIN)/coverage run -m pytest $(PARALLEL) --ignore=tests/device $(ARGS); code=$$?; \
 	  $(BIN)/coverage combine -q && $(BIN)/coverage html -q -d build/coverage/html && $(BIN)/coverage report && exit $$code
 
 chaos: $(VENV)/.installed-test
@@ -125,34 +139,34 @@ bench: $(VENV)/.installed-test
 bench-short: $(VENV)/.installed-test
 	$(BIN)/python -m benchmarks short $(ARGS)
 
-paper: $(VENV)/.installed-frameworks
-	@$(PIP) 'matplotlib>=3.8'
-	$(BIN)/python -m benchmarks paper $(ARGS)
+paper: $(PAPER)/.installed
+	$(PAPER)/bin/python -m benchmarks paper $(ARGS)
 
 lint: $(VENV)/.installed-test
 	$(BIN)/ruff check --quiet .
 	$(BIN)/ruff format --quiet --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache > $(VENV)/imports.log || { cat $(VENV)/imports.log; exit 1; }
+	@if command -v actionlint > /dev/null; then echo actionlint; actionlint .github/workflows/*.yml; fi
 
 # Compiles torch and the tests once. Otherwise each of pytest's workers would, at the same time.
 bytecode: $(VENV)/.installed-test
-	@$(BIN)/python -m pytest -q --collect-only --ignore=tests/device > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
+	@$(BIN)/python -m pytest -q --collect-only --ignore=tests/device --ignore=$(PROGRAMS) > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
 
 wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
 clean:
-	rm -rf $(VENV) .venv-torch-* .venv-deploy .venv-platforms build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
+	rm -rf $(VENV) $(PAPER) .venv-torch-* .venv-deploy .venv-platforms build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A stamp is as old as the files it depends on: change one of them and the next make installs anew.
-$(BIN)/python:
+$(BIN)/python $(PAPER)/bin/python: %/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "gradsum needs Python 3.11 or newer: make PYTHON=/path/to/python3.11 ..."; exit 1; }
-	@$(PYTHON) -m venv $(VENV) || \
-	  { rm -rf $(VENV); echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
+	@$(PYTHON) -m venv $* || \
+	  { rm -rf $*; echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
 
 $(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@echo "installing into $(VENV) (torch is large)"
@@ -167,6 +181,14 @@ $(VENV)/.installed-test: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/pyth
 
 $(VENV)/.installed-frameworks: $(VENV)/.installed-test
 	@$(PIP) --no-compile -e '.[test-frameworks]'
+	@touch $@
+
+# The peers have an environment of their own, so that they do not change that of the tests.
+# TorchRec asks for the CUDA build of FBGEMM; peers.txt has its other needs.
+$(PAPER)/.installed: pyproject.toml constraints.txt benchmarks/peers.txt $(KERNELS) | $(PAPER)/bin/python
+	@echo "installing into $(PAPER) (torch is large)"
+	@$(PAPER)/bin/python $(INSTALL) -e '.[test-frameworks,plot]' -r benchmarks/peers.txt
+	@$(PAPER)/bin/python $(INSTALL) --no-deps torchrec==1.8.0
 	@touch $@
 
 # Always installs: what is newest changes. No constraints.txt, which names one torch.

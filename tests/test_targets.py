@@ -1,0 +1,92 @@
+"""The Makefile, .ci/run and the workflows name the same targets, and these run the right tests."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import ROOT, quick
+from tests.support.pytest_workers import count_workers
+
+GIB = 1 << 30
+MAKEFILE = (ROOT / "Makefile").read_text()
+TARGETS = set(re.findall(r"^([a-z][\w-]*):(?!=)", MAKEFILE, re.MULTILINE))
+
+
+def read_matrix(workflow):
+    yaml = pytest.importorskip("yaml")
+    (job,) = yaml.safe_load((ROOT / ".github/workflows" / workflow).read_text())["jobs"].values()
+    assert job["with"]["target"] == "${{ matrix.target }}"
+    return job["strategy"]["matrix"]
+
+
+def test_the_workflow_has_a_job_for_each_target_of_ci_run():
+    commands = re.search(r"^targets='(.*?)'", (ROOT / ".ci/run").read_text(), re.M | re.S)[1]
+    goals = " ".join(re.findall(r"\bmake ([^&;\n]+)", commands)).split()
+    preparations = {"device-library", ".venv/.installed-frameworks"}
+    targets = read_matrix("ci.yml")["target"]
+    assert targets == [goal for goal in goals if goal not in preparations]
+    assert set(targets) <= TARGETS
+
+
+def test_the_weekly_workflow_runs_all_other_tests():
+    weekly = {job["target"] for job in read_matrix("weekly.yml")["include"]}
+    tests = {target for target in TARGETS if target.startswith("test")} | {"chaos", "oracle"}
+    assert weekly == tests.difference(read_matrix("ci.yml")["target"])
+    assert weekly <= TARGETS
+
+
+def test_the_weekly_parts_of_test_long_leave_nothing_out():
+    jobs = read_matrix("weekly.yml")["include"]
+    *folders, rest = [job["args"] for job in jobs if job["target"] == "test-long"]
+    assert rest.split() == [f"--ignore={folder}" for folder in folders]
+    assert all((ROOT / folder).is_dir() for folder in folders)
+
+
+def test_make_help_names_every_target_for_people():
+    helped = set(re.findall(r'@echo "make ([\w-]+)', MAKEFILE))
+    assert helped == TARGETS - {"help", "bytecode", "device-library"}
+
+
+@pytest.mark.parametrize(
+    ("cores", "gibibytes", "usual", "heavy"),
+    [
+        (0.5, 2, 1, 1),
+        (2, 4, 3, 2),
+        (2, 64, 3, 2),
+        (4, 64, 6, 4),
+        (64, 16, 5, 5),
+        (64, 512, 12, 12),
+    ],
+)
+def test_pytest_workers_follow_cores_and_memory(cores, gibibytes, usual, heavy):
+    assert count_workers(1.5, cores, gibibytes * GIB) == usual
+    assert count_workers(1, cores, gibibytes * GIB) == heavy
+
+
+def run(*words):
+    """Return a command's output, without the options of the make and pytest that run this test."""
+    env = {k: v for k, v in os.environ.items() if not k.startswith(("MAKE", "PYTEST_", "ARGS"))}
+    return subprocess.check_output(words, cwd=ROOT, env=env, text=True, timeout=300)
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_make_quick_passes_on_its_arguments_and_the_number_of_workers():
+    last = run("make", "-n", "quick", "PYTEST_WORKERS=7", "ARGS=tests/sim -k seed").splitlines()[-1]
+    assert re.search(r"pytest -p tests.support.quick -n 7 .* tests/sim -k seed$", last)
+
+
+def test_paths_replace_the_quick_selection():
+    words = sys.executable, "-m", "pytest", "-p", "tests.support.quick", "--collect-only", "-q"
+    found = run(*words, "tests/test_layout.py", "-k", "typed")
+    assert re.findall(r"\S+::\S+", found) == ["tests/test_layout.py::test_marked_as_typed"]
+
+
+def test_the_tests_that_the_quick_selection_names_exist():
+    assert all((ROOT / folder).is_dir() for folder in quick.CORES)
+    for test in (*quick.JOBS, quick.TOO_SLOW):
+        file, name = test.partition("[")[0].split("::")
+        assert f"def {name}(" in (ROOT / file).read_text(), test
