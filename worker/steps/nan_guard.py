@@ -3,21 +3,22 @@
 A sum alone does not show a fault: it may be a metric, or a gradient that GradScaler or the script
 will discard. So the guard raises when an optimizer is about to apply the gradient.
 
-An optimizer with its own ``step()`` or a pre-hook may discard it too. Its step is tried, and is
-undone if it changes a parameter, or leaves state that is not finite.
+An optimizer whose own code or pre-hook looks for such values may discard it too. Its step is tried,
+and is undone if it changes a parameter, or leaves state that is not finite. Other steps are not
+tried, since some of their effects cannot be undone.
 """
 
 from __future__ import annotations
 
 import functools
-import weakref
+import re
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.hooks import RemovableHandle
+from torch.utils.weak import WeakIdKeyDictionary
 
 from gradsum.errors import NonFinite
 from gradsum.settings.table import BEFORE_0_4
@@ -32,7 +33,10 @@ from gradsum.worker.steps.events import is_loss_scaled
 from gradsum.worker.steps.models import find_model, observe_models
 from gradsum.worker.steps.optimizer_backup import OptimizerBackup, list_tensors
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers, parameters_of
+from gradsum.worker.steps.user_code import list_methods, list_used_names
 from gradsum.worker.tensors.anchors import find_tables
+
+_CHECK: Final = re.compile(r"finite|isnan|isinf|(\b|_)(nan|inf)s?(\b|_)|overflow|skip", re.I)
 
 
 class _Attempt(NamedTuple):
@@ -48,9 +52,8 @@ class NanGuard(Resource):
     def __init__(self, client: Client) -> None:
         self._client = client
         self._hook = register_optimizer_step_pre_hook(self._before_step)
-        self._attempts: weakref.WeakKeyDictionary[Optimizer, _Attempt] = weakref.WeakKeyDictionary()
-        self._post_hooks: weakref.WeakKeyDictionary[Optimizer, RemovableHandle]
-        self._post_hooks = weakref.WeakKeyDictionary()
+        self._attempts = WeakIdKeyDictionary()  # by optimizer, which need not be hashable
+        self._post_hooks = WeakIdKeyDictionary()
         # Up to 0.3, only the front ends that send gradients themselves raised.
         self._only_warns = client.session.settings.behavior in BEFORE_0_4
         observe_models()
@@ -114,8 +117,10 @@ class NanGuard(Resource):
         if self._only_warns or not _may_discard(optimizer):
             self._report(name)
             return
-        if optimizer not in self._post_hooks:  # it runs before the global hooks, which may sum
-            self._post_hooks[optimizer] = optimizer.register_step_post_hook(self._after_step)
+        if optimizer not in self._post_hooks:  # first, so that no other hook sees a spoiled step
+            hook = self._post_hooks[optimizer] = optimizer.register_step_post_hook(self._after_step)
+            hooks: Any = hook.hooks_dict_ref()
+            hooks.move_to_end(hook.id, last=False)
         self._attempts[optimizer] = _Attempt(name, OptimizerBackup(optimizer))
 
     @untraced
@@ -154,9 +159,10 @@ class NanGuard(Resource):
 
 def _may_discard(optimizer: Optimizer) -> bool:
     """Return whether an optimizer may discard a bad gradient, in a step that can be undone."""
-    is_custom = not type(optimizer).step.__module__.startswith("torch.")
-    is_local = not find_inner_optimizers(optimizer) and not find_tables(parameters_of(optimizer))
-    return is_local and (is_custom or bool(get_step_pre_hooks(optimizer)))
+    if find_inner_optimizers(optimizer) or find_tables(parameters_of(optimizer)):
+        return False
+    functions = [*list_methods(optimizer), *get_step_pre_hooks(optimizer).values()]
+    return any(map(_CHECK.search, list_used_names(optimizer, functions)))
 
 
 def _is_nested(optimizer: Optimizer) -> bool:
