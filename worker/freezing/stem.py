@@ -81,7 +81,7 @@ class StemTrace:
             runs = runs[:1]  # what lies between two dependent runs is not the stem
         inputs = set().union(*runs)
         before, after = _walk(inputs, set()), _walk(outputs, inputs)
-        self.is_reentrant = any("CheckpointFunction" in node.name() for node in after)
+        self.is_reentrant = any("CheckpointFunction" in type(node).__name__ for node in after)
         if self._ends:
             used, chained = _get_leaves(after), _get_leaves(_walk(self._ends, set()))
             self.is_parallel = any(own & used and not own & chained for own in weights)

@@ -29,9 +29,9 @@ _MAX_COPIES: Final = 8  # between a parameter and its all-gather
 def is_reducing_parameter_gradients() -> bool:
     """Return whether a reduction that autograd's running node starts is of weight gradients."""
     node: Any = get_running_node()
-    if node is None or hasattr(node, "variable"):  # a callback, or the hook of a leaf
+    if node is None or _is_leaf(node):  # a callback, or the hook of a leaf
         return True
-    if node.name().startswith(_MODULE_HOOKS):
+    if _name_node(node).startswith(_MODULE_HOOKS):
         return True
     return _feeds_parameters(node, _MAX_COPIES)
 
@@ -43,6 +43,16 @@ def _feeds_parameters(node: Any, depth: int) -> bool:
 
 def _is_parameter(node: Any, depth: int) -> bool:
     """Return whether a node receives the gradient of parameters, or of a copy of them."""
-    if hasattr(node, "variable"):
+    if _is_leaf(node):
         return isinstance(node.variable, torch.nn.Parameter)
-    return depth > 0 and node.name().startswith(_COPIES) and _feeds_parameters(node, depth - 1)
+    is_copy = _name_node(node).startswith(_COPIES)
+    return depth > 0 and is_copy and _feeds_parameters(node, depth - 1)
+
+
+def _name_node(node: Any) -> str:
+    """Return the kind of a node. That of a Python function is its ``ctx``, with any attributes."""
+    return type(node).__name__
+
+
+def _is_leaf(node: Any) -> bool:
+    return _name_node(node) == "AccumulateGrad"

@@ -69,7 +69,12 @@ class Seats(dict[int, Seat]):
 def has_nccl(group: dist.ProcessGroup | None) -> bool:
     """Return whether a process group, by default the world, runs CUDA tensors on NCCL."""
     group = group or dist.group.WORLD
-    return bool(getattr(group, "has_nccl", False)) or "nccl" in str(dist.get_backend_config(group))
+    if getattr(group, "has_nccl", False):
+        return True
+    try:
+        return "nccl" in str(dist.get_backend_config(group))
+    except (TypeError, ValueError):  # a group that was built by hand is not in torch's registry
+        return False
 
 
 def choose_group_series(
