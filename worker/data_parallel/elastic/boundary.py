@@ -124,18 +124,20 @@ class Boundary(StepListener):
         if self._has_given_up:
             return
         start, before, self._record = time.monotonic(), self._record, None
-        if before is not None:
-            self._written.update(before.copies.list_written())
         try:
+            if before is not None:
+                self._written.update(before.copies.list_written())
             self._record = self._copy_state()
             self._require_economy(start, before, self._record)
+            if self._steps:
+                self._compare_steps(before)
         except Exception as error:
             self._record = None
             self._obstacle = error if isinstance(error, UsageError) else UsageError(repr(error))
             text = "if the job fails, its survivors cannot save: %s"
             self._client.warn_once(text, self._obstacle)
-        if self._steps:
-            self._compare_steps(before)
+            if self._steps:
+                self._compare_steps(None)
         self._begun, self._steps, self._recorded_at = 0, Counter(), start
 
     def _copy_state(self) -> _Record:

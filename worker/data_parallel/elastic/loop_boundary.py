@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 import torch
 
+from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.boundary import Boundary
 from gradsum.worker.data_parallel.elastic.feeds import Source
 from gradsum.worker.data_parallel.elastic.rescue import Position
+from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts, Stateful
+from gradsum.worker.steps.user_code import list_used_names
 
 _LOG = logging.getLogger("gradsum.worker")
+
+_COLLECTIVE: Final = re.compile(
+    r"all_gather|all_reduce|all_to_all|barrier|broadcast(_object|$)|(gather|reduce)(_|$)"
+    r"|full_tensor|consolidate|StateDictOptions|FULL_STATE_DICT|FullStateDict"
+)
 
 
 @dataclass
@@ -51,9 +60,26 @@ class LoopBoundary:
         self._client, self._settle, self._describe = client, settle, describe
         self._boundary = Boundary(client, trained, self._read_values)
         self._mid_epoch = False
+        self._collective: dict[type, bool] = {}  # whether a kind of part gathers its state dict
+
+    def _require_local(self, parts: dict[str, Any]) -> None:
+        """Refuse a state dict that is a collective: ranks stop recording at different steps."""
+        node = self._client.features.find(Node)
+        if node is None or node.size == 1:
+            return
+        for name, part in parts.items():
+            if type(part) not in self._collective:
+                names = list_used_names(part, [part.state_dict] if _has_state_dict(part) else [])
+                self._collective[type(part)] = any(map(_COLLECTIVE.match, names))
+            if self._collective[type(part)]:
+                raise UsageError(
+                    f"state.{name}.state_dict() calls a collective, so it cannot run in each step",
+                    hint="return this rank's own values from it",
+                )
 
     def _read_values(self) -> dict[str, Any]:
         parts, _ = self._settle()
+        self._require_local(parts)
         return {
             name: part.state_dict() if _has_state_dict(part) else part
             for name, part in parts.items()

@@ -98,6 +98,7 @@ class OverwriteCheck(Component):
         self._marks = {p: mark_leaf(leaf) for p, leaf in leaves.items() if p not in self._weights}
         self._changed: set[str] = set()
         self._own: dict[str, bytes] | None = None  # before the first load or sync
+        self._state_leaves: dict[str, Any] = {}  # during the first sync
         self._source = Source(None)
         self._is_starting = self._has_synced = self._has_loaded = False
         self._doubts: list[_Doubt] = []
@@ -113,7 +114,7 @@ class OverwriteCheck(Component):
         """Return the fields of the ``Source`` for the ranks that receive this one's State."""
         own = None
         if self._is_starting:
-            stateful = {path: mark_leaf(leaf) for path, leaf in _list_state_leaves(parts).items()}
+            stateful = {path: mark_leaf(leaf) for path, leaf in self._state_leaves.items()}
             own = (self._own or {}) | stateful
         changed = self.list_changed(parts) + [doubt.path for doubt in self._doubts]
         return tuple(Source(changed, own, self._find_resumed(parts)))
@@ -123,10 +124,12 @@ class OverwriteCheck(Component):
         if not self._has_synced:
             self._record_own(get_parts())
             self._is_starting, self._has_synced = not self._client.session.outside, True
+            if self._is_starting:  # once on every rank, since state_dict() may be a collective
+                self._state_leaves = _list_state_leaves(get_parts())
 
     def end_sync(self) -> None:
         """Count a step, and settle the doubts if enough have passed."""
-        self._is_starting = False
+        self._is_starting, self._state_leaves = False, {}
         self._syncs += 1
         if self._syncs == _PATIENCE:
             self.settle_doubts()
@@ -143,7 +146,7 @@ class OverwriteCheck(Component):
         if self._source.own is None or resumed not in (None, source.resumed):
             return
         replaced = []
-        for path, leaf in _list_state_leaves(parts).items():
+        for path, leaf in self._state_leaves.items():
             may_have_progressed = resumed != source.resumed and type(leaf) is not int
             if not (may_have_progressed or is_blank(leaf) or is_float_array(leaf)):
                 if self._source.own.get(path, mark := mark_leaf(leaf)) != mark:

@@ -10,6 +10,7 @@ import logging
 from typing import NamedTuple
 
 import torch
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from gradsum.errors import MismatchError, PeerLost
@@ -85,10 +86,7 @@ def digest_replica(client: Client, parts: Parts) -> bytes:
     if _has_local_steps(client, parts):
         return b""
     named = name_parameters(parts)
-    summed = {id(p) for optimizer in client.optimizers() for p in parameters_of(optimizer)}
-    if (parallel := client.features.find(ParallelModels)) is not None:
-        summed |= {id(p) for model in parallel.models for p in model.parameters()}
-    summed |= {id(p) for name in parts.list_sharded() for p in parts.list_tensors(name)}
+    summed = _find_summed(client, parts)
     if not (named := [(name, p) for name, p in named if id(p) in summed]):
         return b""  # the script keeps its nodes in step itself, if at all
     ignored = {
@@ -110,6 +108,14 @@ def digest_replica(client: Client, parts: Parts) -> bytes:
     return counterparts.digest_checksums(numbers)
 
 
+def _find_summed(client: Client, parts: Parts) -> set[int]:
+    """Return the IDs of the parameters whose gradients the job sums."""
+    summed = {id(p) for optimizer in client.optimizers() for p in parameters_of(optimizer)}
+    if (parallel := client.features.find(ParallelModels)) is not None:
+        summed |= {id(p) for model in parallel.models for p in model.parameters()}
+    return summed | {id(p) for name in parts.list_sharded() for p in parts.list_tensors(name)}
+
+
 def _has_local_steps(client: Client, parts: Parts) -> bool:
     """Return whether ranks step on their own, or did so in the checkpoint that was loaded."""
     for optimizer in parts.optimizers.values():
@@ -119,10 +125,20 @@ def _has_local_steps(client: Client, parts: Parts) -> bool:
     return bool(client.features.select(LocalStepper))
 
 
-def count_restored(parts: Parts) -> int:
-    """Return how many optimizers and schedulers have stepped. A checkpoint may omit them."""
-    optimizers = [find_zero_shard(part) or part for part in parts.optimizers.values()]
+def count_restored(client: Client, parts: Parts) -> int:
+    """Return how many optimizers and schedulers have stepped. A checkpoint may omit them.
+
+    Those of a model that each node trains for itself, such as a probe, do not count.
+    """
+    summed = _find_summed(client, parts)
+
+    def is_shared(optimizer: Optimizer) -> bool:
+        return not summed or any(id(p) in summed for p in parameters_of(optimizer))
+
+    shared = filter(is_shared, parts.optimizers.values())
+    optimizers = [find_zero_shard(part) or part for part in shared]
     schedulers = [part for part in parts.values() if isinstance(part, LRScheduler)]
+    schedulers = [each for each in schedulers if is_shared(each.optimizer)]
     stepped = [any(unwrap_optimizer(optimizer).state.values()) for optimizer in optimizers]
     stepped += [getattr(each, "last_epoch", 0) > 0 for each in schedulers]
     return sum(stepped)

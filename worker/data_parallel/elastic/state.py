@@ -408,7 +408,7 @@ class State:
             was_written = self._loaded_weights not in (b"", weights)
             standing = standing._replace(weights=weights, was_written=was_written)
         if any(standing.position):
-            replica, restored = digest_replica(client, parts), count_restored(parts)
+            replica, restored = digest_replica(client, parts), count_restored(client, parts)
             standing = standing._replace(replica=replica, restored=restored)
         return standing
 

@@ -171,4 +171,4 @@ class Copies:
 
 
 def _is_same(first: Any, second: Any) -> bool:
-    return first is second or bool(first == second)
+    return first is second or (type(first) is type(second) and bool(first == second))
