@@ -17,7 +17,7 @@ from gradsum.huggingface.integrity import STATE_FILE as STATE_FILE
 from gradsum.huggingface.integrity import (
     check_weights,
     get_entry,
-    has_optimizer,
+    is_pruned,
     is_whole,
     read_state,
 )
@@ -62,7 +62,7 @@ def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
     """Return the newest whole checkpoint for ``resume_from_checkpoint``, or else a damaged one."""
     candidates = list_candidates(output_dir, wanted, joins=joins) if wanted else []
     for path in candidates:
-        if is_whole(path) or (path == Path(str(wanted)) and _is_stripped(path)):
+        if is_whole(path) or (path == Path(str(wanted)) and is_pruned(path)):
             return str(path)
     for path in candidates:
         if read_state(path) is not None:  # which the Trainer writes last
@@ -70,13 +70,6 @@ def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
     if joins or not wanted or wanted is True or _was_begun(Path(wanted)):
         return None
     return str(Path(wanted))  # for the Trainer to refuse
-
-
-def _is_stripped(path: Path) -> bool:
-    """Return whether a checkpoint has its model, but neither an optimizer nor a schedule."""
-    if has_optimizer(path) or any(path.glob("optimizer*")):
-        return False
-    return read_state(path) is not None and check_weights(path) is None
 
 
 def _was_begun(path: Path) -> bool:

@@ -67,6 +67,18 @@ def find_damage(directory: str | Path) -> str | None:
     return check_weights(directory) or _check_files(directory, files)
 
 
+def is_pruned(directory: str | Path) -> bool:
+    """Return whether a checkpoint lacks at most files besides the model's, and has no damaged one.
+
+    The Trainer writes its state last, so someone has deleted those files.
+    """
+    directory, state = Path(directory), read_state(directory)
+    if state is None:
+        return False
+    present = filter(Path.exists, _list_training_files(directory, get_entry(state)))
+    return (check_weights(directory) or _check_files(directory, present)) is None
+
+
 def check_weights(directory: str | Path) -> str | None:
     """Return what is wrong with the model's files of a checkpoint, if anything."""
     return _check_files(Path(directory), _list_model_files(Path(directory)))
@@ -89,14 +101,18 @@ def _list_model_files(directory: Path) -> Iterator[Path]:
     found = [path for name in names for at in ("", "*/") for path in directory.glob(at + name)]
     for folder in sorted({path.parent for path in found}):
         yield folder / _ADAPTER_CONFIG
-        yield _choose_file(folder, _ADAPTERS)
-    if found:
-        return
-    weights = _choose_file(directory, _WEIGHTS)
-    others = (path for path in directory.rglob("*") if not _STOCK.search(path.name))
-    others = (path for path in others if path.is_file() and not path.name.startswith(_WEIGHTS))
+        yield from _expect_weights(folder, _ADAPTERS)
+    if not found:
+        yield from _expect_weights(directory, _WEIGHTS)
+
+
+def _expect_weights(folder: Path, names: tuple[str, ...]) -> Iterator[Path]:
+    """Yield the file of the weights, unless a subclass has saved them in its own way."""
+    weights = _choose_file(folder, names)
+    others = (path for path in folder.rglob("*") if not _STOCK.search(path.name))
+    others = (path for path in others if path.is_file() and not path.name.startswith(names))
     if weights.exists() or all(path.suffix in _TEXT_SUFFIXES for path in others):
-        yield weights  # otherwise a subclass has saved the model in its own way
+        yield weights
 
 
 def _list_training_files(directory: Path, entry: dict[str, Any]) -> Iterator[Path]:

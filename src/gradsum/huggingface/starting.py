@@ -14,7 +14,13 @@ from typing import Any, NamedTuple
 
 from gradsum.errors import UsageError
 from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates
-from gradsum.huggingface.integrity import find_damage, get_entry, has_optimizer, read_state
+from gradsum.huggingface.integrity import (
+    find_damage,
+    get_entry,
+    has_optimizer,
+    is_pruned,
+    read_state,
+)
 from gradsum.huggingface.restart_note import RestartNote
 from gradsum.huggingface.resuming import describe_batch, restore_progress
 from gradsum.strict import warn_of_result
@@ -101,7 +107,11 @@ class Start:
         entry = get_entry(state)
         workers = entry["workers"] if entry.get("batch") == describe_batch(args) else 0
         step = state.get("global_step", 0)
-        return Offer(path, step, has_optimizer(path), "due" in entry, workers, find_damage(path))
+        damage = find_damage(path)
+        if damage and Path(path) == Path(str(wanted)) and is_pruned(path):  # the script's choice
+            warn_of_result(_LOG, "training goes on from %s, although %s", path, damage)
+            damage = None
+        return Offer(path, step, has_optimizer(path), "due" in entry, workers, damage)
 
     def _name_best(self) -> str:
         if self._is_newest:
