@@ -2,9 +2,14 @@
 
 import os
 import signal
+import socket
+import threading
 import time
+from datetime import timedelta
 
+import numpy as np
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -80,6 +85,67 @@ def node_that_joins():
         pace(state, gradsum.size() == 1)
     report(is_exact=visited == list(range(120)), count=count)
     report(leads=gradsum.is_leader(), weight=state.model.module.weight)
+
+
+def leader_that_awaits_a_score():
+    """Has the leader wait for an evaluation service after the loop, and the other for it."""
+    gradsum.torch.init_node_group()
+    state = make_state()
+    list(train(state, 1))
+    score = None
+    if gradsum.is_leader():
+        connection, service = socket.socketpair()
+        threading.Timer(2, service.sendall, [b"0.75"]).start()
+        score = float(connection.recv(4))
+    gradsum.barrier()
+    report(score=gradsum.broadcast_object(score))
+
+
+def best_loss_as_a_tensor_and_a_numpy_number():
+    """Keeps the best mean loss in an autosaved State, starting from an infinite tensor."""
+    gradsum.torch.init_node_group()
+    state, losses = make_state(best=torch.tensor(torch.inf)), []
+    state.autosave("checkpoint")
+    for loss in train(state, 2):
+        losses.append(loss.item())
+        if state.step % 3 == 2 and np.mean(losses[-3:]) < float(state.best):
+            state.best = np.mean(losses[-3:])
+    report(best=float(state.best), weight=state.model.module.weight)
+
+
+class SampleCounter:
+    """Counts on each rank, and saves the node's total."""
+
+    def __init__(self):
+        self.earlier, self.own = 0, 0
+
+    def state_dict(self):
+        total = torch.tensor(self.own)
+        dist.all_reduce(total)
+        return {"total": self.earlier + int(total)}
+
+    def load_state_dict(self, state_dict):
+        self.earlier, self.own = state_dict["total"], 0
+
+
+def part_that_sums_over_its_node():
+    """Has a part of the State whose state_dict() is a collective of the node."""
+    gradsum.torch.init_node_group(timeout=timedelta(seconds=60))
+    state = make_state(counter=SampleCounter())
+    for _ in train(state, 1):
+        state.counter.own += 4 + gradsum.rank()
+    report(counter=state.counter.state_dict(), weight=state.model.module.weight)
+
+
+def autosave_of_a_part_that_sums():
+    """Saves and resumes a part whose state_dict() is a collective of the node."""
+    gradsum.torch.init_node_group(timeout=timedelta(seconds=60))
+    for epochs in (1, 2):
+        state = make_state(counter=SampleCounter())
+        state.autosave("checkpoint", every=2)
+        for _ in train(state, epochs):
+            state.counter.own += 4 + gradsum.rank()
+    report(counter=state.counter.state_dict(), weight=state.model.module.weight)
 
 
 def restart_after_a_crash():

@@ -247,3 +247,70 @@ def nan_guard_with_an_own_optimizer():
 
 
 nan_guard_with_an_own_optimizer.variables = {"GRADSUM_NAN_GUARD": "1"}
+
+
+def nan_guard_with_an_average_in_a_hook():
+    """Skips the batch for which nan_guard raises, and averages the weights after each step."""
+    model = make_linear()
+    optimizer, average = SignDescent(model.parameters()), torch.zeros(1, 3)
+    optimizer.register_step_post_hook(lambda *_: average.lerp_(model.weight.detach(), 0.5))
+    return skip_bad_batches(model, optimizer), average
+
+
+nan_guard_with_an_average_in_a_hook.variables = {"GRADSUM_NAN_GUARD": "1"}
+
+
+class ClampedDescent(SignDescent):
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            is_large = ~torch.isfinite(parameter.grad.square())
+            parameter -= 0.1 * torch.where(is_large, parameter.grad.clamp(-1, 1), parameter.grad)
+
+
+def nan_guard_with_an_optimizer_that_clamps():
+    """Skips a bad batch with an optimizer that tests its gradients, and a hook that counts."""
+    model, steps = make_linear(), []
+    optimizer = ClampedDescent(model.parameters())
+    optimizer.register_step_post_hook(lambda *_: steps.append(model.weight.sum().item()))
+    return skip_bad_batches(model, optimizer), steps
+
+
+nan_guard_with_an_optimizer_that_clamps.variables = {"GRADSUM_NAN_GUARD": "1"}
+
+
+def resume_into_own_variables():
+    """Resumes into its own list and tensor, and goes on using them without the State."""
+    saved = None
+    for total in (2, 4):
+        model, losses, counts = make_linear(), [], torch.zeros(1)
+        optimizer = wrap(model)
+        state = gradsum.State(model=model, optimizer=optimizer, losses=losses, counts=counts)
+        if saved is not None:
+            state.load_state_dict(saved)
+        for step in state.steps(total):
+            losses.append(float(train_step(model, optimizer, get_batch(step))))
+            counts += 1
+        saved = copy.deepcopy(state.state_dict())
+    return losses, counts, state.counts
+
+
+@in_nodes(1)
+def resume_with_a_probe_on_the_leader():
+    """Trains a linear probe on the leader only, and resumes each node from its own file."""
+    path = Path(f"probe-{gradsum.rank()}.pt")
+    for total in (2, 4):
+        model, optimizer = make_replica()
+        probe = make_linear()
+        probing = torch.optim.Adam(probe.parameters())
+        parts = {"probe": probe, "probing": probing, "offset": 0}
+        state = gradsum.State(model=model, optimizer=optimizer, **parts)
+        if path.exists():
+            state.load_state_dict(torch.load(path))
+        for _ in state.steps(total):
+            state.offset += 1 + gradsum.rank()
+            train_step(model, optimizer, DATA[state.offset : state.offset + 4])
+            if gradsum.is_leader():
+                train_step(probe, probing, DATA)
+        torch.save(state.state_dict(), path)
+    return state.offset, model.module.weight

@@ -23,11 +23,21 @@ STATE_PROGRAMS = [
     "schedule_from_the_loaders_length",
     "stream_with_autosave",
     "nan_guard_with_an_own_optimizer",
+    "nan_guard_with_an_average_in_a_hook",
+    "nan_guard_with_an_optimizer_that_clamps",
+    "resume_into_own_variables",
+    "resume_with_a_probe_on_the_leader",
 ]
 LOOP_PROGRAMS = {
     "drained_leader": Job(min_workers=1),
     "preempted_with_a_handler": Job(min_workers=2, runs=2),
     "node_that_joins": Job(min_workers=1, joins=True),
+    "leader_that_awaits_a_score": Job(
+        min_workers=1, variables={"GRADSUM_EVICT_AFTER": "60", "GRADSUM_HEARTBEAT": "0.2"}
+    ),
+    "best_loss_as_a_tensor_and_a_numpy_number": Job(),
+    "part_that_sums_over_its_node": Job(node_size=2),
+    "autosave_of_a_part_that_sums": Job(node_size=2),
     "restart_after_a_crash": Job(runs=2),
 }
 TRAINER_PROGRAMS = {
@@ -37,6 +47,10 @@ TRAINER_PROGRAMS = {
     "trainer_with_a_drained_leader": Job(min_workers=1),
     "preempted_trainer": Job(min_workers=2, runs=2),
     "trainer_with_its_own_handler": Job(),
+    "resume_without_some_files": Job(),
+    "file_on_each_node": Job(),
+    "subclass_of_a_tracker": Job(node_size=2),
+    "best_model_in_an_own_format": Job(),
 }
 
 

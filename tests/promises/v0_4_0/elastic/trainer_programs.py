@@ -1,6 +1,7 @@
 """Programs of release 0.4.0 with the elastic Hugging Face Trainer. Each is a job."""
 
 import copy
+import json
 import shutil
 import signal
 import time
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import torch
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers.integrations import TensorBoardCallback
 
 import gradsum
 from tests.promises.v0_4_0.elastic.jobs import get_run, report, run_rank
@@ -207,6 +209,72 @@ def trainer_with_its_own_handler():
     trainer = make_trainer(SaveAtSignal())
     trainer.train()
     report(weight=trainer.model.weight, checkpoints=list_checkpoints())
+
+
+def resume_without_some_files():
+    """Names a checkpoint from which it has deleted the generators' state or the optimizer."""
+    for number, pattern in enumerate(("rng_state*", "optimizer.pt")):
+        options = {"output_dir": f"output{number}", "save_strategy": "steps", "save_steps": 4}
+        make_trainer(StopAt(8), **options).train()
+        path = Path(options["output_dir"], "checkpoint-8")
+        for file in path.glob(pattern) if gradsum.is_leader() else ():
+            file.unlink()
+        gradsum.barrier()
+        trainer = make_trainer(**options)
+        trainer.train(str(path))
+        report(**{f"samples without {pattern}": len(trainer.model.seen)})
+
+
+def file_on_each_node():
+    """Writes a file on each node's own disk under args.should_save, and reads it there."""
+    trainer, path = make_trainer(save_on_each_node=True), Path(f"disk-{gradsum.rank()}.json")
+    trainer.train()
+    if trainer.args.should_save:
+        path.write_text(json.dumps(trainer.model.weight.tolist()))
+    torch.distributed.barrier()
+    report(exported=json.loads(path.read_text()))
+
+
+class LineTracker(TensorBoardCallback):
+    """A tracker that appends to a file, and relies on running on the leader only."""
+
+    def __init__(self):
+        self.tb_writer = None
+
+    def on_train_begin(self, args, state, control, **kwargs):
+        pass
+
+    def on_log(self, args, state, control, **kwargs):
+        with open("tracked.txt", "a") as file:
+            print(state.global_step, file=file)
+
+
+def subclass_of_a_tracker():
+    """Logs through a subclass of a tracker, on a node of two ranks."""
+    make_trainer(LineTracker(), logging_steps=5).train()
+    gradsum.barrier()
+    report(lines=sorted(Path("tracked.txt").read_text().split(), key=int))
+
+
+class AdapterTrainer(Trainer):
+    """Saves an adapter in a subdirectory, with the file names of AdapterHub."""
+
+    def _save(self, output_dir=None, state_dict=None):
+        if self.args.should_save:
+            Path(output_dir, "task").mkdir(parents=True, exist_ok=True)
+            Path(output_dir, "task/adapter_config.json").write_text("{}")
+            torch.save(self.model.state_dict(), Path(output_dir, "task/pytorch_adapter.bin"))
+
+    def _load_best_model(self):
+        path = Path(self.state.best_model_checkpoint, "task/pytorch_adapter.bin")
+        self.model.load_state_dict(torch.load(path))
+
+
+def best_model_in_an_own_format():
+    """Loads the best model with a subclass that saves and loads its own files."""
+    trainer = make_trainer(cls=AdapterTrainer, **BEST)
+    trainer.train()
+    report(best=trainer.state.best_model_checkpoint, weight=trainer.model.weight)
 
 
 if __name__ == "__main__":
