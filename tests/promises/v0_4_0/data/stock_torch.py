@@ -246,3 +246,37 @@ def horovod_state_with_history():
         return [state.losses, state.best, state.mean, flatten(model)]
 
     return run(hvd.elastic.TorchState(model, optimizer, **values))
+
+
+class NamedGatherRows(GatherRows):
+    @staticmethod
+    def forward(ctx, rows, name):
+        ctx.name = name
+        return GatherRows.forward(ctx, rows)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        with torch.profiler.record_function(ctx.name):
+            return GatherRows.backward(ctx, gradient), None
+
+
+@program
+def gathered_features_with_a_name():
+    """Gather features with an autograd function that keeps a name in its context."""
+    return train_contrastively("named", lambda rows: NamedGatherRows.apply(rows, "features"))
+
+
+def attach_with_own_gloo_group():
+    """Attach DDP whose process group was constructed directly, without a default group."""
+    place = dist.FileStore("store-own-gloo", 2), gradsum.rank(), 2
+    group, kind = dist.ProcessGroup(*place), dist.ProcessGroup.BackendType.GLOO
+    group._set_default_backend(kind)
+    group._register_backend(torch.device("cpu"), kind, dist.ProcessGroupGloo(*place))
+    KEPT.append(group)
+    model = gradsum.torch.attach(DistributedDataParallel(make_mlp(), process_group=group))
+    train(model, make_sgd(model), range(3))
+    return flatten(model)
+
+
+if torch.__version__ >= "2.6":  # earlier releases construct a group in another way
+    program(attach_with_own_gloo_group)
