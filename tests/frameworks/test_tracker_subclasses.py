@@ -48,7 +48,7 @@ class Sheet(Tracker):
 
 class Weights(Tracker):
     def on_log(self, args, state, control, model, **_):
-        self.tb_writer.add_scalar("loss", model(torch.ones(1)))
+        self.tb_writer.add_scalar("loss", model.generate(self.predictions))
 
 
 class Predicts(Tracker):

@@ -36,7 +36,7 @@ from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers, param
 from gradsum.worker.steps.user_code import list_methods, list_used_names
 from gradsum.worker.tensors.anchors import find_tables
 
-_CHECK: Final = re.compile(r"finite|isnan|isinf|(\b|_)(nan|inf)s?(\b|_)|overflow|skip", re.I)
+_CHECK: Final = re.compile(r"finite|isnan|isinf|nan_to_num|(is|has|found)_(nan|inf)|has_overflow")
 
 
 class _Attempt(NamedTuple):

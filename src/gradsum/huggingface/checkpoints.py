@@ -62,7 +62,7 @@ def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
     """Return the newest whole checkpoint for ``resume_from_checkpoint``, or else a damaged one."""
     candidates = list_candidates(output_dir, wanted, joins=joins) if wanted else []
     for path in candidates:
-        if is_whole(path) or (path == Path(str(wanted)) and is_pruned(path)):
+        if is_whole(path) or is_pruned(path, is_named=path == Path(str(wanted))):
             return str(path)
     for path in candidates:
         if read_state(path) is not None:  # which the Trainer writes last

@@ -67,16 +67,17 @@ def find_damage(directory: str | Path) -> str | None:
     return check_weights(directory) or _check_files(directory, files)
 
 
-def is_pruned(directory: str | Path) -> bool:
-    """Return whether a checkpoint lacks at most files besides the model's, and has no damaged one.
+def is_pruned(directory: str | Path, *, is_named: bool) -> bool:
+    """Return whether a checkpoint is whole but for files that someone has deleted on purpose.
 
-    The Trainer writes its state last, so someone has deleted those files.
+    Those are all files of the generators or, if the script has named it, any besides the model's.
     """
     directory, state = Path(directory), read_state(directory)
-    if state is None:
+    if state is None or (not is_named and any(directory.glob("rng_state*"))):
         return False
-    present = filter(Path.exists, _list_training_files(directory, get_entry(state)))
-    return (check_weights(directory) or _check_files(directory, present)) is None
+    files = _list_training_files(directory, get_entry(state))
+    kept = (p for p in files if p.exists() or not (is_named or p.name.startswith("rng_state")))
+    return (check_weights(directory) or _check_files(directory, kept)) is None
 
 
 def check_weights(directory: str | Path) -> str | None:

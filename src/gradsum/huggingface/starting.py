@@ -108,7 +108,7 @@ class Start:
         workers = entry["workers"] if entry.get("batch") == describe_batch(args) else 0
         step = state.get("global_step", 0)
         damage = find_damage(path)
-        if damage and Path(path) == Path(str(wanted)) and is_pruned(path):  # the script's choice
+        if damage and is_pruned(path, is_named=Path(path) == Path(str(wanted))):
             warn_of_result(_LOG, "training goes on from %s, although %s", path, damage)
             damage = None
         return Offer(path, step, has_optimizer(path), "due" in entry, workers, damage)

@@ -12,10 +12,11 @@ from typing import Any, Final
 from gradsum.worker.steps.user_code import list_methods, list_used_names
 
 _COLLECTIVE: Final = re.compile(
-    r"_?(predict|evaluat|generate|save_model|save_state|full_tensor|push_pull)"
-    r"|.*(gather|barrier|reduce|broadcast|scatter|all_to_all|everyone|across_proc|process_first)"
+    r"_?(predict|evaluate|prediction_step|evaluation_loop|save_model|save_state|full_tensor)$"
+    r"|.*(gather|barrier|broadcast|all_?reduce|reduce_scatter|all_to_all|push_pull)"
+    r"|(reduce|scatter|wait_for_everyone|pad_across_processes|.*main_process_first)$"
 )
-_USE_OF_SHARDS: Final = re.compile(r".*(model|state_dict|parameters)")
+_USE_OF_SHARDS: Final = re.compile(r".*(model|generate|state_dict|parameters)")
 
 
 def may_call_collectives(callback: Any, *, is_sharded: bool) -> bool:
