@@ -7,6 +7,7 @@ import torch.distributed as dist
 from torch import nn
 
 import gradsum
+import gradsum.torch  # torch 2.4 does not load the backend by itself
 from tests.e2e.stage import Stage, equal, scenario
 from tests.support.process_groups import process_group
 

@@ -29,7 +29,9 @@ FSDP, FULLY_SHARD = "distributed.fsdp._fully_shard", "_fully_shard"
 if torch.__version__ < "2.6":
     FSDP, FULLY_SHARD = "distributed._composable.fsdp", "fully_shard"
 SOURCES = {  # the modules of torch that define a file's names, besides its native classes
-    "autograd": "distributed.tensor._api",
+    "autograd": "distributed._tensor.api"
+    if torch.__version__ < "2.5"
+    else "distributed.tensor._api",
     "c10d": "distributed.distributed_c10d cuda",
     "dcp": "distributed.checkpoint.filesystem serialization",
     "ddp": "nn.parallel.distributed",
@@ -50,6 +52,7 @@ EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
 EXEMPT |= {"_hp_mapping", "_shutdown"}  # DeepSpeed's and NCCL's
 if torch.__version__ < "2.13":  # compat has a fallback for each
     EXEMPT |= {"_set_default_backend", "_FrameAction", "_FrameExecStrategy", "_fsdp_param_groups"}
+    EXEMPT |= {"_host_emptyCache"}
 else:
     EXEMPT |= {"_fsdp_param_group"}
 
