@@ -48,8 +48,10 @@ TRAINER_PROGRAMS = {
     "preempted_trainer": Job(min_workers=2, runs=2),
     "trainer_with_its_own_handler": Job(),
     "resume_without_some_files": Job(),
+    "resume_the_last_without_generators": Job(),
     "file_on_each_node": Job(),
     "subclass_of_a_tracker": Job(node_size=2),
+    "tracker_that_generates": Job(node_size=2),
     "best_model_in_an_own_format": Job(),
 }
 

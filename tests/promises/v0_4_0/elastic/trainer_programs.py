@@ -30,6 +30,10 @@ class Regression(torch.nn.Module):
             self.seen += index.tolist()
         return {"loss": (inputs @ self.weight - labels).square().mean()}
 
+    @torch.no_grad()
+    def generate(self, inputs):
+        return inputs @ self.weight
+
 
 def make_trainer(*callbacks, cls=Trainer, eval_dataset=HELD_OUT, **options):
     if not torch.distributed.is_initialized():
@@ -225,6 +229,18 @@ def resume_without_some_files():
         report(**{f"samples without {pattern}": len(trainer.model.seen)})
 
 
+def resume_the_last_without_generators():
+    """Resumes with True after it has deleted the generators' state of the last checkpoint."""
+    options = {"save_strategy": "steps", "save_steps": 4}
+    make_trainer(StopAt(8), **options).train()
+    for file in Path("output/checkpoint-8").glob("rng_state*") if gradsum.is_leader() else ():
+        file.unlink()
+    gradsum.barrier()
+    trainer = make_trainer(**options)
+    trainer.train(resume_from_checkpoint=True)
+    report(seen=trainer.model.seen)
+
+
 def file_on_each_node():
     """Writes a file on each node's own disk under args.should_save, and reads it there."""
     trainer, path = make_trainer(save_on_each_node=True), Path(f"disk-{gradsum.rank()}.json")
@@ -254,6 +270,21 @@ def subclass_of_a_tracker():
     make_trainer(LineTracker(), logging_steps=5).train()
     gradsum.barrier()
     report(lines=sorted(Path("tracked.txt").read_text().split(), key=int))
+
+
+class SampleTracker(LineTracker):
+    """Logs a generated sample, for which a model that is not sharded needs no other rank."""
+
+    def on_log(self, args, state, control, model, **kwargs):
+        with open("tracked.txt", "a") as file:
+            print(state.global_step, len(model.generate(INPUTS)), file=file)
+
+
+def tracker_that_generates():
+    """Logs generated samples through a subclass of a tracker, on a node of two ranks."""
+    make_trainer(SampleTracker(), logging_steps=5).train()
+    gradsum.barrier()
+    report(lines=sorted(Path("tracked.txt").read_text().splitlines()))
 
 
 class AdapterTrainer(Trainer):
