@@ -154,3 +154,21 @@ def bad_batch_with_logging_hook():
     optimizer.register_step_post_hook(lambda *_: average.update_parameters(model))
     skipped = train_past_a_bad_batch("logging", model, optimizer)
     return [skipped, scheduler.get_last_lr(), flatten(model), flatten(average)]
+
+
+class ClippedSpectralDescent(SpectralDescent):
+    def __init__(self, parameters, max_norm=None):
+        super().__init__(parameters)
+        self.max_norm = math.inf if max_norm is None else max_norm
+
+
+@program
+def bad_batch_with_optional_limit():
+    """Skip a bad batch with a matrix optimizer that has an option whose default is infinite."""
+    model = make_mlp()
+    optimizer = ClippedSpectralDescent(model.parameters())
+    try:
+        skipped = train_past_a_bad_batch("limit", model, optimizer)
+    except torch.linalg.LinAlgError as error:
+        skipped = type(error).__name__
+    return [skipped, flatten(model)]
