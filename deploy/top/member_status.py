@@ -135,8 +135,8 @@ def jobs(service: ServiceView) -> list[tuple[JobView, StatusLabel]]:
 
 
 def _daemon_note(daemon: ServerView) -> StatusLabel:
-    if daemon.state == "standing by":
-        return StatusLabel(3, daemon.state)
+    if daemon.stands_by:
+        return StatusLabel(3, "standing by")
     if daemon.state not in ("here", "busy"):
         return StatusLabel(0, daemon.state, "red")
     return _heartbeat_note(daemon.heard, busy=daemon.state == "busy")

@@ -241,12 +241,13 @@ class JobTracker:
             index=entry["index"],
             host=entry["host"],
             pid=entry["pid"],
-            state="standing by" if entry.get("stands_by") else _state(entry),
+            state=_state(entry),
             received_per_second=rates.per_second("bytes_in"),
             sent_per_second=rates.per_second("bytes_out"),
             load=load if isinstance(load, float) else None,
             heard=entry["age"],
             site=entry.get("site", ""),
+            stands_by=bool(entry.get("stands_by")),
         )
 
 

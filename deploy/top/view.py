@@ -65,6 +65,7 @@ class ServerView:
     load: float | None
     heard: float
     site: str = ""
+    stands_by: bool = False
 
 
 @dataclass(frozen=True, slots=True)

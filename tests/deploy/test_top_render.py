@@ -199,3 +199,11 @@ def test_texts_of_others_are_cut_by_columns_and_cannot_control_a_terminal() -> N
     assert printable("a\nb\r", keep="\n") == "a\nb?"
     assert [cut("名前x", 5), cut("名前x", 4), cut("名前x", 3)] == ["名前x", "名~", "名~"]
     assert [cut("abc", 2), cut("abc", 0)] == ["a~", ""]
+
+
+def test_a_relay_that_stands_by_keeps_its_state_in_the_json() -> None:
+    relay = member(0) | {"index": 0, "stands_by": True}
+    reply = status(member(0), relays=[relay])
+    (shown,) = JobTracker().add(reply, 1.0).relays
+    assert (shown.state, shown.stands_by) == ("here", True)
+    assert any(line.endswith("standing by") for line in text(JobTracker(), reply, 1.0))
