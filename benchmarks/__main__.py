@@ -8,8 +8,8 @@ Rows beside Python or launches, at 1 Gbit/s, and ``far`` have 2 of each. Shaped 
 ``--peer COMMAND`` runs ``COMMAND WORKERS SERVERS MB ROUNDS`` after the sums with default settings.
 It must print a JSON object with the seconds of a median round as ``median_round_s``.
 
-The exit code is 1 if a job has failed, or if a plot or costs could not be written. A missed target
-is marked, but is not an error.
+The exit code is 1 if a job has failed, if a plot or costs could not be written, or if a figure is
+more than 5% short of a guard: a target that the manual's run reaches. A missed goal is only marked.
 """
 
 from __future__ import annotations
@@ -41,14 +41,16 @@ from benchmarks.harness.results import (
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.row import Row
 from benchmarks.rows import COST_ROWS, ROWS, SHORT_ROWS
+from benchmarks.targets import list_broken_guards
 from gradsum.deploy.plan.costs import MEASURED
 
 SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
 _CITED: Final = manual.list_cited_rows()
+_PAPER: Final = [row for row in ROWS if row.name in _CITED or row.target is not None]
 SUITES: Final[dict[str, tuple[str, Sequence[Row]]]] = {
     "run": ("any rows; by default all", ROWS),
     "short": ("the data plane against its targets", SHORT_ROWS),
-    "paper": ("all figures of the manual, with plots", [row for row in ROWS if row.name in _CITED]),
+    "paper": ("all figures of the manual and all targets, with plots", _PAPER),
     "costs": ("the planner's CPU costs", list(COST_ROWS.values())),
 }
 
@@ -198,7 +200,10 @@ def main(words: Sequence[str]) -> int:
         rows = read_results(args.results)["rows"]
         if out := vars(args).get("out"):
             (_write_costs if args.command == "costs" else _draw_plots)(rows, out)
-        return int(any("failed" in row for row in rows))
+        broken = list(list_broken_guards(rows, read_results(manual.RESULTS)["rows"]))
+        for message in broken:
+            print(f"benchmarks: {message}", file=sys.stderr)
+        return int(bool(broken) or any("failed" in row for row in rows))
     except (Unavailable, Failed, OSError, json.JSONDecodeError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return SKIPPED if isinstance(error, Unavailable) else 1

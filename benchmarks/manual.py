@@ -5,7 +5,8 @@ A comment above a table selects its rows by patterns, and may give the template 
     <!-- ours gpt2-*-attach | {case} | {speedup:.2f} | -->
 
 ``ours`` makes a line for each of gradsum's contenders, and ``all`` for the peers too. The table's
-header is written by hand. The paragraph after ``<!-- run -->`` names the machines and commits.
+header is written by hand. The paragraph after ``<!-- run -->`` names the machines and commits, and
+the table after ``<!-- goals -->`` has every target that is missed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from typing import Any, Final
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import PACKAGES, Result, compute_speedup, list_peers
 from benchmarks.harness.spec import ROOT
-from benchmarks.rows import HEADLINES, ROWS
+from benchmarks.row import Row
+from benchmarks.rows import HEADLINES, LABELS, ROWS
+from benchmarks.targets import reaches_target
 
 PAGES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
 RESULTS: Final = ROOT / "docs/results.json"
@@ -31,12 +34,18 @@ _TABLE: Final = re.compile(
     re.MULTILINE,
 )
 _RUN: Final = re.compile(r"^<!-- run -->\n\n.*\n", re.MULTILINE)
+_GOALS: Final = re.compile(r"^(?P<head><!-- goals -->\n\|.*\n\|.*\n)(?:\|.*\n)*", re.MULTILINE)
+_ROWS: Final = {row.name: row for row in ROWS}
+_MISSES: Final = {">=": "<", "<=": ">", "1 +-": "∉1±"}
 
 
 def list_cited_rows() -> set[str]:
-    """Return the names of the rows that the manual's tables and plots show."""
-    tables = [table for page in PAGES for table in _TABLE.finditer(page.read_text("utf-8"))]
+    """Return the names of the rows that the manual's tables and plots need."""
+    texts = [page.read_text("utf-8") for page in PAGES]
+    tables = [table for text in texts for table in _TABLE.finditer(text)]
     names = [*(_match_names(table["patterns"]) for table in tables), *list_plots().values()]
+    if any(_GOALS.search(text) for text in texts):
+        names.append([row.name for row in ROWS if row.target is not None])
     return set[str]().union(*names)
 
 
@@ -65,7 +74,31 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
         return table["head"] + "".join(f"{line}\n" for line in lines)
 
     text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_runs(results)}\n", text)
+    text = _GOALS.sub(lambda table: table["head"] + "".join(_list_goals(measured)), text)
     return _TABLE.sub(fill_table, text)
+
+
+def _list_goals(measured: Mapping[str, Result]) -> Iterator[str]:
+    """Yield a line for each section with targets: how many hold, and the figures of the others."""
+    sections: dict[str, list[Row]] = {}
+    for row in ROWS:
+        if row.target is not None:
+            sections.setdefault(row.section, []).append(row)
+    for section, rows in sections.items():
+        goals = []
+        for row in rows:
+            if row.name not in measured:
+                raise Failed(f"not measured: {row.name}")
+            if not reaches_target(row, measured[row.name]):
+                goals.append(_format_goal(row, measured[row.name]["figure"]))
+        yield f"| {section} | {len(rows) - len(goals)} | {len(goals)} | {', '.join(goals)} |\n"
+
+
+def _format_goal(row: Row, figure: float | None) -> str:
+    """Return a missed goal, with enough digits to tell the figure from it."""
+    digits = 3 if figure is not None and round(figure, 2) == row.target else 2
+    shown = "undefined" if figure is None else f"{figure:.{digits}f}"
+    return f"`{row.name}` {shown}{_MISSES[row.measure.relation]}{row.target:g}"
 
 
 def _match_names(patterns: str) -> list[str]:
@@ -77,7 +110,9 @@ def _match_names(patterns: str) -> list[str]:
 
 def _list_fields(row: Result, *, with_peers: bool) -> Iterator[dict[str, Any]]:
     """Yield the fields of a template for each line of a row."""
-    seconds, title = row["seconds"], row["title"].rpartition(": ")[0] or row["title"]
+    heading = _ROWS[row["name"]].title
+    seconds, title = row["seconds"], heading.rpartition(": ")[0] or heading
+    planned = row["values"].get("planned")
     labels = [label for label in seconds if label in row["contenders"] and label != "limit"]
     peers = sorted(list_peers(labels), key=seconds.__getitem__)
     for index, label in enumerate(label for label in labels if with_peers or label not in peers):
@@ -91,7 +126,9 @@ def _list_fields(row: Result, *, with_peers: bool) -> Iterator[dict[str, Any]]:
             **{name: medians[name] / steps for name in medians if name.endswith("_cpu")},
             **row["values"],
             "name": row["name"],
-            "heading": row["title"],
+            "heading": heading,
+            "label": LABELS.get(row["name"], title),
+            "planned": "" if planned is None else f"{planned:.2f}",
             "title": title,
             "case": ", ".join(filter(None, ("the same" if index else title, variant))),
             "contender": label,

@@ -146,6 +146,7 @@ STEPS: Final = _divide_by_peer(lambda job: job.compute_median("steps_per_s"))._r
 JOIN_PAUSE: Final = Measure(_compare_join_pause)
 LONGEST_STEP: Final = Measure(_compare_longest_step)
 KEPT_SPEED: Final = Measure(lambda jobs: Figure(jobs.ours.compute_median("kept")), ">=")
+SECONDS: Final = Measure(lambda jobs: Figure(jobs.ours.seconds))
 MILLISECONDS: Final = Measure(lambda jobs: Figure(1e3 * jobs.ours.seconds))
 PREDICTION: Final = Measure(_compare_with_prediction, "1 +-")
 PREDICTED_GAIN: Final = Measure(_compare_with_predicted_gain, ">=")

@@ -11,46 +11,36 @@ from matplotlib.figure import Figure
 from benchmarks.harness.results import Result, compute_speedup, digest_rows, state_verdict
 
 _OURS: Final = "#0072b2"
+_OURS_LIGHT: Final = "#4f9fd1"
 _PEER: Final = "#999999"
 _LIMIT: Final = "#d55e00"
 
 
 def draw_headlines(rows: Sequence[Result], path: Path) -> None:
-    """Write a PNG file with the speedups by link and by workers, and the rate under failures."""
+    """Write a PNG file with the speedup by link and precision, and the delay after a kill."""
     *steps, failures = rows
-    figure = Figure(figsize=(10, 3.2), layout="constrained")
-    links, workers, kills = figure.subplots(1, 3)
-    by_link = [row for row in steps if _read_spec(row).get("workers") == 4]
-    bars = links.bar([_name_links(row) for row in by_link], _list_speedups(by_link), color=_OURS)
-    links.bar_label(bars, fmt="%.2f", fontsize=8, label_type="center", color="white")
-    links.set(title="DDP with attach, encrypted: 4 workers", ylabel="speedup over DDP on Gloo")
+    figure = Figure(figsize=(8.5, 2.3), layout="constrained")
+    links, kills = figure.subplots(1, 2, width_ratios=(3, 2))
+    half = len(steps) // 2
+    for precision, own, offset, color in (
+        ("autocast", steps[:half], -0.19, _OURS),
+        ("float32", steps[half:], 0.19, _OURS_LIGHT),
+    ):
+        places = [index + offset for index in range(half)]
+        bars = links.bar(places, _list_speedups(own), 0.36, color=color, label=precision)
+        links.bar_label(bars, fmt="%.2f", fontsize=8, label_type="center", color="white")
+    links.set_xticks(range(half), [_name_links(row) for row in steps[:half]])
+    links.axhline(1, color=_PEER, linewidth=1)
+    links.legend(fontsize=8, frameon=False, ncols=2, loc="upper right")
+    links.set(title="Unedited DDP on 4 machines, without spare ones", ylabel="speedup over Gloo")
 
-    slowest = _name_links(by_link[0])
-    sizes = {_read_spec(r).get("workers", 2): r for r in steps if _name_links(r) == slowest}
-    counts = sorted(sizes)
-    speedups = _list_speedups([sizes[count] for count in counts])
-    workers.plot(counts, speedups, "o-", color=_OURS, label="gradsum")
-    for count, speedup in zip(counts, speedups, strict=True):
-        workers.annotate(
-            f"{speedup:.2f}", (count, speedup), (2, -12), textcoords="offset points", fontsize=8
-        )
-    every = range(counts[0], counts[-1] + 1)
-    limits = [2 * (count - 1) / count for count in every]
-    workers.plot(every, limits, "--", color=_LIMIT, label="limit of the links")
-    workers.set(title=f"The same at {slowest}", xlabel="workers, and as many servers")
-    workers.set_xticks(counts)
-    workers.legend(fontsize=8, frameon=False, loc="lower right")
-    for axes in links, workers:
-        axes.axhline(1, color=_PEER, linewidth=1)
-        axes.set_ylim(0, 2)
-
-    jobs = {label: variants[0] for label, variants in failures["contenders"].items()}
-    rates = [job["spread"]["samples_per_s"]["median"] for job in jobs.values()]
-    bars = kills.barh([label.replace(", ", ",\n") for label in jobs], rates, color=_color(jobs))
+    jobs = {label: failures["contenders"].get(label) for label in ("gradsum", "torchft")}
+    delays = {k: job[0]["spread"]["kill_delay_s"]["median"] for k, job in jobs.items() if job}
+    bars = kills.barh(list(delays), list(delays.values()), 0.5, color=_color(delays))
     kills.invert_yaxis()
-    kills.margins(x=0.2)
-    kills.bar_label(bars, fmt="%.1f", fontsize=8, padding=3)
-    kills.set(title="3 nodes, one killed every 15 s", xlabel="samples per second")
+    kills.margins(x=0.2, y=0.2)
+    kills.bar_label(bars, fmt="%.2f s", fontsize=8, padding=3)
+    kills.set(title="A worker of an elastic job is killed", xlabel="longest delay of a step, s")
     figure.supxlabel("Emulated links, no GPU. All processes share one machine's cores.", fontsize=8)
     for axes in figure.axes:
         for text in axes.title, axes.xaxis.label, axes.yaxis.label:

@@ -18,6 +18,7 @@ KIB: Final = 1 << 10
 MB: Final = 1_000_000
 GIB: Final = 1 << 30
 TRANSFORMERS: Final = ("transformers",)
+SHORT_QUEUES: Final = Tcp("cubic", 10, small_buffers=False)
 
 
 def in_lab(mbit: float, nbytes: int = 32 * MB) -> Spec:
@@ -200,24 +201,20 @@ def _list_busy_thread_rows() -> Iterator[Row]:
 
 def _list_training_rows() -> Iterator[Row]:
     ways: dict[str, tuple[FrontEnd, str]] = {
-        "attach": ("attach", "DDP with attach"),
-        "backend": ("backend", "DDP on the backend"),
+        "attach": ("attach", "attach"),
         "opt": ("optimizer", "DistributedOptimizer"),
         "cross": ("cross_barrier", "cross_barrier"),
     }
-    for mbit, target in {60: 1.42, 200: 1.38, 1000: None, 10_000: None}.items():
+    for mbit, target in {60: 1.42, 200: 1.38}.items():
         rows, (short, rate) = [], _name_rate(mbit)
-        for name, (way, title) in ways.items() if target else [("attach", ways["attach"])]:
-            ours = replace(_GPT2, mbit=mbit, front_end=way)
-            goal = None if way == "backend" else target
-            rows.append(_gloo(f"gpt2-{short}-{name}", f"{rate}, {title}", ours, goal))
-        yield from _group(5 if target else 7, *rows)
-    stock = replace(_GPT2, front_end="attach")
-    for count in (2, 8):
-        ours = replace(stock, mbit=60, workers=count, servers=count)
-        yield replace(_gloo(f"gpt2-of-{count}", f"60 Mbit/s, {count} workers", ours, None), turns=4)
-    lora = replace(stock, mbit=10_000, needs=(*TRANSFORMERS, "peft"))
-    yield _gloo("gpt2-lora", "10 Gbit/s, LoRA", lora.with_options(lora=16, batch=16), None)
+        for name, (way, title) in ways.items():
+            ours = replace(_GPT2, mbit=mbit, front_end=way, tcp=SHORT_QUEUES)
+            title = f"4 + 4, {rate}, float32, {title}"
+            rows.append(_gloo(f"gpt2-{short}-{name}", title, ours, target))
+        yield from _group(5, *rows)
+    lora = replace(_GPT2, front_end="attach", mbit=10_000, tcp=SHORT_QUEUES)
+    lora = replace(lora, needs=(*TRANSFORMERS, "peft")).with_options(lora=16, batch=16)
+    yield _gloo("gpt2-lora", "4 + 4, 10 Gbit/s, float32, LoRA with attach", lora, None)
     plain = replace(_GPT2, mbit=80).with_options(batch=32)  # computed faster than it is sent
     crossing, title = replace(plain, front_end="cross_barrier"), "GPT-2, long forward pass"
     jobs = {"gradsum": crossing, "plain": plain}
@@ -256,8 +253,9 @@ def _list_ddp_rows() -> Iterator[Row]:
         for spare, target in targets[layout].items():
             ours = replace(job, servers=spare, colocated=spare < machines, relays=ranks > 1)
             name = f"ddp-{machines}+{spare}-{short}-{control[0]}{queue}"
-            title = f"{machines} + {spare}{', relays' * (ranks > 1)}, {rate}"
-            title += f", {control.upper()}, {queue} ms"
+            title = f"{machines} + {spare}{', relays' * (ranks > 1)}, {rate}, float32"
+            if tcp != SHORT_QUEUES:
+                title += f", {control.upper()}/{queue} ms"
             rows.append(_gloo(name, title, ours, target, measures.PLANNED_SPEEDUP))
         yield from _group(4 if mbit < 1000 else 8, *rows)
 
@@ -298,17 +296,20 @@ def _list_unequal_rows() -> Iterator[Row]:
 
 def _list_condensing_rows() -> Iterator[Row]:
     """Yield the rows of mixed precision. "amp" only rounds the matrices' gradients to bfloat16."""
-    tcp = Tcp("cubic", 10, small_buffers=False)
-    machines = replace(in_lab(200), servers=0, colocated=True, tcp=tcp, front_end="backend")
-    machines = machines.with_keys().with_settings(TRANSPORT="auto")
+    machines = replace(in_lab(200), servers=0, colocated=True, tcp=SHORT_QUEUES)
+    machines = replace(machines, front_end="backend").with_keys().with_settings(TRANSPORT="auto")
     fp32 = replace(machines, nbytes=_GPT2.nbytes, workload=_GPT2.workload, needs=_GPT2.needs)
-    amp, title = fp32.with_options(precision="amp"), "4 + 0, 200 Mbit/s"
+    amp, layout = fp32.with_options(precision="amp"), "4 + 0, 200 Mbit/s"
+    title = f"{layout}, autocast"
 
     def compare(name: str, title: str, ours: Spec, target: float, turns: int = 4) -> Row:
-        return replace(_gloo(f"amp-{name}", title, ours, target), turns=turns)
+        is_plain_step = ours.workload == _GPT2.workload and "accumulate" not in dict(ours.options)
+        measure = measures.PLANNED_SPEEDUP if is_plain_step else SPEEDUP
+        return replace(_gloo(f"amp-{name}", title, ours, target, measure), turns=turns)
 
-    yield compare("2+0", "2 + 0, 200 Mbit/s", replace(amp, workers=2), 2.1)
-    yield compare("3+0", "3 + 0, 200 Mbit/s", replace(amp, workers=3), 1.5)
+    yield compare("2+0", "2 + 0, 200 Mbit/s, autocast", replace(amp, workers=2), 2.1)
+    yield compare("3+0", "3 + 0, 200 Mbit/s, autocast", replace(amp, workers=3), 1.5)
+    with_spares = replace(amp, servers=4, colocated=False)
     hooked = amp.with_options(fp16_hook=True)
     jobs = {
         "gradsum": amp,
@@ -319,17 +320,18 @@ def _list_condensing_rows() -> Iterator[Row]:
     yield from _group(
         4,
         compare("4+0", title, amp, 1.9),
-        compare("4+4", "4 + 4, 200 Mbit/s", replace(amp, servers=4, colocated=False), 2.25),
+        compare("4+4", "4 + 4, 200 Mbit/s, autocast", with_spares, 2.25),
         _speedup("amp-hook", f"{title}, against a lossy hook", jobs, 4),
     )
     yield compare("4+0-accum", f"{title}, 4 micro-batches", amp.with_options(accumulate=4), 1.45)
-    yield compare("4+0-fp32", f"{title}, plain float32", fp32, 1.1)
+    yield compare("4+0-fp32", f"{layout}, float32", fp32, 1.1)
     buckets = replace(machines, workload="sums.Buckets")
     bf16 = replace(buckets, nbytes=25 * MB).with_options(precision="bf16")
-    yield compare("4+0-bf16", f"{title}, a sum of 25 MB in bfloat16", bf16, 1.25, 5)
+    yield compare("4+0-bf16", f"{layout}, a sum of 25 MB in bfloat16", bf16, 1.25, 5)
     for mbit, target in {1000: 1.55, 10_000: 0.8}.items():
         name, rate = _name_rate(mbit)
-        yield compare(f"4+0-{name}", f"4 + 0, {rate}", replace(amp, mbit=mbit), target, 8)
+        ours = replace(amp, mbit=mbit)
+        yield compare(f"4+0-{name}", f"4 + 0, {rate}, autocast", ours, target, 8)
     fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
     fast = replace(fast, busiest_thread=True).with_options(precision="amp")
     yield from _group(
@@ -670,6 +672,10 @@ def _list_failure_rows() -> Iterator[Row]:
     jobs = {"gradsum": killed, "torchrun": killed.with_options(contender="torchrun")}
     title = "Trainer, a kill every 60 s: speedup of 500 steps"
     yield Row("trainer-kills", title, jobs, SPEEDUP, 1.0, turns=1)
+    lost = replace(elastic, workload="trainer_nodes.LostCoordinator")
+    jobs = {"gradsum, --preload": lost.with_options(preload=True), "gradsum": lost}
+    title = "the coordinator's machine is lost: s to the next step"
+    yield Row("failover", title, jobs, measures.SECONDS, 20, turns=1)
 
 
 def _list_slice_rows() -> Iterator[Row]:
@@ -683,8 +689,7 @@ def _list_slice_rows() -> Iterator[Row]:
 
 
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
-    "Mixed precision": _list_condensing_rows(),
-    "Unedited DDP": _list_ddp_rows(),
+    "Stock DDP": (*_list_condensing_rows(), *_list_ddp_rows()),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
     "Throughput": (
         *_list_loopback_rows(),
@@ -710,9 +715,19 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
 ROWS: Final = tuple(replace(row, section=name) for name, rows in _SECTIONS.items() for row in rows)
 SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and not row.claim)
 HEADLINES: Final = (
-    *(f"gpt2-{rate}-attach" for rate in ("60m", "200m", "1g", "10g")),
-    "gpt2-of-2",
-    "gpt2-of-8",
+    *("amp-4+0", "amp-4+0-1g", "amp-4+0-10g"),
+    *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),
     "nodes-samples",
 )
-"""The rows of the first plot: the links from the slowest, the other sizes, and the failures."""
+"""The rows of the README's plot: three links under autocast, the same in float32, and the kills."""
+
+LABELS: Final = {
+    "amp-2+0": "2 machines, autocast",
+    "amp-4+0": "4 machines, autocast",
+    "amp-4+0-fp32": "4 machines, float32",
+    "ddp-4+4-200m-c10": "4 machines and 4 spare ones, float32",
+    "net-sites": "2 sites of 3 machines, float32",
+    "trainer-kills": "a Trainer on 3 machines that loses one each minute: 500 steps",
+    "amp-4+0-10g": "4 machines, autocast, **10 Gbit/s**",
+}
+"""What the README's table calls its rows."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Final
 
+from benchmarks.harness.launched import kill_tree
 from benchmarks.harness.spec import Traits
 from benchmarks.workloads import step_log
 from benchmarks.workloads.failures import MASTER_PORT, RESTARTS, SERVICE_PORT, WITHIN, KilledNode
@@ -53,11 +55,14 @@ class TrainerNodes(KilledNode):
     def _list_ends(self) -> list[step_log.Step]:
         return [step for step in step_log.read_steps(self._run) if step.digest]
 
+    def _name_coordinator(self) -> str:
+        return f"--coordinator={self._first}:{_OWN_PORT}"
+
     def _list_commands(self) -> Iterator[list[str]]:
         script = ["-m", SCRIPT, self.contender, str(self._run), str(self.batch), str(self.steps)]
         options = [f"--nnodes={self.spec.workers}", "--nproc-per-node=1", RESTARTS]
         if self.contender == "elastic":
-            options += [f"--coordinator={self._first}:{_OWN_PORT}", f"--node-rank={self.rank}"]
+            options += [self._name_coordinator(), f"--node-rank={self.rank}"]
             options += ["--serve", "--min-workers=1"]
             options += ["--preload=peft,transformers.trainer,gradsum.torch"] * self.preload
             yield ["-m", "gradsum", "launch", *options, "--", sys.executable, *script]
@@ -91,3 +96,40 @@ class TrainerSteps(TrainerNodes):
         self._digests = [step.digest for step in self._list_ends()[-self._ranks :]]
         times = [step.time for step in step_log.read_steps(self._run) if step.rank == 0]
         return (times[-1] - times[-self.steps]) / (self.steps - 1)
+
+
+@dataclass
+class LostCoordinator(TrainerNodes):
+    """Times the silent loss of the first machine, up to the next step under ``--failover``."""
+
+    steps: int = 25
+
+    def time_round(self) -> float:
+        with ExitStack() as stack:
+            self._processes = [self._start(words, stack) for words in self._list_commands()]
+            self._wait_for(self._find_start, "all ranks to warm up")
+            if self.rank == 0:
+                _set_link("down")
+                stack.callback(_set_link, "up")
+                (self._run / "lost").write_text(str(time.monotonic()))
+                kill_tree(self._processes.pop())
+            self._wait_for(lambda: len(self._list_ends()) == self._ranks - 1, "the last step")
+        self._digests = [step.digest for step in self._list_ends()]
+        lost = float((self._run / "lost").read_text())
+        steps = sorted(step_log.read_steps(self._run))
+        old_pids = {step.pid for step in steps if step.time < lost}
+        last = max(step.number for step in steps if step.pid in old_pids)
+        resumed = next(step for step in steps if step.pid not in old_pids)
+        self._repeated = last + 1 - resumed.number
+        return resumed.time - lost
+
+    def read_details(self) -> dict[str, float]:
+        return {"repeated_steps": self._repeated}
+
+    def _name_coordinator(self) -> str:
+        files = (self.folder / f"address{rank}" for rank in range(self.spec.workers))
+        return "--failover=" + ",".join(f"{file.read_text()}:{_OWN_PORT}" for file in files)
+
+
+def _set_link(state: str) -> None:
+    subprocess.run(["ip", "link", "set", "eth0", state], check=True, timeout=WITHIN)

@@ -51,14 +51,14 @@ def test_the_tables_are_those_of_the_result_file(page, published):
     assert manual.fill_page(text, published) == text, "run python -m benchmarks publish"
 
 
-def test_the_plots_are_those_of_the_result_file(repository, published):
+def test_the_plots_are_those_of_the_result_file(published):
     rows = {row["name"]: row for row in published["rows"]}
-    page = (repository / "docs/performance.md").read_text("utf-8")
+    pages = "".join(page.read_text("utf-8") for page in manual.PAGES)
     plots = manual.list_plots()
     assert {path.name for path in manual.PLOTS.iterdir()} == set(plots)
     for file, names in plots.items():
         assert digest_rows([rows[n] for n in names]).encode() in (manual.PLOTS / file).read_bytes()
-        assert f"(images/paper/{file})" in page
+        assert f"images/paper/{file})" in pages
 
 
 def test_the_result_file_has_the_cited_rows_of_clean_commits(published):
@@ -85,6 +85,36 @@ def test_a_table_needs_known_and_measured_rows():
         manual.fill_page(PAGE, {"rows": [{"name": "byteps-10g", "skipped": "no root"}]})
     with pytest.raises(Failed, match="names 'unknown'"):
         manual.fill_page(PAGE.replace("byteps-10g", "unknown"), {"rows": []})
+
+
+def test_the_table_of_goals_has_each_missed_target(monkeypatch):
+    seconds = {"1g": [1, 1.2], "1g-keys": [1, 1.3], "shm": [1, 1.699], "sum-int8": [1, 2]}
+    rows = [measure(name, own) for name, own in (seconds | {"shared": [9, 1]}).items()]
+    monkeypatch.setattr(manual, "ROWS", [find_row(row["name"]) for row in rows])
+    page = (
+        "<!-- goals -->\n| section | guards | goals | missed |\n|---|---|---|---|\n| outdated |\n"
+    )
+    assert manual.fill_page(page, {"rows": rows}).splitlines()[3:] == [
+        "| Throughput | 1 | 2 | `1g` 1.20<1.35, `shm` 1.699<1.7 |",
+        "| Other workloads | 1 | 0 |  |",
+    ]
+    with pytest.raises(Failed, match="not measured: 1g"):
+        manual.fill_page(page, {"rows": rows[1:]})
+
+
+@pytest.mark.parametrize(
+    ("published_speedup", "speedup", "code"),
+    [(1.4, 1.36, 0), (1.4, 1.3, 0), (1.4, 1.25, 1), (1.3, 0.5, 0)],
+    ids=["holds", "noise", "broken", "a goal"],
+)
+def test_only_a_broken_guard_fails_a_run(
+    tmp_path, monkeypatch, capsys, published_speedup, speedup, code
+):
+    monkeypatch.setattr(manual, "RESULTS", tmp_path / "published.json")
+    write_results(manual.RESULTS, {}, measure_all(["1g"], published_speedup))
+    write_results(tmp_path / "run.json", {}, measure_all(["1g", "shm"], speedup))
+    assert main(["show", str(tmp_path / "run.json")]) == code
+    assert ("1g is 1.25, which misses its guard >= 1.35" in capsys.readouterr().err) == bool(code)
 
 
 @pytest.fixture

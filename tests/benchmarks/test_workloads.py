@@ -17,6 +17,7 @@ from tests.benchmarks.timings import find_row
 TINY = {
     "bits.GradientBits": {"tokens": 2},
     "trainer_nodes.TrainerNodes": {"steps": 16},
+    "trainer_nodes.LostCoordinator": {"steps": 16},
     "convergence.Convergence": {"steps": 2},
     "ddp_steps.DdpSteps": {"steps": 2, "layers": 1},
     "diloco_loss.DilocoLoss": {"steps": 4, "sync_every": 2},
@@ -53,7 +54,7 @@ NAMES = """
     parallax table-dense table-load share-weighted nodes-samples nodes-join gpt2-lora
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
-    net-longest net-sites-hook
+    net-longest net-sites-hook failover
 """.split()
 DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits"]
 
