@@ -4,7 +4,8 @@ The word after a fence says what becomes of a block, in a folder of its own for 
 
 * ``bash run``: a shell runs it, its commands must succeed.
 * ``bash run machines``: each line is a process of its own; coordinators and servers are ended once
-  the others are through. Machines are loopback addresses here, the port is a free one.
+  the others are through. Machines are loopback addresses here, the port is a free one, and the
+  README's jobs take fewer steps.
 * ``python run``: a process runs it alone. ``python file=NAME``: it is kept, a later block runs it.
 * ``toml``: it is read as settings. ``yaml``: a test in tests/deploy_real reads it.
 * ``picture``, ``hex ...``, ``decoded``: not to be run.
@@ -39,6 +40,7 @@ PAGES = sorted(
         ROOT / "README.md",
         ROOT / "CHANGELOG.md",
         ROOT / "CONTRIBUTING.md",
+        ROOT / "SECURITY.md",
         ROOT / "tests/README.md",
         *(ROOT / "docs").rglob("*.md"),
     ]
@@ -98,6 +100,7 @@ class Reader:
     def follow(self, block: Block) -> None:
         body = block.body.replace("10.0.0.", "127.0.0.").replace(":7700", f":{self.port}")
         body = body.replace(":7780", ":0")  # the monitoring
+        body = body.replace("range(300)", "range(10)").replace("max_steps=3000", "max_steps=12")
         name = block.info.partition(" file=")[2]
         if name:
             (self.folder / name).write_text(body, encoding="utf-8")
@@ -173,6 +176,16 @@ def test_every_block_is_run_or_says_why_not() -> None:
     kinds = re.compile(r"bash run( machines)?|python run|\w+ file=\S+|toml")
     for block in (block for page in PAGES for block in blocks(page)):
         assert kinds.fullmatch(block.info) or NOT_RUN.fullmatch(block.info), title(block.page)
+
+
+def test_the_manual_stays_short() -> None:
+    words = {page.name: len(page.read_text("utf-8").split()) for page in ROOT.glob("docs/*.md")}
+    assert sum(words.values()) <= 55_000, f"cut what a change repeats or outdates: {words}"
+
+
+def test_the_newest_entry_of_the_changelog_fits_a_page() -> None:
+    newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
+    assert len(newest.split()) <= 600
 
 
 def anchors(page: Path) -> set[str]:
