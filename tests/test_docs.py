@@ -100,7 +100,7 @@ class Reader:
     def follow(self, block: Block) -> None:
         body = block.body.replace("10.0.0.", "127.0.0.").replace(":7700", f":{self.port}")
         body = body.replace(":7780", ":0")  # the monitoring
-        body = body.replace("range(300)", "range(10)").replace("max_steps=3000", "max_steps=12")
+        body = body.replace("range(300)", "range(10)").replace("max_steps=2000", "max_steps=12")
         name = block.info.partition(" file=")[2]
         if name:
             (self.folder / name).write_text(body, encoding="utf-8")

@@ -29,10 +29,11 @@ class ChildMonitor:
 
     ``signals`` lists the termination signals received so far. Setting ``ending`` hides the daemons'
     messages during shutdown; ``verbose`` shows all their output. ``on_tick`` is called at the end
-    of every tick, whichever loop waits.
+    of every tick, whichever loop waits. Only rank 0's progress bar is shown, or, with
+    ``is_elastic``, that of the first worker here, since any node may lead.
     """
 
-    def __init__(self, console: Console, *, verbose: bool) -> None:
+    def __init__(self, console: Console, *, verbose: bool, is_elastic: bool = False) -> None:
         self.children: list[Child] = []
         self.signals: list[int] = []
         self._to_forward: list[signal.Signals] = []
@@ -40,6 +41,7 @@ class ChildMonitor:
         self.on_tick: Callable[[], None] = lambda: None
         self._console = console
         self._verbose = verbose
+        self._is_elastic = is_elastic
         self._selector = selectors.DefaultSelector()
 
     def add(self, child: Child) -> None:
@@ -92,7 +94,8 @@ class ChildMonitor:
         lines = child.lines[number]
         for line in lines.feed(data) if data else lines.close():
             self._show(child, number, line)
-        if child.label == "w0" or child.terminal:
+        may_lead = self._is_elastic and not child.daemon and child.env.get("LOCAL_RANK") == "0"
+        if child.label == "w0" or child.terminal or may_lead:
             self._console.bar(number, child.label, lines.bar)
         if not data:
             self._selector.unregister(pipe)

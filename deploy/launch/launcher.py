@@ -87,7 +87,8 @@ class Launcher:
     def __init__(self, launch: Launch, console: Console, folder: Path, plan: ServicePlan) -> None:
         self._launch = launch
         self._console = console
-        self._monitor = ChildMonitor(console, verbose=launch.verbose)
+        is_elastic = bool(launch.min_workers or launch.join)
+        self._monitor = ChildMonitor(console, verbose=launch.verbose, is_elastic=is_elastic)
         self._failed: list[Child] = []  # in the order in which the failures were noticed
         self._restarts = 0
         self._free_restarts = 0  # those that --max-restarts does not count

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import io
+import sys
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gradsum.deploy.launch.child_processes import spawn
+from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.output import MAX_LINE, Console, Lines
+from tests.support.polling import until
 
 
 class Screen(io.BytesIO):
@@ -88,6 +92,20 @@ def test_a_bar_in_a_file_is_a_line_now_and_then() -> None:
         now[0] += 0.25
         console.bar(2, "w0", f"{percent}%".encode())
     assert err.getvalue() == b"[w0] 0%\n[w0] 40%\n[w0] 80%\n"
+
+
+@pytest.mark.parametrize(
+    ("is_elastic", "local_rank", "is_shown"), [(True, 0, True), (True, 1, False), (False, 0, False)]
+)
+def test_any_node_of_an_elastic_job_shows_its_bar(is_elastic, local_rank, is_shown) -> None:
+    script = "import sys; sys.stderr.write('\\r1%\\r2%\\r3%\\r'); sys.stderr.flush()"
+    console, bars = Console(Screen(), Screen()), []
+    console.bar = lambda number, label, bar: bars.append(bar)
+    monitor = ChildMonitor(console, verbose=False, is_elastic=is_elastic)
+    env = {"LOCAL_RANK": str(local_rank)}
+    monitor.add(spawn([sys.executable, "-c", script], env, label="w2", name="rank 2", daemon=False))
+    until(monitor.tick, 60, "the worker has ended")
+    assert any(bars) == is_shown
 
 
 def test_a_bar_on_a_terminal_stays_below_the_lines() -> None:

@@ -137,6 +137,7 @@ class WorkerProtocol(MemberProtocol):
             return
         if self.is_silent(now):
             advice = "training goes on. If it has exited, restart it with the same --journal"
+            advice += ", unless --failover replaces it"
             if self._is_drop_in:
                 advice = "check the network, and the output of gradsum run on that machine"
             self._log_silence(advice, now)

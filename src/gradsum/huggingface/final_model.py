@@ -108,6 +108,9 @@ class SavingTrainer(CheckpointHooks):
         name = leader.name_call(kind)
         turn = leader.stand_by(name, self.__node.ranks)
         if turn is Turn.DONE:
+            if not self.__node.local_rank:
+                text = "training has finished; the leader's node has run %s(), for its %s"
+                _LOG.info(text, kind, directory)
             return None
         if turn is not Turn.LEADS:
             return self.__stand_in(turn, kind, directory, call)
