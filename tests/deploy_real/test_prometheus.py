@@ -28,7 +28,8 @@ EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottle
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedJob]:
-    with watched_job(tmp_path_factory.mktemp("job"), NAME, ELEMENTS) as found:
+    folder = tmp_path_factory.mktemp("job")  # only TCP counts as traffic on the network
+    with watched_job(folder, NAME, ELEMENTS, GRADSUM_TRANSPORT="tcp") as found:
         yield found
 
 

@@ -27,7 +27,7 @@ def read(url: str) -> str:
 class WatchedJob:
     """Two workers, a server and a coordinator, which can be restarted."""
 
-    def __init__(self, folder: Path, name: str, elements: int = 50_000) -> None:
+    def __init__(self, folder: Path, name: str, elements: int = 50_000, **env: str) -> None:
         self.port = free_port()
         self.root = f"http://127.0.0.1:{self.port}"
         self._address = f"127.0.0.1:{free_port()}"
@@ -50,7 +50,7 @@ class WatchedJob:
             MEMBER,
             f"train:weights:{self._stop}:{elements}",
         )
-        self._started = [self._processes.gradsum(*words), server]
+        self._started = [self._processes.gradsum(*words, **env), server]
         until(lambda: "gradsum_step_seconds" in read(f"{self.root}/metrics"), 60.0, "steps")
 
     def start_coordinator(self) -> None:
@@ -88,9 +88,11 @@ class WatchedJob:
 
 
 @contextmanager
-def watched_job(folder: Path, name: str, elements: int = 50_000) -> Iterator[WatchedJob]:
+def watched_job(
+    folder: Path, name: str, elements: int = 50_000, **env: str
+) -> Iterator[WatchedJob]:
     """A job for the length of a block."""
-    job = WatchedJob(folder, name, elements)
+    job = WatchedJob(folder, name, elements, **env)
     try:
         yield job
     finally:
