@@ -29,7 +29,8 @@ EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottle
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedJob]:
     folder = tmp_path_factory.mktemp("job")  # only TCP counts as traffic on the network
-    with watched_job(folder, NAME, ELEMENTS, GRADSUM_TRANSPORT="tcp") as found:
+    settings = {"GRADSUM_TRANSPORT": "tcp", "GRADSUM_CONDENSE": "false"}  # it sums zeros
+    with watched_job(folder, NAME, ELEMENTS, **settings) as found:
         yield found
 
 
