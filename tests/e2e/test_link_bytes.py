@@ -15,6 +15,7 @@ from tests.kernels.payloads import needs_kernels
 from tests.support import ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
+from tests.support.unmodified import PATH
 
 MODEL_BYTES = 4 * ((1 * 9 + 1) * 16 + (16 * 9 + 1) * 32 + (512 + 1) * 64 + (64 + 1) * 10)
 SLICE = link_bytes.SLICE_BYTES // 4  # elements
@@ -119,7 +120,7 @@ def run_job(folder, size, autocast):
     env = {"GRADSUM_TRANSPORT": "tcp", "GRADSUM_SLICE_BYTES": str(link_bytes.SLICE_BYTES)}
     with closing(Daemons(folder, **env)) as daemons:
         daemons.start(size, 0, size)
-        job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": str(size)}
+        job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": str(size), "PYTHONPATH": PATH}
         for _ in range(size):
             daemons.spawn([sys.executable, "-c", SLOW_LINK_SERVER], name="server", **job)
         script = ROOT / "tests/e2e/link_bytes_worker.py"

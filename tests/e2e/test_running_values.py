@@ -44,8 +44,8 @@ def keeps(plain: Plain) -> bool:
     """Whether a rank has the values that it keeps for others."""
     core = plain.session.io_thread.core
     assert core is not None
-    spares = [stream.spare for stream in core.operations.streams.values()]
-    return any(spare and all(flight.sum for flight in spare.flights) for spare in spares)
+    backups = [stream.backup for stream in core.operations.streams.values()]
+    return any(backup and all(flight.sum for flight in backup.flights) for backup in backups)
 
 
 @pytest.fixture
