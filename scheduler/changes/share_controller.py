@@ -42,6 +42,8 @@ EXPECTED: Final = 0.55  # the part of that which counts as reached, before the j
 FIRST_REST: Final = 4.0  # seconds without a survey after a false alarm; it doubles
 LONGEST_REST: Final = 60.0
 MUCH_SLOWER: Final = 2.0  # factor below the pace of the last false alarm, which ends a rest
+PAUSED_PART: Final = 0.02  # of the time that repeated surveys may take, whatever they find
+PAUSE_CREDIT: Final = 8.0  # seconds by which they may be ahead of that
 
 SLOW_PROCESSOR: Final = 2.0  # factor from which two servers' processors differ
 MIN_GAIN: Final = 1.05  # predicted speedup for which shares follow the size of sums
@@ -75,6 +77,7 @@ class ShareController:
         self._judged_ratio = 1.0
         self._look_due = self._recheck_due = 0.0
         self._rest, self._rest_end = 0.0, -math.inf
+        self._repaid_at = -math.inf  # when the pauses so far will be PAUSED_PART of the time
         self._logged: list[tuple[str, str]] = []  # machines and their limits
 
     def weigh(self, workers: Sequence[Member], servers: Sequence[Member]) -> tuple[float, ...]:
@@ -97,6 +100,8 @@ class ShareController:
         error after ``timeout`` seconds, or after that of their script.
         """
         is_resumed = pause == self._pause and now < self._measured_at + PROBE_TIMEOUT
+        if is_resumed and pause != START:
+            self._repaid_at = max(self._repaid_at, now) + (now - self._measured_at) / PAUSED_PART
         self._measured_at = now
         if not is_resumed:
             self.is_due = False
@@ -154,12 +159,17 @@ class ShareController:
         for sender, site in zip(senders, locate(senders, servers)[0], strict=True):
             groups[site].append(sender)
         if groups and self._traffic.add_sample(groups, servers) and self._traffic.is_complete:
-            self._follow_processors(servers, shares)
+            if self._can_pause(now):
+                self._follow_processors(servers, shares)
             self._follow_sums(servers, shares)
             self._follow_pace(servers, shares, now)
 
     def _model(self, known: Knowledge, servers: Sequence[Member]) -> ShareModel:
         return ShareModel(known, list_participants(self._members), servers)
+
+    def _can_pause(self, now: float) -> bool:
+        """Return whether the surveys so far leave time for another one."""
+        return (self._repaid_at - now) * PAUSED_PART < PAUSE_CREDIT
 
     def _list_limits(self) -> dict[str, float]:
         surveys = self._probes.surveys.values()
@@ -182,7 +192,7 @@ class ShareController:
             self.is_due = self._is_stale = True
             if recovered & self._slow_processors:
                 self._known, self._slow_processors = self._known._replace(processors={}), set()
-        elif now >= self._recheck_due:
+        elif now >= self._recheck_due and self._can_pause(now):
             trip = max(member.trip for member in self._members.everyone())
             self._recheck_due = now + RECHECK_INTERVAL + RECHECK_TRIPS * min(trip, 1.0)
             failed = self._probes.surveys[TOP].list_failed()
@@ -202,7 +212,7 @@ class ShareController:
         is_slower = traffic.peak_pace * SLOWER < max(self._best_pace, expected)
         is_faster = traffic.least_pace > FASTER * max(1 / time, self._explained_pace)
         is_resting = now < self._rest_end and traffic.peak_pace * MUCH_SLOWER > self._explained_pace
-        if (is_slower or is_faster) and not (is_resting or self.is_due):
+        if (is_slower or is_faster) and not (is_resting or self.is_due) and self._can_pause(now):
             self._outbox.log("debug", f"the pace is now {traffic.steady_pace:.3g} B/s: probing")
             self._alarm_pace = traffic.least_pace if is_faster else traffic.steady_pace
             self.is_due = self._is_stale = self._is_alarm = True

@@ -108,8 +108,9 @@ class Survey:
         self._samples[sender].append(Sample(server, rate, *busy))
         self._samples[server].append(Sample(sender, rate, *reversed(busy)))
         if self._find_lone_top() == {sender, server}:
-            repeats = [sample for sample in self._samples[sender] if sample.partner == server]
-            if len(repeats) >= ATTEMPTS:  # the highest rate was an outlier
+            rates = [sample.rate for sample in self._samples[sender] if sample.partner == server]
+            # Earlier probes refute nothing: they may have shared a switch with other pairs.
+            if len(rates) - rates.index(max(rates)) >= ATTEMPTS:  # the highest was an outlier
                 for name in (sender, server):
                     self._samples[name].remove(max(self._samples[name], key=lambda s: s.rate))
 

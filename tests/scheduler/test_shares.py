@@ -7,6 +7,7 @@ import pytest
 
 from gradsum.proto.control import MemberReport, Probe, Probed
 from gradsum.scheduler.changes.share_controller import START, ShareController
+from gradsum.scheduler.changes.survey import Place, Survey
 from gradsum.scheduler.members.events import Send
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
@@ -15,7 +16,7 @@ from gradsum.scheduler.transfer.probe_meter import MAX_SECONDS, PROBE_TIMEOUT, P
 
 from .driver import CoreDriver, hello
 from .journal_driver import JournalDriver
-from .unequal_job import MB, RATE, UnequalJob
+from .unequal_job import MB, RATE, CrowdedJob, UnequalJob
 
 LARGE = 400_000_000  # numbers of a model beside which the last slice of a step takes no time
 RING = dict.fromkeys("abcd", 0.25)
@@ -130,6 +131,35 @@ def test_a_pace_that_falls_back_to_the_rate_of_the_links_is_no_alarm():
     job.rates.clear()
     job.run(10)
     assert job.fences == 0
+
+
+@pytest.mark.parametrize(
+    ("homes", "hosts", "noise"),
+    [("abcd", "wxyz", 0.3), ("abcd", "wxyz", 0.8), ("abcdefgh", "stuvwxyz", 0.3)],
+)
+def test_a_survey_ends_although_its_probes_share_one_limit(homes, hosts, noise):
+    places = [Place(name, name in homes, name in hosts) for name in homes + hosts]
+    for seed in range(400):
+        rng, survey = random.Random(seed), Survey()
+        survey.follow(places)
+        for _ in range(5 * len(places)):
+            pairs = survey.choose_pairs(places)
+            for pair in pairs:
+                sender, server = sorted(pair, key=lambda place: place.has_servers)
+                rate = RATE / len(pairs) * (1 - noise * rng.random())
+                survey.add(sender.name, server.name, rate, (False, False))
+            if not pairs:
+                break
+        survey.conclude(places)
+        assert not survey.is_due(places), seed
+
+
+@pytest.mark.parametrize(("hosts", "seed"), [("wxyz", 1), ("wxyz", 5), ("abcdxy", 4)])
+def test_surveys_that_disagree_take_little_of_the_time(hosts, seed):
+    job = CrowdedJob("abcd", hosts, seed)
+    job.run(300)
+    assert job.fences > 3
+    assert job.paused < 8 + 0.02 * 300 + 4  # the credit, the part of the time, and one survey
 
 
 def test_false_alarms_become_rare():

@@ -179,3 +179,21 @@ class UnequalJob:
                 send(peer, Consumed(message.number))
             case Go():
                 self.plan, self._fence = message.plan, None
+
+
+class CrowdedJob(UnequalJob):
+    """All links share one limit, so a probe is the faster the fewer others run with it."""
+
+    def __init__(self, homes, hosts, seed):
+        super().__init__(homes, hosts, seed=seed, noise=0.6, probe_seconds=0.25)
+
+    def compute_time(self, shares=None):
+        return len(self.workers) * super().compute_time(shares)
+
+    def _receive(self, peer, message):
+        before = len(self._probing)
+        super()._receive(peer, message)
+        count = len(self._probing)
+        for index, (sender, result) in enumerate(self._probing if count > before else ()):
+            part = (before if index < before else 1) / count
+            self._probing[index] = sender, result._replace(rate=part * result.rate)
