@@ -9,6 +9,7 @@ from typing import Final
 
 _UNASSIGNED_PORTS: Final = range(10_000, 20_000)  # Linux assigns ports from 32768 by default
 _PORT_ATTEMPTS: Final = 20
+_returned_ports: Final[set[int]] = set()  # their callers may not have bound them yet
 
 
 def free_port(host: str = "127.0.0.1") -> int:
@@ -39,8 +40,12 @@ def find_lasting_port() -> int:
     Use it if the port is bound only seconds later, for example after importing torch.
     """
     for _ in range(_PORT_ATTEMPTS):
+        port = secrets.choice(_UNASSIGNED_PORTS)
+        if port in _returned_ports:
+            continue
         with socket.socket() as probe, suppress(OSError):
-            probe.bind(("127.0.0.1", port := secrets.choice(_UNASSIGNED_PORTS)))
+            probe.bind(("127.0.0.1", port))
+            _returned_ports.add(port)
             return port
     return free_port()
 
