@@ -72,6 +72,12 @@ def describe_relay(daemons: Daemons) -> dict[str, Any]:
     return ask(daemons.address, START)["relays"][0]
 
 
+def has_reported_standing_by(daemons: Daemons) -> bool:
+    """A relay has no plan between jobs either, but then it has no counters."""
+    relay = describe_relay(daemons)
+    return relay["epoch"] == 0 and "pushed_plain" in relay["info"]
+
+
 def count_shared_bytes(process: Process) -> int:
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith("RssShmem"))
@@ -97,7 +103,7 @@ def test_relays_stand_by_for_shards_and_compression_gives_the_bits_of_an_explici
                 assert set(early.wait()) == set(late.wait()) == {5.0}
                 on_all(job, sum_shard)
                 until(lambda: not count_shared_bytes(relay), START, "the relay has no memory")
-                until(lambda: describe_relay(daemons)["epoch"] == 0, START, "a heartbeat")
+                until(lambda: has_reported_standing_by(daemons), START, "a heartbeat")
                 assert describe_relay(daemons)["info"]["pushed_plain"] >= 4 << 20
                 with pytest.raises(UsageError, match="is not supported with relays"):
                     job[0].push("total", np.ones(4, "f4"), op="state", root=0)
