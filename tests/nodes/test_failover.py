@@ -103,6 +103,7 @@ def test_machines_that_are_not_listed_keep_the_state_until_a_listed_one_comes(tm
         job.lose("c")
         job.boot("d", None)
         job.wait_for_all()
+        job.wait_for_all()  # in its first iteration, a node cannot tell whether a step is complete
         job.lose("a")
         job.wait_until(lambda: "starting the job again" in job.launchers["b"].err)
         job.lose("b")  # during the restart
