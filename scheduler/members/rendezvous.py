@@ -5,6 +5,7 @@
 - The log gets a line whenever the list of missing members changes.
 - The start has a deadline, counted from the job's first worker. A longer timeout of a script
   extends it while workers are missing.
+- An elastic job refuses a conflicting process only after it has heard from all its workers again.
 - At the deadline, an elastic job starts with its whole nodes if they reach its minimum (E12).
 """
 
@@ -126,7 +127,7 @@ class Rendezvous:
             return self._members.rebind(member.token, peer)
         place = decide_admission(self._members, hello)
         since = self._deferred[peer][1] if peer in self._deferred else now
-        late = now - since >= self._config.reconnect
+        late = now - since >= self._config.reconnect and not self._may_lose_worker(since)
         if isinstance(place, DelayedRefusal) and late and not place.waits:
             place = place.refusal
         if place is None or isinstance(place, DelayedRefusal):
@@ -149,6 +150,14 @@ class Rendezvous:
         text = f"{member.title} is registered, incarnation {member.incarnation}{again}"
         self._outbox.log("info", text)
         return member
+
+    def _may_lose_worker(self, since: float) -> bool:
+        """Return whether a worker of an elastic job has been silent since this time.
+
+        Its machine may be lost, in which case its rank is free once the lease has expired.
+        """
+        workers = self._members.workers.values() if self._config.elastic else ()
+        return any(w.present and max(w.heard, w.alive) <= since for w in workers)
 
     def welcome(self, member: Member) -> None:
         """Send a member its rank, its token and the job's parameters."""

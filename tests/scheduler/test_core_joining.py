@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from gradsum.proto.control import (
     Abort,
     Enter,
@@ -275,6 +277,18 @@ def test_a_worker_refused_by_a_full_job_is_told_which_option_to_set() -> None:
     refusal = driver.last(b"new", Refusal)
     assert refusal.message == "job 'job' already has 2 workers"
     assert "--max-workers" in refusal.hint
+
+
+@pytest.mark.parametrize("rank", [None, 1])
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_a_replacement_waits_for_the_lease_of_a_silent_worker(rank, is_lost) -> None:
+    driver, others = started(workers=2), (b"w0", b"s0", b"s1")
+    driver.send(b"new", hello("worker", rank, pid=999))
+    driver.wait(driver.config.lease - 1, beat=others)
+    assert not driver.got(b"new", Refusal) and not driver.got(b"new", Welcome)
+    driver.wait(2.0, beat=others if is_lost else (*others, b"w1"))
+    assert bool(driver.got(b"new", Refusal)) != is_lost
+    assert [welcome.rank for welcome in driver.got(b"new", Welcome)] == [1] * is_lost
 
 
 def test_the_fence_after_a_loss_is_asked_for_until_all_have_passed_it() -> None:
