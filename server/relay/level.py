@@ -144,6 +144,9 @@ class RelayLevel(Level):
         self._stable[slot.key, slot.index] = version
 
     def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None:
+        # As in _deliver_sum, the sum before is stable. An exhausted rank may still wait to hear it.
+        if slot.unit.policy.kind == SUM and not self.is_stable(slot, version - 1):
+            self.mark_stable(slot, version - 1)
         header = None if done is None else slot.make_header(done, self.state.epoch)
         payload = None if done is None else done.payload
         used = done is None or not done.owed
