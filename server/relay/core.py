@@ -94,7 +94,10 @@ class RelayCore(Core, Delivery):
         for stream in self.operations.streams.values():
             if not self.operations.concerns(stream.unit.policy):  # all of its ranks are lost
                 stream.round = stream.last = None
+        before = self.plan
         super()._adopt(event, now)
+        if before is not None and self.plan is not before and not event.plan.follows(before):
+            self.resumed.clear()  # as an heir, it may take the same slices over again (L8)
         self._forget_unread(self.operations.streams.values())
 
     def _record_exhausted(self, event: RanksExhausted, now: float) -> None:

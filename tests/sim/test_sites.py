@@ -39,6 +39,12 @@ def test_l8_sums_are_exact_when_the_machines_of_sites_are_lost(start: int) -> No
     assert any(cluster.machines.retired for cluster in clusters)
 
 
+def test_l8_a_shard_takes_the_same_slices_over_before_and_after_a_fence() -> None:
+    (cluster,) = run_seeds(1821, 1)
+    assert len(cluster.machines.processes[1]) == 2  # it is a replacement
+    assert cluster.coordinator.plan.machines[0].heir == 1 and cluster.finished()
+
+
 def test_l5c_a_renumbered_shard_declares_its_absent_ranks_again() -> None:
     (cluster,) = run_seeds(157, 1)
     assert 0 in cluster.machines.retired and cluster.coordinator.plan.machines[0].number == 1
