@@ -30,7 +30,7 @@ def draw_headlines(rows: Sequence[Result], path: Path) -> None:
         bars = links.bar(places, _list_speedups(own), 0.36, color=color, label=precision)
         links.bar_label(bars, fmt="%.2f", fontsize=8, label_type="center", color="white")
     links.set_xticks(range(half), [_name_links(row) for row in steps[:half]])
-    links.axhline(1, color=_PEER, linewidth=1)
+    links.axhline(1, color=_PEER, linewidth=1, zorder=0)
     links.legend(fontsize=8, frameon=False, ncols=2, loc="upper right")
     links.set(title="Unedited DDP on 4 machines, without spare ones", ylabel="speedup over Gloo")
 
