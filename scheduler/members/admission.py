@@ -55,6 +55,9 @@ CHILD_HINT: Final = (
     "GRADSUM_WORLD_SIZE=1"
 )
 
+AWAITS_LEASE: Final = "; waiting to see whether a worker is lost"
+"""The end of the message to a worker that a running elastic job refuses unless it loses one."""
+
 MAX_TEXT: Final = 512  # maximum length of a string in Hello, which is forwarded to other members
 
 _AUTO: Final = "auto (the default)"
@@ -65,11 +68,14 @@ class DelayedRefusal(NamedTuple):
 
     The delay gives time to detect that the member is dead and is being replaced.
 
-    With ``waits``, the process instead waits until the conflict is gone.
+    With ``waits``, the process instead waits until the conflict is gone. ``holders`` are the
+    workers of a running elastic job whose rank it could take. A lost machine closes no connection,
+    so the delay lasts until each of them has been heard again, or its lease has expired.
     """
 
     refusal: Refusal
     waits: bool = False
+    holders: tuple[Member, ...] = ()
 
 
 Decision = int | Refusal | DelayedRefusal | Left | None
@@ -326,13 +332,17 @@ def _find_free_rank(members: Membership, hello: Hello) -> Decision:
         if (place := find_place_in_node(members, hello)) is not None:
             return place
         free = set(range(members.places)) - taken
-        if find_node_size(members) == hello.node_size > 1:  # a lost node may soon free its ranks
-            return _refuse_full(members)
-        return min(free) if free else _refuse_full(members)
+        needs_node = find_node_size(members) == hello.node_size > 1  # a lost one may free its ranks
+        if free and not needs_node:
+            return min(free)
+        holders = tuple(members.workers[rank] for rank in taken)
+        return _refuse_full(members)._replace(holders=holders)
     if hello.rank not in taken:
         return hello.rank
     holder = members.workers[hello.rank]
-    return _refuse_taken(holder, hello) if holder.closed is None else None
+    if holder.closed is not None:
+        return None
+    return _refuse_taken(holder, hello)._replace(holders=(holder,))
 
 
 def _refuse_full(members: Membership) -> DelayedRefusal:

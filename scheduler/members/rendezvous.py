@@ -5,7 +5,6 @@
 - The log gets a line whenever the list of missing members changes.
 - The start has a deadline, counted from the job's first worker. A longer timeout of a script
   extends it while workers are missing.
-- An elastic job refuses a conflicting process only after it has heard from all its workers again.
 - At the deadline, an elastic job starts with its whole nodes if they reach its minimum (E12).
 """
 
@@ -16,7 +15,7 @@ from typing import Final
 
 from gradsum.errors import StallTimeout
 from gradsum.proto.control import Hello, Left, Refusal, Waiting, Welcome
-from gradsum.scheduler.members.admission import DelayedRefusal, decide_admission
+from gradsum.scheduler.members.admission import AWAITS_LEASE, DelayedRefusal, decide_admission
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import RELAY, SERVER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
@@ -127,9 +126,10 @@ class Rendezvous:
             return self._members.rebind(member.token, peer)
         place = decide_admission(self._members, hello)
         since = self._deferred[peer][1] if peer in self._deferred else now
-        late = now - since >= self._config.reconnect and not self._may_lose_worker(since)
+        late = now - since >= self._config.reconnect
         if isinstance(place, DelayedRefusal) and late and not place.waits:
-            place = place.refusal
+            if all(max(holder.heard, holder.alive) > since for holder in place.holders):
+                place = place.refusal
         if place is None or isinstance(place, DelayedRefusal):
             self._postpone(peer, hello, since, now, place)
             return None
@@ -150,14 +150,6 @@ class Rendezvous:
         text = f"{member.title} is registered, incarnation {member.incarnation}{again}"
         self._outbox.log("info", text)
         return member
-
-    def _may_lose_worker(self, since: float) -> bool:
-        """Return whether a worker of an elastic job has been silent since this time.
-
-        Its machine may be lost, in which case its rank is free once the lease has expired.
-        """
-        workers = self._members.workers.values() if self._config.elastic else ()
-        return any(w.present and max(w.heard, w.alive) <= since for w in workers)
 
     def welcome(self, member: Member) -> None:
         """Send a member its rank, its token and the job's parameters."""
@@ -192,11 +184,14 @@ class Rendezvous:
             )
             return
         told = self._deferred[peer][2] if peer in self._deferred else -math.inf
-        if now - told >= self._config.waiting_every:
+        pause, suffix = self._config.waiting_every, "; waiting to see whether that changes"
+        if doubt is not None and doubt.holders:  # its connect_timeout may allow only for a refusal
+            pause, suffix = min(pause, self._config.reconnect), AWAITS_LEASE
+        if now - told >= pause:
             told = now
             text = self._explain_deferral(hello)
             if doubt is not None:
-                text = f"{doubt.refusal.message}; waiting to see whether that changes"
+                text = doubt.refusal.message + suffix
             self._outbox.peer(peer, Waiting(text))
         self._deferred[peer] = (hello, since, told)
 

@@ -291,6 +291,14 @@ def test_a_replacement_waits_for_the_lease_of_a_silent_worker(rank, is_lost) -> 
     assert [welcome.rank for welcome in driver.got(b"new", Welcome)] == [1] * is_lost
 
 
+@pytest.mark.parametrize("changes", [{"rank": 0}, {"rank": 1, "job": "other"}])
+def test_a_silent_worker_delays_no_refusal_that_its_loss_would_not_change(changes) -> None:
+    driver = started(workers=2)
+    driver.send(b"new", hello("worker", pid=999, **changes))
+    driver.wait(1.0, beat=(b"w0", b"s0", b"s1"))
+    assert driver.got(b"new", Refusal)
+
+
 def test_the_fence_after_a_loss_is_asked_for_until_all_have_passed_it() -> None:
     """Samples are dealt anew there; a rank that saves a checkpoint may not come to the first."""
     driver = started(workers=3)

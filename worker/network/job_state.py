@@ -49,6 +49,7 @@ class JobState:
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
         self.failure: GradsumError | None = None
         self.expiry = ""  # why all ranks stop at this fence, after waiting for more (E12)
+        self.wait_reason = ""  # what the coordinator last said that it waits for
         self.closed = False
         self.is_closing = False  # the coordinator is about to stop
         self.joining = False  # from the call of join() until this rank contributes again
@@ -126,6 +127,7 @@ class JobState:
 
     def set_wait_reason(self, text: str) -> None:
         """Record which members the coordinator is waiting for, to include in timeout errors."""
+        self.wait_reason = text
         for future in list(self._futures):
             future.awaited = text
 

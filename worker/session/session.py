@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
 
-from gradsum.errors import ConfigError, GradsumError, StallTimeout, UsageError
+from gradsum.errors import ConfigError, GradsumError, Refused, StallTimeout, UsageError
 from gradsum.proto import control
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.codec import pack, unpack
@@ -25,6 +25,7 @@ from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.changes.relay_demand import is_lossy
 from gradsum.scheduler.members import reopening
+from gradsum.scheduler.members.admission import AWAITS_LEASE
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
@@ -157,6 +158,12 @@ class Session:
             limit, grace = asked, 2.0  # the service starts at the same time
         if not self.job.ready.wait(limit + grace):
             self.io_thread.stop()
+            if self.job.wait_reason.endswith(AWAITS_LEASE):
+                raise Refused(
+                    self.job.wait_reason.removesuffix(AWAITS_LEASE),
+                    peer="coordinator",
+                    hint="to replace a silent worker, set start_timeout above the job's lease",
+                )
             raise StallTimeout(
                 f"the job did not start in {limit:g} s",
                 hint="gradsum status shows who is missing",
