@@ -69,7 +69,8 @@ def test_r3_no_push_is_lost_with_a_worker_and_a_server(daemons: Daemons, turn: i
             until(lambda: "added 5\n" in other.out, START, "rank 2 adds")
             os.kill(other.pid, signal.SIGKILL)
             other.wait(5.0)
-            pushed = int(other.out.split()[-1])
+            whole_lines = other.out.rpartition("\n")[0]  # the kill may cut the last one
+            pushed = int(whole_lines.split()[-1])
             until(lambda: keeps(root), 10.0, "another rank keeps what only the lost one has read")
             os.kill(daemons.servers[0].pid, signal.SIGKILL)
             found = outcomes(lambda: add(root, 40), lambda: add(second, 25))
