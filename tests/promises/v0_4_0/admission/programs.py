@@ -249,7 +249,7 @@ def restarted_coordinator(job):
 
 
 def duplicate_while_job_fails(job):
-    """A duplicate of the healthy rank 0, while rank 1, which the job needs, is frozen for good."""
+    """A duplicate of the healthy rank 0, while rank 1, which the job needs, stays stopped."""
     job.serve("--min-workers 2 --start-timeout 8", lease=6)
     job.prepare({"a": 0, "b": 1, "c": 0})
     job.start()
