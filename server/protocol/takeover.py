@@ -13,6 +13,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.data import Frame
 from gradsum.proto.dtypes import fits
+from gradsum.scheduler.plan.policy import SUM
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.shard_state import ShardState
@@ -52,6 +53,11 @@ class Takeover:
         reports = {rank: gathering.reports[rank] for rank in sorted(wanted)}
         version = max(reports.values(), default=slot.base)
         lagging = {r for r in reports.keys() & slot.roster.readers if gathering.used[r] < version}
+        if policy.kind != SUM and reports.get(policy.root) == version and not lagging:
+            # A root reports only a stable broadcast. Its next one would overtake a repeated push.
+            self._level.mark_stable(slot, version)
+            self._open(slot, gathering, version, None)
+            return
         recipients = slot.plan_recovery(version, lagging, self._level)
         holders = [r for r, at in reports.items() if at == version and self._state.reads(policy, r)]
         if recipients is None or not holders:

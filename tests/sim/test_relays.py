@@ -32,6 +32,12 @@ def test_l1_sums_are_exact_through_relays_and_their_losses(start: int) -> None:
     assert checked > 50
 
 
+def test_l4_a_new_relay_does_not_repeat_a_stable_broadcast_to_a_new_server() -> None:
+    cluster = run_seed(13_450)
+    assert len(cluster.machines.processes[0]) == 2 and cluster.servers[0].killed
+    assert cluster.finished()
+
+
 @pytest.mark.long
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("start", LONG[::750])
