@@ -2,19 +2,37 @@
 
 from __future__ import annotations
 
-from typing import Final
+import weakref
+from typing import Final, Protocol
 
 from gradsum.worker.compat.autograd import is_in_backward
 
 
-class BackwardCalls:
-    """``were_made`` excludes the sums of DDP, whose order against such calls may vary by rank."""
+class Postponable(Protocol):
+    """A series of sums for which other ranks may already be waiting."""
 
-    were_made = False
+    def postpone_pass(self) -> None:
+        """Tell those ranks that this one makes another collective first."""
+
+
+class BackwardCalls:
+    """The program's own collectives, whose order against the sums of DDP may vary by rank.
+
+    Attributes:
+        expected: The series that count on a backward pass without such a call.
+    """
+
+    def __init__(self) -> None:
+        self.were_made = False
+        self.expected: weakref.WeakSet[Postponable] = weakref.WeakSet()
 
     def note_call(self) -> None:
         """Record that the program is starting a collective."""
-        self.were_made = self.were_made or is_in_backward()
+        if self.were_made or not is_in_backward():
+            return
+        self.were_made = True
+        for series in list(self.expected):
+            series.postpone_pass()
 
 
 backward_calls: Final = BackwardCalls()

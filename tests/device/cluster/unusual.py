@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import torch
@@ -114,6 +115,8 @@ def a_captured_step(wrap):
 
 def a_head_that_some_ranks_use_beside_a_collective(wrap):
     """Ranks without the head start its bucket before the backward pass's other collective."""
+    ranks = range(dist.get_world_size())
+    places = {draw(step, rank)[0, 0].item(): (step, rank) for step in range(3) for rank in ranks}
 
     class Synchronize(torch.autograd.Function):
         @staticmethod
@@ -127,13 +130,19 @@ def a_head_that_some_ranks_use_beside_a_collective(wrap):
             return grad
 
     def call(blocks, x):
-        early = blocks[3](x) if x[0, 0] > 0 else 0
-        return blocks[1](Synchronize.apply(blocks[0](x) + early)) + blocks[2](x)
+        step, rank = places[x[0, 0].item()]
+        hidden = blocks[0](x) + (blocks[3](x) if rank % 2 else 0)
+        if x.is_cuda and step == 0:  # a model's first pass shows its collectives before NCCL runs
+            before = count_scatters()
+            hidden.register_hook(lambda grad: early.append(count_scatters() - before))
+        return blocks[1](Synchronize.apply(hidden) if step >= first else hidden) + blocks[2](x)
 
     other = partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=dist.new_group(backend="nccl"))
-    for collective in partial(gradsum.push_pull, name="beside"), other:  # noqa: B007
-        backward_calls.were_made = False
+    collectives = partial(gradsum.push_pull, name="beside"), other
+    for collective, first in product(collectives, (0, 1)):  # noqa: B007
+        backward_calls.were_made, early = False, []
         check(Blocks(call), partial(wrap, find_unused_parameters=True))
+        assert early == [0]
 
 
 WRAPPED = (

@@ -48,6 +48,7 @@ class _Reducer:
     left: int = 0
     is_delayed: bool = False  # all buckets follow the pass, and DDP waits at once
     is_countable: bool = True  # ``left`` reaches 0 at the last bucket
+    is_new: bool = True  # it has started no bucket yet
 
 
 class Caller(NamedTuple):
@@ -57,11 +58,13 @@ class Caller(NamedTuple):
         shards: FSDP2's parameter group, or None for a bucket of DDP.
         is_last: Whether no bucket may follow the end of the running backward pass.
         waits: Whether DDP waits for the result before the callbacks of the backward pass run.
+        is_new: Whether this is the first bucket of a DDP model.
     """
 
     shards: Any = None
     is_last: bool = False
     waits: bool = False
+    is_new: bool = False
 
 
 class ModelCalls:
@@ -96,6 +99,8 @@ class ModelCalls:
         if was_routed and not reducer.total:
             require_relays(self._client)
         reducer.is_delayed = delays_buckets(ddp)
+        if reducer.total and isinstance(series := self._series.get(False), GpuSums):
+            series.expect_pass(ddp)
 
     def find_caller(self, tensor: torch.Tensor) -> Caller | None:
         """Return the model that is all-reducing ``tensor``, if any. Call it once for each call."""
@@ -117,7 +122,8 @@ class ModelCalls:
         is_last = reducer.left <= 0 or not reducer.is_countable
         if is_last:
             reducer.left = reducer.total
-        return Caller(None, is_last or not calling_module())  # no pass encloses this one
+        is_new, reducer.is_new = reducer.is_new, False
+        return Caller(None, is_last or not calling_module(), is_new=is_new)  # no pass encloses it
 
     def find_series(self, caller: Caller, tensor: torch.Tensor, timeout: float) -> Series | None:
         """Return the series of a model's call, or None for a plain sum."""
@@ -142,6 +148,8 @@ class ModelCalls:
             series = self._series[is_sharded]
             if isinstance(series, GpuSums):
                 series.order = self._order
+                if caller.is_new:  # the passes of other models say nothing about its collectives
+                    series.has_collected = False
         if series is None or not series.supports(tensor):
             return None
         if isinstance(series, GpuSums):

@@ -41,7 +41,7 @@ from gradsum.worker.data_parallel.ddp.node_hook import NodeSums
 from gradsum.worker.data_parallel.ddp.node_models import describe_node
 from gradsum.worker.data_parallel.ddp.parameter_units import name_bucket
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
-from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
+from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_local_series,
     choose_series,
@@ -104,6 +104,7 @@ class BucketSums:
             self._machine = series
             if isinstance(series, GpuSums):
                 self._is_auto, series.order = True, judge_order(model)
+                watch_forwards(model, series.expect_pass)
         self._coded = (
             CodedBuckets(client, model, compressor, self._machine, self._group, self._names)
             if compressor.coding

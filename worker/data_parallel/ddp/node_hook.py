@@ -33,7 +33,7 @@ from gradsum.worker.data_parallel.ddp.bucket_checks import require_finite, requi
 from gradsum.worker.data_parallel.ddp.coded_buckets import CodedBuckets, split_bucket
 from gradsum.worker.data_parallel.ddp.parameter_units import Unit, Units
 from gradsum.worker.data_parallel.ddp.sparse_buckets import SparseBuckets
-from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
+from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.ddp.unused_gradients import UnusedGradients
 from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_local_series,
@@ -105,6 +105,7 @@ class NodeSums:
             )
         if isinstance(self._machine, GpuSums):
             self._machine.order = judge_order(model)
+            watch_forwards(model, self._machine.expect_pass)
         kinds = [
             [(n, p.detach()) for n, p in parameters if p.requires_grad == t] for t in (True, False)
         ]

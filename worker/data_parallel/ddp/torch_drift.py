@@ -113,9 +113,9 @@ _followed: Final[weakref.WeakKeyDictionary[Any, GroupChecks]] = weakref.WeakKeyD
 _listeners: weakref.WeakKeyDictionary[Any, Callable[[Any], None]] = weakref.WeakKeyDictionary()
 
 
-def watch_forwards(group: Any, listener: Callable[[Any], None]) -> None:
-    """Call ``listener`` with each DDP model of a group that starts a pass with gradients."""
-    _listeners[group] = listener
+def watch_forwards(owner: Any, listener: Callable[[Any], None]) -> None:
+    """Call ``listener`` when a DDP model, or one of a group, starts a pass with gradients."""
+    _listeners[owner] = listener
     patches.DDP_BEGIN_STEP.install(_before_forward)
 
 
@@ -126,8 +126,9 @@ def _is_capturing(ddp: Any) -> bool:
 @untraced
 def _before_forward(original: Callable[..., Any], ddp: Any) -> Any:
     if torch.is_grad_enabled():
-        if (listener := _listeners.get(ddp.process_group)) is not None:
-            listener(ddp)
+        for owner in ddp.process_group, ddp:
+            if (listener := _listeners.get(owner)) is not None:
+                listener(ddp)
         checks = _followed.get(ddp) or _followed.get(ddp.process_group)
         if checks is not None and not _is_capturing(ddp):
             checks.begin_forward(ddp)

@@ -3,6 +3,9 @@
 A rank in ``gradsum.join()`` launches no NCCL call, so the other ranks of its machine must not wait
 for one. The service knows such a rank as absent (E7), so ranks count themselves in two small sums:
 within the machine before its first NCCL call, and across machines before its results are used.
+
+A rank that waits for its machine cannot answer another collective. So a rank that makes one first
+objects in the machine's sum, which releases the others. They count again at the end of the pass.
 """
 
 from __future__ import annotations
@@ -44,11 +47,20 @@ class Attendance:
         self._machines = len(ranks.rows)
         self._policy = policy
         self._counts: Sum | None = None
+        self._objection: Sum | None = None
 
-    def begin_pass(self, timeout: float) -> bool:
-        """Wait for the ranks of this machine, and return whether none of them is absent."""
-        here, present = self._here, torch.ones(1, dtype=torch.int32, device="cpu")
-        local = self._count(f"backward pass on the machine of rank {here[0]}", present, here)
+    def postpone_pass(self) -> None:
+        """Release the ranks of this machine from ``begin_pass``, unless the pass has begun."""
+        if self._counts is None and self._objection is None:
+            self._objection = self._count_machine(objects=True)
+
+    def begin_pass(self, timeout: float) -> bool | None:
+        """Wait for the ranks of this machine, and return whether none of them is absent.
+
+        Returns None if one of them has postponed the pass, and must then be called again.
+        """
+        here, local = self._here, self._objection or self._count_machine(objects=False)
+        self._objection = None
         if local.handle.wait(timeout).members < len(here):
             ranks = f"rank {format_ranges(here)}"
             raise PeerLost(
@@ -56,7 +68,10 @@ class Attendance:
                 peer=ranks,
                 hint="the workers of a node fail together: see the output of the others",
             )
-        is_whole = int(local.finish()) == len(here)
+        present, objections = local.finish().tolist()
+        if objections:
+            return None
+        is_whole: bool = present == len(here)
         counts = torch.zeros(self._machines + 1, dtype=torch.int32, device="cpu")
         counts[self._machine if is_whole else -1] = 1
         self._counts = self._count("backward pass", counts, self._policy.ranks)
@@ -73,6 +88,10 @@ class Attendance:
             return None
         first = next((machine for machine, count in enumerate(whole) if count), None)
         return Gaps(first == self._machine, members)
+
+    def _count_machine(self, *, objects: bool) -> Sum:
+        here, values = self._here, torch.tensor([1, objects], dtype=torch.int32, device="cpu")
+        return self._count(f"backward pass on the machine of rank {here[0]}", values, here)
 
     def _count(self, what: str, values: torch.Tensor, ranks: tuple[int, ...]) -> Sum:
         (entry,) = self._client.enter(

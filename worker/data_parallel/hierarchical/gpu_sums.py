@@ -18,7 +18,7 @@ Each rank sends its shard of the machine's sum, so one copy of a tensor crosses 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import IntEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
@@ -48,6 +48,8 @@ from gradsum.worker.tensors.lanes import lanes_of
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 if TYPE_CHECKING:
+    from torch.nn.parallel import DistributedDataParallel
+
     from gradsum.worker.compat.c10d import Store
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 
@@ -95,6 +97,7 @@ class GpuSums:
     Attributes:
         timeout: Replaces ``stall_timeout``.
         order: If it may vary beside another collective, ``collect`` launches all of NCCL's calls.
+        has_collected: Whether a pass has ended, and so has shown the other collectives in it.
         is_spread: Whether there are several machines. Otherwise no gradient reaches a server.
     """
 
@@ -111,7 +114,7 @@ class GpuSums:
     ) -> None:
         self.timeout: float | None = None
         self.order = Order.FIXED
-        self._has_collected = False
+        self.has_collected = False
         self.is_spread = len(ranks.rows) > 1
         self._whole = ChunkedSums(client)
         self._client = client
@@ -188,6 +191,17 @@ class GpuSums:
 
     # -- the first half: reduce-scatter and push -----------------------------------------------
 
+    def expect_pass(self, model: DistributedDataParallel) -> None:
+        """Record a forward pass, so that a first other collective can postpone its sums."""
+        if self.order is Order.FIXED_IF_ALONE and model.require_backward_grad_sync:
+            backward_calls.expected.add(self)
+
+    def postpone_pass(self) -> None:
+        """Release the ranks of this machine that wait for this one to start its first sum."""
+        if self._attendance is not None and self.has_collected:
+            with suppress(GradsumError):  # its session may have ended since the forward pass
+                self._attendance.postpone_pass()
+
     def sum_in_place(
         self, tensor: torch.Tensor, spec: TensorSpec, *, average: bool, priority: int
     ) -> Sum:
@@ -207,7 +221,10 @@ class GpuSums:
         self._begun.append(pending)
         try:
             if self._may_launch():
-                self._launch(pending, is_first=len(self._begun) == 1)
+                if len(self._begun) > 1 or self._begin_pass():
+                    self._launch(pending)
+                else:
+                    self.has_collected = False
         except Exception as error:
             failure = self._fail(pending, error, self._begun)
             if failure is error:
@@ -219,13 +236,17 @@ class GpuSums:
         """Return whether a sum may wait for this machine's ranks and launch NCCL calls at once."""
         # The first pass shows whether it is alone. Gloo would block beside calls that nobody sees.
         if self.order is Order.FIXED_IF_ALONE and not self._uses_gloo:
-            return self._has_collected and not backward_calls.were_made
+            return self.has_collected and not backward_calls.were_made
         return self.order is Order.FIXED
 
-    def _launch(self, pending: _GpuSum, *, is_first: bool) -> None:
+    def _begin_pass(self) -> bool:
+        """Wait for this machine's ranks, and return False if one of them has postponed the pass."""
+        is_whole = True if self._attendance is None else self._attendance.begin_pass(self._limit)
+        self._is_whole = bool(is_whole)
+        return is_whole is not None
+
+    def _launch(self, pending: _GpuSum) -> None:
         pending.is_launched = True
-        if is_first and self._attendance is not None:
-            self._is_whole = self._attendance.begin_pass(self._limit)
         if self._is_whole:
             self._reduce_and_push(pending)
         elif shard := self._describe_shard(pending.spec):
@@ -282,13 +303,17 @@ class GpuSums:
     def collect(self) -> None:
         """Wait for the shards of all started sums, and launch their all-gathers in order."""
         begun, self._begun = self._begun, []
-        if not begun:
+        if not begun or self._failure is not None:
             return
-        pending, self._has_collected = begun[0], True
+        pending, self.has_collected = begun[0], True
+        backward_calls.expected.discard(self)
         try:
+            has_begun = pending.is_launched
+            while not has_begun:  # each rank postpones once at most
+                has_begun = self._begin_pass()
             for pending in begun:
                 if not pending.is_launched:
-                    self._launch(pending, is_first=pending is begun[0])
+                    self._launch(pending)
             gaps = None if self._attendance is None else self._attendance.end_pass(self._limit)
             for pending in begun:
                 self._wait_for_shard(pending)
