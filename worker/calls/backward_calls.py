@@ -19,7 +19,7 @@ class BackwardCalls:
     """The program's own collectives, whose order against the sums of DDP may vary by rank.
 
     Attributes:
-        expected: The series that count on a backward pass without such a call.
+        expected: The series that have counted on backward passes without such a call.
     """
 
     def __init__(self) -> None:

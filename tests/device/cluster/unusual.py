@@ -114,7 +114,11 @@ def a_captured_step(wrap):
 
 
 def a_head_that_some_ranks_use_beside_a_collective(wrap):
-    """Ranks without the head start its bucket before the backward pass's other collective."""
+    """Ranks without the head start its bucket before the backward pass's other collective.
+
+    The collective begins in the first step or the second. An earlier model, which only rank 0 has
+    evaluated, never has another pass.
+    """
     ranks = range(dist.get_world_size())
     places = {draw(step, rank)[0, 0].item(): (step, rank) for step in range(3) for rank in ranks}
 
@@ -137,12 +141,26 @@ def a_head_that_some_ranks_use_beside_a_collective(wrap):
             hidden.register_hook(lambda grad: early.append(count_scatters() - before))
         return blocks[1](Synchronize.apply(hidden) if step >= first else hidden) + blocks[2](x)
 
+    wrap, reference = partial(wrap, find_unused_parameters=True), Blocks()
+    earlier = wrap(copy.deepcopy(reference).cuda())
+    for step in range(2):
+        compare_step(reference, earlier, step)
+    if dist.get_rank() == 0:
+        earlier(draw(0, 0).cuda())
     other = partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=dist.new_group(backend="nccl"))
     collectives = partial(gradsum.push_pull, name="beside"), other
     for collective, first in product(collectives, (0, 1)):  # noqa: B007
         backward_calls.were_made, early = False, []
-        check(Blocks(call), partial(wrap, find_unused_parameters=True))
+        check(Blocks(call), wrap)
         assert early == [0]
+        assert not any(series._attendance._objection for series in backward_calls.expected)
+
+    backward_calls.were_made = False
+    models = [wrap(model.cuda()) for model in (Blocks(), Blocks(call))]
+    for step in range(2):  # both forward passes precede the backward passes
+        x = draw(step, dist.get_rank()).cuda()
+        for loss in [compute_loss(model(x)) for model in models]:
+            loss.backward()
 
 
 WRAPPED = (

@@ -104,7 +104,7 @@ class BucketSums:
             self._machine = series
             if isinstance(series, GpuSums):
                 self._is_auto, series.order = True, judge_order(model)
-                watch_forwards(model, series.expect_pass)
+                watch_forwards(model, self._expect_pass)
         self._coded = (
             CodedBuckets(client, model, compressor, self._machine, self._group, self._names)
             if compressor.coding
@@ -150,6 +150,10 @@ class BucketSums:
             return finish().to_sparse(given.sparse_dim()) if given.is_sparse else finish()
 
         return future_of_all([started.handle for started in sums], result, [given.device])
+
+    def _expect_pass(self, model: DistributedDataParallel) -> None:
+        if isinstance(self._machine, GpuSums) and not is_inside_join(model):
+            self._machine.expect_pass(model)
 
     def _can_defer(self, model: DistributedDataParallel | None) -> bool:
         """Return whether all ranks are in a backward pass, and DDP waits only at its end."""

@@ -17,6 +17,7 @@ Each rank sends its shard of the machine's sum, so one copy of a tensor crosses 
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
@@ -33,6 +34,7 @@ from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.chunked_sums import ChunkedSums, flatten
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.compat.autograd import will_accumulate
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance, Gaps
 from gradsum.worker.data_parallel.hierarchical.communicators import lease_communicator
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
@@ -127,6 +129,7 @@ class GpuSums:
         self._shards = ChunkedSums(client, route)
         self._attendance = attendance
         self._is_whole = True  # whether all ranks of this machine take part in this pass
+        self._expected: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         self._begun: list[_GpuSum] = []
         self._failure: GradsumError | None = None
 
@@ -194,11 +197,16 @@ class GpuSums:
     def expect_pass(self, model: DistributedDataParallel) -> None:
         """Record a forward pass, so that a first other collective can postpone its sums."""
         if self.order is Order.FIXED_IF_ALONE and model.require_backward_grad_sync:
+            self._expected.add(model)
             backward_calls.expected.add(self)
 
     def postpone_pass(self) -> None:
         """Release the ranks of this machine that wait for this one to start its first sum."""
-        if self._attendance is not None and self.has_collected:
+        if self._attendance is None or not self.has_collected:
+            return
+        # In a pass of another model, the other ranks might never answer.
+        parameters = (p for model in self._expected for p in model.parameters() if p.requires_grad)
+        if any(map(will_accumulate, parameters)):
             with suppress(GradsumError):  # its session may have ended since the forward pass
                 self._attendance.postpone_pass()
 
@@ -306,7 +314,8 @@ class GpuSums:
         if not begun or self._failure is not None:
             return
         pending, self.has_collected = begun[0], True
-        backward_calls.expected.discard(self)
+        if len(self._expected) == 1:  # of several models, another may still have its pass to come
+            self._expected.clear()
         try:
             has_begun = pending.is_launched
             while not has_begun:  # each rank postpones once at most
