@@ -27,12 +27,17 @@ def compute_loss(output):
     return output.abs().square().mean()
 
 
-def compare_step(reference, wrapped, step, ranks=None):
-    """Run one backward pass, and compare its gradients with the mean over ``ranks``."""
+def compare_step(reference, wrapped, step, ranks=None, output=None):
+    """Run one backward pass, and compare its gradients with the mean over ``ranks``.
+
+    ``output`` is that of this step's forward pass, if it has already run.
+    """
     reference.zero_grad(), wrapped.zero_grad()
     for rank in range(dist.get_world_size()) if ranks is None else ranks:
         (compute_loss(reference(draw(step, rank))) / dist.get_world_size()).backward()
-    compute_loss(wrapped(draw(step, dist.get_rank()).cuda())).backward()
+    if output is None:
+        output = wrapped(draw(step, dist.get_rank()).cuda())
+    compute_loss(output).backward()
     for found, wanted in zip(wrapped.parameters(), reference.parameters(), strict=True):
         assert (found.grad is None) == (wanted.grad is None)
         if found.grad is not None:

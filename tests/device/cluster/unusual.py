@@ -156,11 +156,12 @@ def a_head_that_some_ranks_use_beside_a_collective(wrap):
         assert not any(series._attendance._objection for series in backward_calls.expected)
 
     backward_calls.were_made = False
-    models = [wrap(model.cuda()) for model in (Blocks(), Blocks(call))]
+    pairs = [(each, wrap(copy.deepcopy(each).cuda())) for each in (Blocks(), Blocks(call))]
     for step in range(2):  # both forward passes precede the backward passes
         x = draw(step, dist.get_rank()).cuda()
-        for loss in [compute_loss(model(x)) for model in models]:
-            loss.backward()
+        outputs = [wrapped(x) for _, wrapped in pairs]
+        for pair, output in zip(pairs, outputs, strict=True):
+            compare_step(*pair, step, output=output)
 
 
 WRAPPED = (
