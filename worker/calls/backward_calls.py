@@ -19,7 +19,7 @@ class BackwardCalls:
     """The program's own collectives, whose order against the sums of DDP may vary by rank.
 
     Attributes:
-        expected: The series that have counted on backward passes without such a call.
+        expected: The series to postpone at the first such call, since they may start NCCL early.
     """
 
     def __init__(self) -> None:
