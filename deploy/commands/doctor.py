@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import zmq
 
 from gradsum.deploy.commands import tcp_advice
-from gradsum.deploy.commands.status import ask, columns, format_bytes, summarize_pool
+from gradsum.deploy.commands.status import ask, columns, summarize_pool
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import format_count, paint, printable, use_color
 from gradsum.errors import ConfigError, GradsumError, Unreachable, UsageError
@@ -41,7 +41,7 @@ from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
 from gradsum.proto.transport.slow_paths import find_slow_path, uses_native_aegis
 from gradsum.proto.transport.sockets import resolve
-from gradsum.ranges import format_ranges
+from gradsum.ranges import format_bytes, format_ranges
 from gradsum.scheduler.monitoring.tcp_ceilings import Ceiling
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files, tcp_limits

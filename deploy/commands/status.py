@@ -16,7 +16,7 @@ from gradsum.proto.address import parse_address, parse_addresses
 from gradsum.proto.control import Failed, Moved, StatusQuery, StatusReply
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, keys_of
-from gradsum.ranges import format_ranges, named
+from gradsum.ranges import format_bytes, format_ranges, named
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
 from gradsum.scheduler.members.nodes import NODE
 from gradsum.settings.table import Settings
@@ -364,12 +364,3 @@ def columns(head: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-
-
-def format_bytes(number: float) -> str:
-    """Format a byte count, such as ``1.5 MiB``."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if abs(number) < 1024:
-            return f"{number:.4g} {unit}"
-        number /= 1024
-    return f"{number:.4g} TiB"

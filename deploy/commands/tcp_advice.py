@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
-from gradsum.deploy.commands.status import format_bytes
 from gradsum.proto.address import Address
+from gradsum.ranges import format_bytes
 from gradsum.scheduler.monitoring.bottleneck import format_rate, format_trip
 from gradsum.scheduler.monitoring.tcp_ceilings import (
     RECEIVE_SHARE,

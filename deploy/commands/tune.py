@@ -10,9 +10,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from gradsum.deploy.commands.status import columns, fetch_status, format_bytes
+from gradsum.deploy.commands.status import columns, fetch_status
 from gradsum.deploy.terminal_text import join_printable
 from gradsum.errors import ConfigError, UsageError
+from gradsum.ranges import format_bytes
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
 from gradsum.settings.table import Settings
 from gradsum.system import textfile

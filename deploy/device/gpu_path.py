@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum
-from gradsum.deploy.commands.status import format_bytes
+from gradsum.ranges import format_bytes
 from gradsum.worker.compat.c10d import PrefixStore, get_default_store
 from gradsum.worker.data_parallel.backend import model_calls
 from gradsum.worker.data_parallel.hierarchical import choice

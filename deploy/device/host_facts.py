@@ -13,8 +13,8 @@ from typing import Any, Final
 import psutil
 
 import gradsum
-from gradsum.deploy.commands.status import format_bytes
-from gradsum.deploy.launch.interfaces import list_interfaces
+from gradsum.proto.transport.interfaces import list_interfaces
+from gradsum.ranges import format_bytes
 from gradsum.system import machine_limits
 
 _DRIVER_VERSIONS: Final = ("/sys/module/nvidia/version", "/sys/module/amdgpu/version")

@@ -14,10 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
-from gradsum.deploy.launch import addresses, interfaces
-from gradsum.deploy.launch.interfaces import VIRTUAL, Interface
+from gradsum.deploy.launch import addresses
 from gradsum.proto.address import Address, is_loopback, parse_addresses
+from gradsum.proto.transport import interfaces
 from gradsum.proto.transport.beacon import Beacon, probe
+from gradsum.proto.transport.interfaces import VIRTUAL, Interface
 from gradsum.settings.table import Settings
 from gradsum.settings.values import port_numbers
 

@@ -7,13 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.launch import addresses, interfaces, network, planning
+from gradsum.deploy.launch import addresses, network, planning
 from gradsum.deploy.launch.listed_machines import Listing, locate
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.service import ServicePlan, fetch_status
 from gradsum.deploy.launch.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
+from gradsum.proto.transport import interfaces
 from gradsum.repeated_warning import Reminder
 from gradsum.settings.table import Settings
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines, list_shares
-from gradsum.deploy.commands.status import format_bytes
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
+from gradsum.ranges import format_bytes
+from gradsum.system.kept_backend import read_kept_calls
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.verdict_file import Verdict, read_verdict
+
+_MAX_REASONS: Final = 6
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
@@ -32,7 +35,13 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
     if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
         lines.append(_describe_network(network))
-    return [*lines, _describe_bottleneck(job, verdict), *map(printable, _describe_slow(job or {}))]
+    if any(worker.shards_plain for worker in workers):
+        lines.append(_describe_shards(workers))
+    lines += [printable(f"shards: {reason}") for reason in read_kept_calls(folder)[:_MAX_REASONS]]
+    bottleneck = _describe_bottleneck(job, verdict)
+    if latest.carried > latest.served and not (job or {}).get("bottleneck"):
+        bottleneck = "bottleneck: not measured for all-gathers and reduce-scatters"
+    return [*lines, bottleneck, *map(printable, _describe_slow(job or {}))]
 
 
 def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -57,7 +66,7 @@ def _describe_steps(worker: Totals) -> str:
 
 
 def _describe_traffic(workers: Sequence[Totals]) -> str:
-    served = sum(worker.served for worker in workers)
+    served = sum(worker.served + worker.carried for worker in workers)
     if not (total := served + sum(worker.forwarded for worker in workers)):
         return "traffic: no bytes went through the service"
     share = f"{served / total:.0%}"
@@ -84,6 +93,17 @@ def _describe_network(network: Mapping[str, float]) -> str:
         f"bytes: the job's {format_bytes(gradients)} of gradients took {format_bytes(pushed)} on "
         f"the network ({pushed / gradients:.0%}), and {format_bytes(sums)} of sums took "
         f"{format_bytes(pulled)} ({pulled / sums:.0%})"
+    )
+
+
+def _describe_shards(workers: Sequence[Totals]) -> str:
+    plain = sum(worker.shards_plain for worker in workers)
+    sent = sum(worker.shards_sent for worker in workers)
+    cached = sum(worker.cached for worker in workers)
+    return (
+        f"shards: this machine's {format_bytes(plain)} for other machines took "
+        f"{format_bytes(sent)} on the network ({sent / plain:.1%}), which saved "
+        f"{format_bytes(plain - sent)}; its gather cache held {format_bytes(cached)}"
     )
 
 

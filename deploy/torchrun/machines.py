@@ -24,6 +24,7 @@ _REMEDIES: Final = {
     "keys": "copy one directory of gradsum keygen to all machines, and pass it as --keys",
     "nodes": "pass the same --nnodes on all machines",
     "compare": "pass --compare on all machines or on none",
+    "collectives": "pass the same --collectives on all machines",
 }
 
 
@@ -48,10 +49,10 @@ def require_agreement(machines: Sequence[Machine]) -> None:
     first = machines[0]
     for name, remedy in _REMEDIES.items():
         for rank, other in enumerate(machines):
-            if (found := other.terms.get(name)) != first.terms[name]:
+            if (found := other.terms.get(name)) != first.terms.get(name):
                 raise ConfigError(
                     f"node {rank} ({other.host}, {other.address}) has {found}, but node 0 "
-                    f"({first.host}, {first.address}) has {first.terms[name]}",
+                    f"({first.host}, {first.address}) has {first.terms.get(name)}",
                     peer=other.host,
                     hint=remedy,
                 )

@@ -49,6 +49,7 @@ from gradsum.proto.address import (
 )
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shard_limits import require_ports
+from gradsum.proto.transport.interfaces import CHOSEN
 from gradsum.proto.transport.keys import keys_of
 from gradsum.settings.runs import FALLBACK_VARIABLE, RUN_VARIABLE, make_id
 from gradsum.settings.table import Settings
@@ -150,6 +151,7 @@ class _LocalMachine:
             "keys": f"keys with the fingerprint {make_id(public)[:8]}" if keys else "no keys",
             "nodes": f"--nnodes {nodes[0]}" + (f":{nodes[-1]}" if len(nodes) > 1 else ""),
             "compare": "--compare" if settings.compare else "no --compare",
+            "collectives": f"--collectives {settings.collectives}",
         }
         sizes = self._workers, count_processes(self._workers)
         host = socket.gethostname()
@@ -180,7 +182,9 @@ class _LocalMachine:
         )
         plan = ServicePlan(relays=int(relays), verbose=self._verbose, site=site)
         is_new = self._launchers != {each.launcher for each in machines}
-        plan = planning.plan_machine(plan, own.workers, self._choose_addresses(meeting, bind))
+        chosen = self._choose_addresses(meeting, bind)
+        os.environ[CHOSEN] = ",".join(chosen)
+        plan = planning.plan_machine(plan, own.workers, chosen)
         require_ports(settings.port_range, planning.count_listeners(plan))
         if site:
             self._check_site(meeting, plan, is_new)

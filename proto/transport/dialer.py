@@ -20,6 +20,7 @@ from gradsum.proto.transport.sockets import (
     Socket,
     connect,
     new_dealer,
+    outlast_outages,
 )
 
 NEVER: Final = 1 << 29
@@ -42,8 +43,10 @@ class Dialer:
         names: NameLookup,
         *,
         unbounded: bool = False,
+        outlasts_outages: bool = False,
     ) -> None:
         self._unbounded = unbounded
+        self._outlasts_outages = outlasts_outages
         self.keys = keys
         self._context = context
         self.poller = poller
@@ -73,6 +76,8 @@ class Dialer:
         socket = new_dealer(self._context, max_message=DATA_LIMIT, heartbeat=0)
         if self._unbounded:
             socket.setsockopt(zmq.SNDHWM, 0)
+        if self._outlasts_outages:
+            outlast_outages(socket)
         socket.setsockopt(zmq.PLAIN_USERNAME, b"ticket")
         socket.setsockopt(zmq.PLAIN_PASSWORD, ticket)
         return self._connect(socket, address, frames=True)

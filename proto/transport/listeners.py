@@ -63,8 +63,16 @@ class Listeners:
     are closed by ``guard``. Call ``serve`` after each poll, and by ``guard.due``.
     """
 
-    def __init__(self, settings: Settings, context: Context | None, keys: Keys | None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        context: Context | None,
+        keys: Keys | None,
+        *,
+        outlasts_outages: bool = False,
+    ) -> None:
         self._settings = settings
+        self._outlasts_outages = outlasts_outages
         self._advertised = parse_advertised(settings.advertise, settings.port_range)
         self._authenticator: Authenticator | None = None
         self._disconnects: dict[Any, Disconnects] = {}  # by socket
@@ -113,6 +121,7 @@ class Listeners:
             authenticator=self._authenticator,
             tickets=limit == DATA_LIMIT,
             handshake_timeout=self.guard.timeout,
+            outlasts_outages=self._outlasts_outages,
         )
         self.guard.addresses.add((address.host, address.port))
         authenticator = self._authenticator if limit == CONTROL_LIMIT else None

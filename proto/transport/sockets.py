@@ -70,6 +70,7 @@ MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _HANDSHAKE_TIMEOUT: Final = 5.0
 _MAX_KEEPALIVE: Final = 32_767  # seconds; Linux refuses more, and libzmq then drops the connection
+_LONGEST_OUTAGE: Final = 86_400.0  # seconds
 
 FIRST_MS: Final = 1_000  # ms for the first of several addresses to accept the connection
 
@@ -125,6 +126,11 @@ def _enable_keepalive(socket: Any, heartbeat: float) -> None:
         socket.setsockopt(zmq.TCP_MAXRT, to_milliseconds(heartbeat * 20))
 
 
+def outlast_outages(socket: Any) -> None:
+    """Keep later connections open while their peer is silent. The caller has the deadline."""
+    socket.setsockopt(zmq.TCP_MAXRT, to_milliseconds(_LONGEST_OUTAGE))
+
+
 def read_descriptor(frame: zmq.Frame) -> int:
     """Return the connection on which a frame arrived, or raise ProtocolError."""
     try:
@@ -160,6 +166,7 @@ def bind_router(
     authenticator: Authenticator | None = None,
     tickets: bool = False,
     handshake_timeout: float = _HANDSHAKE_TIMEOUT,
+    outlasts_outages: bool = False,
 ) -> tuple[Socket, Address]:
     """Bind a ROUTER socket and return it with its address. Port 0 selects a free port.
 
@@ -182,6 +189,8 @@ def bind_router(
         _set_limits(socket, max_message, handshake_timeout)
         _set_send_buffer(socket, literal)
         _enable_keepalive(socket, heartbeat)
+        if outlasts_outages:
+            outlast_outages(socket)
         if tickets:
             socket.setsockopt(zmq.PLAIN_SERVER, 1)
             socket.setsockopt(zmq.ZAP_DOMAIN, b"data")

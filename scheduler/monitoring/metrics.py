@@ -20,7 +20,14 @@ from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.monitoring.bottleneck import KINDS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
-from gradsum.scheduler.monitoring.network_traffic import RECEIVED, SENT, read_tcp_bytes
+from gradsum.scheduler.monitoring.network_traffic import (
+    GATHER_CACHE,
+    RECEIVED,
+    SENT,
+    SHARDS_PLAIN,
+    SHARDS_SENT,
+    read_tcp_bytes,
+)
 from gradsum.scheduler.monitoring.progress import is_waiting_known
 
 Snapshot = Mapping[str, Any]
@@ -229,6 +236,27 @@ METRICS: Final = (
         "Pushes retransmitted after a reconnect, after a plan change, or on request.",
         _info("resends"),
         ("worker", "relay"),
+    ),
+    Metric(
+        "gradsum_shard_bytes_total",
+        "counter",
+        "Bytes of all-gathers and reduce-scatters for other machines, before coding.",
+        _info(SHARDS_PLAIN),
+        WORKER,
+    ),
+    Metric(
+        "gradsum_shard_sent_bytes_total",
+        "counter",
+        "Bytes that those all-gathers and reduce-scatters took on the network.",
+        _info(SHARDS_SENT),
+        WORKER,
+    ),
+    Metric(
+        "gradsum_gather_cache_bytes",
+        "gauge",
+        "Host memory that holds gathered weights.",
+        _info(GATHER_CACHE),
+        WORKER,
     ),
     Metric("gradsum_steps_total", "counter", "Training steps.", _reported("step"), WORKER),
     Metric(

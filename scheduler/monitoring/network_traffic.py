@@ -14,6 +14,11 @@ RECEIVED: Final = ("pulled", "bytes_in")
 SUFFIXES: Final = ("", "_plain", "_shared")
 BYTE_COUNTERS: Final = tuple(name + end for name in (*SENT, *RECEIVED) for end in SUFFIXES)
 
+# What a worker reports with the setting ``collectives``, in bytes.
+SHARDS_PLAIN: Final = "shards_plain"  # of the shards that it has sent to other machines
+SHARDS_SENT: Final = "shards_sent"  # what those took on the link
+GATHER_CACHE: Final = "gather_cache"
+
 
 class TcpBytes(NamedTuple):
     """Payload bytes that went over TCP: their own size, and what they took on the link."""

@@ -45,6 +45,7 @@ _WORKER: Final = {
 MOVED: Final = MappingProxyType(
     {
         "gradsum.deploy.bench_worker": "gradsum.deploy.bench.worker",
+        "gradsum.deploy.launch.interfaces": "gradsum.proto.transport.interfaces",
         "gradsum.scheduler.policy": "gradsum.scheduler.plan.policy",
         "gradsum.settings_table": "gradsum.settings.table",
         **{f"gradsum.worker.{old}": f"gradsum.worker.{new}" for old, new in _WORKER.items()},

@@ -1,4 +1,4 @@
-"""Formats sets of ranks and server indices for messages."""
+"""Formats sets of ranks, server indices and sizes for messages."""
 
 from __future__ import annotations
 
@@ -22,3 +22,12 @@ def named(what: str, numbers: Collection[int], most: int = 24) -> str:
     if len(text) > most:
         return f"{len(numbers)} {what}s"
     return f"{what}{'s' if len(numbers) > 1 else ''} {text}"
+
+
+def format_bytes(number: float) -> str:
+    """Format a byte count, such as ``1.5 MiB``."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if abs(number) < 1024:
+            return f"{number:.4g} {unit}"
+        number /= 1024
+    return f"{number:.4g} TiB"

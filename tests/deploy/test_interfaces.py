@@ -9,11 +9,12 @@ import pytest
 from torch.distributed import HashStore
 
 from gradsum.config import load
-from gradsum.deploy.launch import addresses, interfaces, network, serve
-from gradsum.deploy.launch.interfaces import GLOO, NCCL, Interface, Selection
+from gradsum.deploy.launch import addresses, network, serve
 from gradsum.deploy.torchrun.machines import Round
 from gradsum.proto.address import Address
+from gradsum.proto.transport import interfaces
 from gradsum.proto.transport.beacon import Beacon, probe
+from gradsum.proto.transport.interfaces import GLOO, NCCL, Interface, Selection
 from gradsum.proto.transport.ports import find_lasting_port
 
 DEFAULT = "10.0.0.1"

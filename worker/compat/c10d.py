@@ -140,6 +140,12 @@ def create_nccl_options(timeout: timedelta, given: Any = None) -> Any:
     return options
 
 
+def read_reduction(op: Any) -> tuple[str, Any]:
+    """Return the name of a ReduceOp, and its factor: a number or tensor for PREMUL_SUM, else 1."""
+    name = getattr(op, "op", op).name
+    return name, op.__getstate__()[1] if name == "PREMUL_SUM" else 1.0
+
+
 def end_nccl(backend: Any, method: str) -> None:
     """Call ``abort`` or ``shutdown``, which were one method before torch 2.6 and 2.7."""
     getattr(backend, method if hasattr(backend, method) else "_shutdown")()

@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -22,6 +22,12 @@ _GRACE: Final = timedelta(minutes=1)
 """NCCL's watchdog ends the process, so it must fire well after gradsum has named a stalled rank."""
 
 
+class _Key(NamedTuple):
+    ranks: tuple[int, ...]
+    gpus: tuple[str, ...]
+    channel: str
+
+
 class Backends:
     """Runs collectives that all members are known to have reached with matching arguments.
 
@@ -32,7 +38,7 @@ class Backends:
         self._peers = peers
         self._host = host
         self._stores: list[PeerStore] = []
-        self._open: dict[tuple[tuple[int, ...], tuple[str, ...]], tuple[Any, torch.device]] = {}
+        self._open: dict[_Key, tuple[Any, torch.device]] = {}
 
     def run(
         self,
@@ -41,16 +47,18 @@ class Backends:
         device: torch.device,
         what: str,
         launch: Callable[[Any], Any],
+        channel: str = "",
     ) -> None:
         """Call ``launch(backend)`` and wait for its work; with NCCL, only the stream waits.
 
-        ``gpus`` identifies the GPU of each rank, and is empty for Gloo.
+        ``gpus`` identifies the GPU of each rank, and is empty for Gloo. A process group names its
+        ``channel``, which gets a backend of its own within the machine.
         """
-        peers = self._peers
+        peers, key = self._peers, _Key(ranks, gpus, channel)
         try:
-            opened = self._open.get((ranks, gpus))
+            opened = self._open.get(key)
             if opened is None:
-                opened = self._open[ranks, gpus] = self._connect(ranks, gpus, device, what), device
+                opened = self._open[key] = self._connect(key, device, what), device
             work = launch(opened[0])
             while not gpus and not work.is_completed():
                 try:
@@ -67,35 +75,36 @@ class Backends:
             text = f"{what} failed among ranks {list(ranks)}: {error}"
             peers.fail(PeerLost(text, hint="check the network between these workers"))
 
-    def _connect(
-        self, ranks: tuple[int, ...], gpus: tuple[str, ...], device: torch.device, what: str
-    ) -> Any:
+    def _connect(self, key: _Key, device: torch.device, what: str) -> Any:
         """Create a Gloo or NCCL backend on another thread, so that the wait can be aborted."""
         deadline = time.monotonic() + self._peers.session.settings.stall_timeout
 
         def check() -> None:
-            self._peers.check(what, ranks)
+            self._peers.check(what, key.ranks)
             if time.monotonic() > deadline:
                 raise TimeoutError("timed out while connecting")
 
-        return gloo.connect_in_background(lambda: self._create(ranks, gpus, device), check)
+        return gloo.connect_in_background(lambda: self._create(key, device), check)
 
-    def _create(self, ranks: tuple[int, ...], gpus: tuple[str, ...], device: torch.device) -> Any:
+    def _create(self, key: _Key, device: torch.device) -> Any:
+        ranks, gpus, channel = key
         rank, settings = self._peers.rank, self._peers.session.settings
         timeout = timedelta(seconds=settings.stall_timeout)
-        self._stores.append(PeerStore(self._peers, ranks))
-        store = PrefixStore(f"{ranks} {gpus}", self._stores[-1])
-        if gpus:
+        self._stores.append(shared := PeerStore(self._peers, ranks))
+        store = PrefixStore(f"{ranks} {gpus}{channel}", shared)
+        if gpus and not channel:
             warn_unprotected(
                 self._peers.session, ranks, "the GPU collectives of split models use NCCL"
             )
+        if gpus:
             return nccl.connect(store, ranks.index(rank), len(ranks), device, 2 * timeout + _GRACE)
         options = create_gloo_options(self._host, timeout)
         return gloo.connect(store, ranks.index(rank), len(ranks), options)
 
     def abort(self, lost: set[int] | None = None) -> None:
         """Abort this process's Gloo and NCCL backends: all, or those with a ``lost`` rank."""
-        for (ranks, gpus), (backend, device) in list(self._open.items()):
+        for key, (backend, device) in list(self._open.items()):
+            ranks, gpus, _ = key
             if lost is not None and lost.isdisjoint(ranks):
                 continue
             if gpus:
@@ -108,11 +117,12 @@ class Backends:
                     with contextlib.suppress(RuntimeError):
                         never = backend.recv([torch.empty(1, device="cpu")], index, 0)
                         never.wait(timedelta(milliseconds=1))
-            self._open.pop((ranks, gpus), None)
+            self._open.pop(key, None)
 
-    def close(self) -> None:
-        """Shut down this process's Gloo and NCCL backends."""
-        for (_, gpus), (backend, device) in list(self._open.items()):
-            if gpus:
-                nccl.shut_down(backend, device)
-        self._open.clear()
+    def close(self, channel: str | None = None) -> None:
+        """Shut down this process's Gloo and NCCL backends: all, or those of a channel."""
+        for key, (backend, device) in list(self._open.items()):
+            if channel in (None, key.channel):
+                if key.gpus:
+                    nccl.shut_down(backend, device)
+                self._open.pop(key, None)

@@ -10,6 +10,9 @@ from collections.abc import Iterable, Iterator
 
 from gradsum.errors import GradsumError, Unreachable, UsageError
 from gradsum.proto.address import parse_addresses
+from gradsum.proto.transport import interfaces
+from gradsum.proto.transport.sockets import resolve
+from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange.backends import Backends
 from gradsum.worker.exchange.group import Group
@@ -47,6 +50,16 @@ def find_local_host(coordinator: str | None) -> str:
     raise Unreachable(f"no route to the coordinator at {coordinator}", hint="run gradsum doctor")
 
 
+def _choose_host(settings: Settings) -> str:
+    """Return the address to listen on. Shards take the network that NCCL or Gloo would take."""
+    default = find_local_host(settings.coordinator)
+    if not settings.carries_shards:
+        return default
+    bind = None if settings.origin("bind") == "default" else settings.bind
+    addresses = interfaces.list_addresses(os.environ, bind, default)
+    return resolve(addresses[settings.local_rank % len(addresses)])
+
+
 class Exchange(Resource):
     """The connections between the workers of a job. Create it with ``open_exchange``.
 
@@ -69,7 +82,7 @@ class Exchange(Resource):
         self._links: tuple[Peers, Backends] | None = None
         if len(self.ranks) == 1:
             return
-        host = find_local_host(session.settings.coordinator)
+        host = _choose_host(session.settings)
         peers = Peers(session, host, self.labels)
         self._links = peers, Backends(peers, host)
         self._monitor = threading.Thread(
@@ -81,6 +94,13 @@ class Exchange(Resource):
         except BaseException:
             self.abort()
             raise
+
+    @property
+    def links(self) -> tuple[Peers, Backends]:
+        """The messages and private backends, for callers that keep their own order of calls."""
+        if self._links is None:
+            raise UsageError("a job of one worker has no connections", hint="start several")
+        return self._links
 
     def _watch(self, peers: Peers, backends: Backends) -> None:
         """Serve the port and answer other ranks, and interrupt collectives if the job fails."""

@@ -85,7 +85,8 @@ class Mailbox:
         terms, self._key = read_terms(settings), X25519PrivateKey.generate()
         # The coordinator decides whether addresses other than loopback may be used without keys.
         own = replace(settings, bind=host, insecure=True, advertise=None, port_range=None)
-        self._listeners = listeners = Listeners(own, None, None)
+        is_patient = settings.carries_shards  # like the connections of Gloo and NCCL
+        self._listeners = listeners = Listeners(own, None, None, outlasts_outages=is_patient)
         public = self._key.public_key().public_bytes_raw()
         self.identity, self.address = Identity(public, terms), listeners.data_address
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -94,13 +95,21 @@ class Mailbox:
         self._inbox = Pipe(listeners.data, self._reading)
         self._acceptor: Acceptor[int] = Acceptor(self._inbox, listeners.guard)
         context = listeners.data_context
-        self._dialer = Dialer(context, create_poller(), None, NameLookup(), unbounded=True)
+        self._dialer = Dialer(
+            context,
+            create_poller(),
+            None,
+            NameLookup(),
+            unbounded=True,
+            outlasts_outages=is_patient,
+        )
         self._connections: dict[int, DataConnections] = {}
         self._incoming: dict[int, Parcels] = {}
         self._outgoing: dict[int, Parcels] = {}  # once the other end is proven
         self._early: dict[int, list[tuple[Any, list[bytes]]]] = {}  # the messages until then
         self._limited = RateLimited(log, 60.0)
         self._send_lock, self._read_lock = threading.Lock(), threading.Lock()
+        self._has_read = threading.Condition()  # wakes the threads whose messages another reads
         self._port_lock = threading.Lock()  # of the acceptor and the guard
         self._permits: dict[int, Permit] = {}  # of this end's connections, until they are dialed
         self._arrived: deque[Received] = deque()  # kept here, so that Ctrl-C does not drop them
@@ -206,10 +215,15 @@ class Mailbox:
     def read(self, ready: Callable[[], object], timeout: float) -> bool:
         """Deliver the messages that have arrived, or wait for one unless ``ready()`` is true.
 
+        If another thread is reading, only wait for it to finish.
         Return False if the mailbox is closed or ``timeout`` seconds pass.
         """
-        if not self._read_lock.acquire(timeout=timeout):
-            return False
+        if not self._read_lock.acquire(blocking=False):
+            with self._has_read:
+                has_changed = self._has_read.wait_for(
+                    lambda: ready() or not self._read_lock.locked(), timeout
+                )
+            return bool(has_changed)
         try:
             if ready():
                 return True
@@ -224,6 +238,8 @@ class Mailbox:
             return has_read
         finally:
             self._read_lock.release()
+            with self._has_read:
+                self._has_read.notify_all()
 
     def _read_message(self, route: bytes, head: bytes, body: memoryview | None) -> None:
         if route not in self._acceptor.bound:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import threading
 import time
 from collections import defaultdict, deque
@@ -43,6 +44,10 @@ SAME_CALLS: Final = (
     "evaluation: look for a skipped batch, data loaders of different lengths, or a call under "
     "`if rank() == 0:`"
 )
+SAME_GROUP_CALLS: Final = (
+    "all ranks of a process group must make the same calls in the same order, with equal sizes, "
+    "dtypes and operations"
+)
 _RESTART: Final = "restart the job from its last checkpoint"
 
 _Record = TypeVar("_Record")
@@ -56,7 +61,7 @@ class Message(NamedTuple):
 
 
 class Peers:
-    """Sends and receives on named FIFO channels, for one training thread at a time.
+    """Sends and receives on named FIFO channels, each for one thread at a time.
 
     Args:
         session: The job, which fails if a call here does.
@@ -171,23 +176,47 @@ class Peers:
         self._sender = self._sender or ThreadPoolExecutor(1, "gradsum-send")
         self._deferred = self._sender.submit(send)
 
-    def receive(self, rank: int, channel: str, what: str, timeout: float | None = None) -> Message:
-        """Return the next message from ``rank``, waiting up to ``stall_timeout`` by default."""
+    def receive(
+        self,
+        rank: int,
+        channel: str,
+        what: str,
+        timeout: float | None = None,
+        *,
+        is_concurrent: bool = False,
+    ) -> Message:
+        """Return the next message from ``rank``, waiting up to ``stall_timeout`` by default.
+
+        With ``is_concurrent``, the call is one of a process group. Other threads may then make
+        calls meanwhile, so this wait is no evidence of a deadlock.
+        """
         key = rank, channel
         queue = self._queues[key]
-        self._threads.add(threading.get_ident())
+        if not is_concurrent:
+            self._threads.add(threading.get_ident())
         if not queue:
-            self._wait = wait = Wait(what, (rank,), ("message", channel, self._received[key]))
+            wait = Wait(what, (rank,), ("message", channel, self._received[key]))
+            if not is_concurrent:
+                self._wait = wait
             try:
                 self._block(queue.__len__, wait, timeout or self.session.settings.stall_timeout)
             finally:
-                self._wait = None
+                if not is_concurrent:
+                    self._wait = None
         self._received[key] += 1
         return queue.popleft()
+
+    def take_arrived(self, rank: int, channel: str) -> list[Message]:
+        """Return the messages from ``rank`` that have been read, without waiting for more."""
+        queue = self._queues[rank, channel]
+        return [queue.popleft() for _ in range(len(queue))]
 
     def _block(self, ready: Callable[[], object], wait: Wait, timeout: float) -> None:
         (rank,), start = wait.ranks, time.monotonic()
         probe_after, warn_after = PROBE_INTERVAL, self.session.settings.stall_warning
+        limit, same_calls = "stall_timeout", SAME_CALLS
+        if wait is not self._wait:  # it is concurrent
+            probe_after, limit, same_calls = math.inf, "the group's timeout", SAME_GROUP_CALLS
         while True:
             exited = rank in self._exited  # if so, all its messages have been delivered
             self.read(ready, CHECK_INTERVAL)
@@ -197,10 +226,10 @@ class Peers:
             name, peer, waited = self.describe(rank), f"rank {rank}", time.monotonic() - start
             if exited:
                 text = f"{name} has exited while {self.describe(self.rank)} waits for it"
-                self.fail(PeerLost(f"{text} in {wait.what}", peer=peer, hint=SAME_CALLS))
+                self.fail(PeerLost(f"{text} in {wait.what}", peer=peer, hint=same_calls))
             if waited > timeout:
                 text = f"{wait.what}: timed out after {timeout:g} s waiting for {name}"
-                hint = f"if it is only slow, raise stall_timeout; {SAME_CALLS}"
+                hint = f"if it is only slow, raise {limit}; {same_calls}"
                 self.fail(StallTimeout(text, peer=peer, hint=hint))
             if waited > warn_after:
                 warn_after *= 6
@@ -263,12 +292,16 @@ class Peers:
 
     def fail(self, error: GradsumError) -> NoReturn:
         """Fail the job on all ranks, and raise ``error``."""
+        self.announce_failure(error)
+        raise error
+
+    def announce_failure(self, error: GradsumError) -> None:
+        """Fail the job on all ranks, unless it has failed."""
         if self.failure is None:
             self.failure = error.renew()
             kind = type(error).__name__
             self._notify(self.others, "failed", kind, error.message, error.peer, error.hint)
             self.session.fail(error.renew())
-        raise error
 
     def report(self, error: Exception) -> None:
         """Fail the job on the other ranks because of an exception that this rank is raising."""
@@ -319,9 +352,11 @@ class Peers:
     def flush(self) -> None:
         """Announce this rank's exit, and wait until the others have received all its messages.
 
-        Returns without an error after ``shutdown_timeout``, or if the job fails.
+        Returns without an error after ``shutdown_timeout``, or if the job fails. A process group's
+        call ends before its last pieces have left, so those get ``stall_timeout``.
         """
-        timeout = self.session.settings.shutdown_timeout
+        settings = self.session.settings
+        timeout = settings.stall_timeout if settings.carries_shards else settings.shutdown_timeout
         deadline = time.monotonic() + timeout
 
         def flushed() -> bool:

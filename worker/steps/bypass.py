@@ -63,7 +63,8 @@ _FRAMEWORKS: Final = {
 }
 _SHARDED: Final = (
     "the gradients bypass the service{unencrypted}: FSDP and ZeRO reduce-scatter them over Gloo or "
-    "NCCL, and only all-reduces go through the servers; shard within each machine and replicate "
+    "NCCL, and only all-reduces go through the servers; on several machines, pass --collectives "
+    "all (see docs/sharded.md); or shard within each machine and replicate "
     "across machines, with a 2-D mesh or HYBRID_SHARD, or with gradsum.torch.init_node_group() and "
     "attach(); if the script reduce-scatters them itself, do that within each machine, and "
     "all-reduce the shards (see docs/training.md)"
@@ -177,7 +178,8 @@ class BypassCheck:
         # An optimizer that reduces the gradients itself may also have cleared them.
         expected = (elements if self._name else sum(self._trained.values())) * (steps - 1)
         if summed < expected <= 2 * scattered:  # an element has at least a byte
-            return _SHARDED
+            # Then they stay within a machine, or the process group has given its reason.
+            return None if client.session.settings.collectives == "all" else _SHARDED
         if not (is_last and elements):
             return None
         if not self._list_unchecked().isdisjoint((conflicts.FSDP, conflicts.ALL_REDUCES)):

@@ -20,6 +20,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from _gradsum_autoload import NODE_VARIABLE
 from gradsum.errors import UsageError
+from gradsum.scheduler.monitoring.network_traffic import GATHER_CACHE, SHARDS_PLAIN, SHARDS_SENT
 from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, TRAINED
 from gradsum.system.progress_file import (
     NOTHING,
@@ -71,7 +72,7 @@ class StepCounter(Resource):
         self._calls = 0  # possible fence points before the first step
         self._first_point: int | None = None
         self._has_optimizer = has_optimizer()
-        self._forwarded = traffic.forwarded  # in earlier jobs
+        self._forwarded, self._carried = traffic.forwarded, traffic.carried  # in earlier jobs
         self._start = self._report()  # the totals after the first step, or with compare the last
         self.has_compiled_step = False
         self._note_by_hand(not self._has_optimizer)
@@ -124,7 +125,8 @@ class StepCounter(Resource):
 
     def _take_turn(self, key: Hashable, ended: float) -> None:
         begins_round = self._tally.begins_round(key)
-        self._tally.add_step(key, (self._session.job.step_gate.step, traffic.forwarded))
+        moved = traffic.forwarded + traffic.carried
+        self._tally.add_step(key, (self._session.job.step_gate.step, moved))
         if begins_round:
             self._advance(ended)
 
@@ -138,7 +140,8 @@ class StepCounter(Resource):
             self._session.turns[_TURN] = self._tally.steps + self._missed
         now = self._report()
         start = self._start = now if rounds == 1 else self._start
-        is_bypassed = now.forwarded - start.forwarded > 2 * (now.served - start.served)
+        elsewhere = now.forwarded + now.carried - start.forwarded - start.carried
+        is_bypassed = elsewhere > 2 * (now.served - start.served)
         self._session.job.notes[BYPASSED] = is_bypassed
         if self._session.settings.compare:  # the path changes, so only the last step counts
             self._start = now
@@ -148,7 +151,9 @@ class StepCounter(Resource):
         core, steps = self._session.io_thread.core, self._tally.steps
         served = 0 if core is None else core.links.plain_bytes_sent
         forwarded = traffic.forwarded - self._forwarded
-        totals = Totals(steps, self._first, self._last, served, forwarded)
+        carried, notes = traffic.carried - self._carried, self._session.job.notes
+        shards = (notes.get(name, 0) for name in (SHARDS_PLAIN, SHARDS_SENT, GATHER_CACHE))
+        totals = Totals(steps, self._first, self._last, served, forwarded, carried, *shards)
         self._file.write(self._before.add(totals))
         self._session.job.notes[TRAINED] = (steps + self._missed, self._last)
         return totals

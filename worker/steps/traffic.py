@@ -22,6 +22,7 @@ class Traffic:
 
     Attributes:
         forwarded: Of all calls that Gloo or NCCL has run.
+        carried: Of the all-gathers and reduce-scatters that the exchange has carried.
         all_reduced: Of all-reduces, on any path. This and the following leave out scalars.
         exchanged: Of all other calls.
         scattered: The elements, not bytes, of the reductions with which FSDP and ZeRO give each
@@ -33,6 +34,7 @@ class Traffic:
     """
 
     forwarded: int = 0
+    carried: int = 0
     all_reduced: int = 0
     exchanged: int = 0
     scattered: int = 0
@@ -66,6 +68,15 @@ class Traffic:
         self.exchanged += nbytes
         if self.inspects_scatters:
             self._count_scatter(max(map(_count_floats, arguments)) if "reduce" in name else 0)
+
+    def count_carried(self, nbytes: int) -> None:
+        """Count a call that the exchange carries."""
+        if self.on_call is not None:
+            self.on_call()
+        self.carried += nbytes
+        self.exchanged += nbytes
+        if is_in_backward():
+            self.undecided = 0
 
     def _count_scatter(self, elements: int) -> None:
         if is_in_backward():

@@ -57,6 +57,8 @@ DAEMON = (
     *LOGGING,
 )
 WORKER = (
+    "collectives",
+    "gather_cache_bytes",
     "local",
     "checksum",
     *DATA_PLANE,
@@ -377,12 +379,13 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
         "All other options are torchrun's, and torchrun --help lists them. Several machines need "
         "keys: run gradsum keygen keys once, and copy that directory to each."
     )
-    _add_flags(parser, ("keys", "insecure", "compare"))
+    _add_flags(parser, ("keys", "insecure", "compare", "collectives"))
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
     network = ("coordinator", "bind", "advertise", "port_range", "site", "encrypt", *MONITORING)
     results = ("deterministic", "behavior")
-    add_settings(parser, (*network, "condense", "local", *results, "lease", "trace", "log_level"))
+    traffic = ("condense", "gather_cache_bytes", "local")
+    add_settings(parser, (*network, *traffic, *results, "lease", "trace", "log_level"))
 
 
 def _launch_options(parser: argparse.ArgumentParser) -> None:

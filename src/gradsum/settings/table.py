@@ -327,6 +327,23 @@ class Settings:
     strict: bool = _option(
         False, FLAG, "end the job with an error instead of warning that a result is probably wrong"
     )
+    collectives: str = _option(
+        "allreduce",
+        choice("allreduce", "gather", "all"),
+        "collectives of torch.distributed that gradsum carries between machines; gather: also "
+        "all-gathers; all: also all-gathers and reduce-scatters, as in FSDP and ZeRO",
+    )
+    gather_cache_bytes: int | None = _option(
+        None,
+        automatic(size(0)),
+        "host memory of a machine for the weights that it has gathered, so that only their changes "
+        "are sent; auto: a quarter of its memory or cgroup limit",
+    )
+
+    @property
+    def carries_shards(self) -> bool:
+        """Whether all-gathers, and possibly reduce-scatters, travel over the exchange."""
+        return self.collectives != "allreduce"
 
     @property
     def has_auto_relay(self) -> bool:

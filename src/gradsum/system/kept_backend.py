@@ -1,4 +1,4 @@
-"""The file in which a worker tells its launcher why the default process group was not replaced."""
+"""The files in which workers tell their launcher why a group or a call has kept its backend."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 _NAME: Final = "kept-backend"
+_CALLS: Final = "kept-calls"
 
 
 def record_kept_backend(folder: str | None, reason: str) -> None:
@@ -22,3 +23,18 @@ def read_kept_backend(folder: Path) -> str:
         return (folder / _NAME).read_text("utf-8", "replace")
     except OSError:
         return ""
+
+
+def record_kept_calls(folder: str | None, reason: str) -> None:
+    """Add a reason why the setting ``collectives`` does not apply to some calls."""
+    if folder:
+        with suppress(OSError), Path(folder, _CALLS).open("a", encoding="utf-8") as file:
+            file.write(f"{reason}\n")
+
+
+def read_kept_calls(folder: Path) -> list[str]:
+    """Return the different reasons, in the order of their first occurrence."""
+    try:
+        return list(dict.fromkeys((folder / _CALLS).read_text("utf-8", "replace").splitlines()))
+    except OSError:
+        return []

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 _PREFIX: Final = "progress-"
 _EARLIER: Final = "earlier-steps"
-_FORMAT: Final = struct.Struct("<qddqq")
+_FORMAT: Final = struct.Struct("<qddqqqqqq")
 
 
 class Totals(NamedTuple):
@@ -21,6 +21,10 @@ class Totals(NamedTuple):
         last: When its last step ended.
         served: The bytes that it has sent to the service, before condensing.
         forwarded: The bytes of the collectives that it has passed on to Gloo or NCCL.
+        carried: The bytes of the all-gathers and reduce-scatters that the exchange has carried.
+        shards_plain: The part of those that it had to deliver to other machines.
+        shards_sent: What that part took on the network.
+        cached: The size of its gather cache at its last such call.
     """
 
     steps: int
@@ -28,6 +32,10 @@ class Totals(NamedTuple):
     last: float
     served: int
     forwarded: int
+    carried: int = 0
+    shards_plain: int = 0
+    shards_sent: int = 0
+    cached: int = 0
 
     def add(self, later: Totals) -> Totals:
         """Return the totals of this job and a later one."""
@@ -37,6 +45,10 @@ class Totals(NamedTuple):
             later.last if later.steps else self.last,
             self.served + later.served,
             self.forwarded + later.forwarded,
+            self.carried + later.carried,
+            self.shards_plain + later.shards_plain,
+            self.shards_sent + later.shards_sent,
+            later.cached or self.cached,
         )
 
 

@@ -37,13 +37,17 @@ class JobStart(NamedTuple):
         return self.spans_machines(self.machines) and not self.spans_machines(ranks)
 
 
+def identify_place() -> bytes:
+    """Return a digest that the workers of one launcher on one machine share."""
+    here = repr((socket.gethostname(), machine(), os.environ.get(NODE_VARIABLE)))
+    return hashlib.blake2b(here.encode(), digest_size=8).digest()
+
+
 def agree_on_start(session: Session) -> JobStart | None:
     """Name this start and locate its ranks, under torchrun or with ``drop_in``. Collective."""
     if not session.settings.drop_in and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         return None
-    here = repr((socket.gethostname(), machine(), os.environ.get(NODE_VARIABLE)))
-    digest = hashlib.blake2b(here.encode(), digest_size=8).digest()
-    seen = session.gather("init_process_group", (uuid.uuid4().hex, digest))
+    seen = session.gather("init_process_group", (uuid.uuid4().hex, identify_place()))
     if session.settings.drop_in:
         agree_on_earlier_steps(session)
     return JobStart(seen[min(seen)][0], {rank: place for rank, (_, place) in seen.items()})

@@ -15,18 +15,30 @@ _MAX_METRICS: Final = 8
 
 _TRAFFIC: Final = (
     'the backend "gradsum" sends broadcasts, such as DDP\'s initial weights, and all other '
-    "collectives but all-reduce over Gloo or NCCL"
+    "collectives but {} over Gloo or NCCL"
 )
+_CARRIED: Final = {
+    "allreduce": "all-reduce",
+    "gather": "all-reduce and large all-gathers",
+    "all": "all-reduce, reduce-scatter and large all-gathers",
+}
 
 
 def announce_plaintext(client: Client) -> None:
     """Say once, on rank 0, which calls keys do not cover. With ``drop_in`` it is no warning."""
     session = client.session
+    traffic = _TRAFFIC.format(_CARRIED[session.settings.collectives])
     if not session.settings.drop_in:
-        warn_unprotected(session, session.ranks, _TRAFFIC)
+        warn_unprotected(session, session.ranks, traffic)
     elif session.settings.keys and session.rank == 0 and session.size > 1:
         if not client.turn("plaintext note"):
-            log.info("%s, which keys neither encrypt nor authenticate", _TRAFFIC)
+            log.info("%s, which keys neither encrypt nor authenticate", traffic)
+
+
+def warn_of_kept_call(client: Client, reason: str) -> None:
+    """Warn once, in a job with keys, of a call that ``collectives`` was meant to encrypt."""
+    if client.session.settings.keys:
+        client.warn_once("%s; its data is not encrypted (see docs/sharded.md)", reason)
 
 
 def warn_of_gradients(client: Client, name: str, arguments: Any) -> None:

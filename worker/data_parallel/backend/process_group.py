@@ -8,6 +8,8 @@
   ranks on each. On GPUs a call then blocks until the sum has arrived, unless it is a bucket of DDP.
 - With NCCL, the calls of DDP and FSDP2 have a path of their own (model_calls.py), and NCCL runs the
   sums within the capture of a CUDA graph.
+- With the setting ``collectives``, the exchange carries all-gathers and reduce-scatters between
+  machines (sharded_calls.py).
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
 - For accelerators other than GPUs, Gloo works on host copies.
@@ -69,6 +71,11 @@ from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_st
 from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.sharded_calls import (
+    ShardedCalls,
+    create_sharded_calls,
+    request_sharded_calls,
+)
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import Timeouts, read_timeout
 from gradsum.worker.data_parallel.backend.work import (
@@ -83,6 +90,7 @@ from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import Seats, exchange_group_seats
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
+from gradsum.worker.data_parallel.sharded.calls import Call
 from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
@@ -135,8 +143,15 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
     def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
         self._follow_timeout()
         backward_calls.note_call()
-        self._report_plaintext(name, args or list(kwargs.values()))
-        return _call(partial(getattr(self, route), name), name, args, kwargs)
+        shards, arguments = self.shards, args or list(kwargs.values())
+        if shards is None or name not in shards.methods:
+            self._report_plaintext(name, arguments)
+        elif carried := shards.choose_call(name, args, kwargs):
+            return self._carry(shards, carried)
+        work = _call(partial(getattr(self, route), name), name, args, kwargs)
+        if shards is not None and route != "_forward_p2p" and not self._uses_gloo(arguments):
+            shards.follow_nccl(None if self._coalescing else work)
+        return work
 
     return untraced(call)
 
@@ -191,6 +206,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.job_start: JobStart | None = None
         self.drift: GroupChecks | None = None
         self.route: Route | None = None
+        self.shards: ShardedCalls | None = None
         self._models: ModelCalls | None = None
         self._announce_capture: Callable[[], None] = lambda: None
         self.features: Registry | None = None
@@ -249,6 +265,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._monitor is not None:
             self._monitor.stop()
         try:
+            if self.shards is not None:
+                self.shards.wait_for_calls()
+                self.shards.close()
             if self.has_nccl and self._sums is not None and self._sums.has_failed():
                 self._plain.abort()  # NCCL's shutdown would wait for the lost rank
             else:
@@ -392,9 +411,21 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     @overrides(END_COALESCING)
     def _end_batch(self, device: torch.device) -> Any:
         self._coalescing, self._batch_remaining = False, 0
-        return self._forward(END_COALESCING, device)
+        work = self._forward(END_COALESCING, device)
+        if self.shards is not None:
+            self.shards.end_batch()
+        return work
 
     # -- other collectives ---------------------------------------------------------------------
+
+    def _carry(self, shards: ShardedCalls, call: Call) -> Any:
+        """Start an all-gather or reduce-scatter on the exchange."""
+        if call.op:
+            self._inspect_gradients([tensor for pair in call.pairs for tensor in pair.full])
+        timeout = self._timeout
+        if call.timeout is not None and call.timeout > timedelta(0):
+            timeout = call.timeout
+        return shards.start_call(call, timeout.total_seconds(), is_batched=self._coalescing)
 
     def _uses_gloo(self, args: Any) -> bool:
         return not (self.has_nccl and _find_gpu(args))
@@ -403,10 +434,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return getattr(self._plain, name)(*args, **kwargs)
 
     def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Wait for pending all-reduces, then forward a barrier to Gloo or NCCL."""
+        """Wait for pending calls, then forward a barrier to Gloo or NCCL."""
         if self._models is not None:
             self._models.collect()
         self._pending.wait()
+        if self.shards is not None:
+            self.shards.wait_for_calls()
         return self._forward(name, *args, **kwargs)
 
     def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
@@ -524,7 +557,14 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     comparison = client.features.find(Comparison) if sums is not None else None
     if comparison is not None and world is None:
         comparison.enroll(store)
+    carries_shards = client.session.settings.carries_shards and size > 1
+    if carries_shards:
+        request_sharded_calls(store, client.session.rank)
     group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
+    if carries_shards:
+        group.shards = create_sharded_calls(
+            client, store, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded
+        )
     group.is_replacement, group.features = replaced is not None, client.features
     group.job_start = start
     group.watch_calls(client, limit, start is None or start.spans_machines(ranks), seats)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, Final
 
 import torch
 import torch.distributed as dist
 
+from gradsum.errors import StallTimeout
 from gradsum.worker.calls.allreduce import future_of_all
 from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.calls.entry import Sum
@@ -228,6 +230,51 @@ class ChainedWork(_PythonWork):
 
     def get_future(self) -> torch.futures.Future[Any]:
         return self._future
+
+
+class CarriedWork(_PythonWork):
+    """The Work of an all-gather or reduce-scatter on the exchange, which has its own deadline."""
+
+    def __init__(self, what: str, outputs: list[torch.Tensor]) -> None:
+        super().__init__()
+        self._what, self._outputs = what, outputs
+        self._ended: Future[BaseException | None] = Future()
+
+    def complete(self, failure: BaseException | None) -> None:
+        """Record the end of the call, and run the callbacks of its futures."""
+        self._ended.set_result(failure)
+
+    @raises_runtime_errors
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        seconds = timeout.total_seconds()
+        try:
+            failure = self._ended.result(seconds if seconds > 0 else None)
+        except TimeoutError:
+            text = f"{self._what} has not ended within the {seconds:g} s given to wait()"
+            raise StallTimeout(text, hint="wait again: a warning names any late rank") from None
+        if failure is not None:
+            raise failure
+        return True
+
+    def is_completed(self) -> bool:
+        return self._ended.done()
+
+    def result(self) -> list[torch.Tensor]:
+        return self._outputs
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        outputs = self._outputs
+        accelerators: list[Any] = [] if outputs[0].is_cpu else [outputs[0].device]
+        raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
+
+        def resolve(ended: Future[BaseException | None]) -> None:
+            if (failure := ended.result()) is None:
+                raw.set_result(outputs)
+            else:
+                raw.set_exception(RuntimeError(f"{type(failure).__name__}: {failure}"))
+
+        self._ended.add_done_callback(resolve)
+        return raw.then(lambda done: done.value())  # C++ sees only an error that a callback raises
 
 
 class HostWork(_PythonWork):

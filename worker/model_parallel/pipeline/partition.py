@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradsum.errors import UsageError
+from gradsum.ranges import format_bytes
 
 _MAX_SUBSETS: Final = 1024
 """Limits the search over device orders to 10 distinct devices, or more if some are identical."""
@@ -270,12 +271,6 @@ def check_memory(costs: Costs, layout: Layout, pipeline: int) -> None:
 def format_blocks(start: int, stop: int) -> str:
     """Format a range, as in "blocks 0-3"."""
     return f"block {start}" if stop == start + 1 else f"blocks {start}-{stop - 1}"
-
-
-def format_bytes(count: int) -> str:
-    """Format a size, as in "1.5 GiB"."""
-    power = min(max(count.bit_length() - 1, 0) // 10, 4)
-    return f"{count / 1024**power:.4g} {('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"
 
 
 def _sum_ranges(values: Sequence[float]) -> _Table:

@@ -8,6 +8,7 @@ from numbers import Integral
 from typing import Any, NamedTuple
 
 from gradsum.errors import UsageError
+from gradsum.ranges import format_bytes
 from gradsum.worker.model_parallel.pipeline.grouping import GROUPINGS
 from gradsum.worker.model_parallel.pipeline.partition import (
     Costs,
@@ -15,7 +16,6 @@ from gradsum.worker.model_parallel.pipeline.partition import (
     Memory,
     check_memory,
     format_blocks,
-    format_bytes,
     partition,
 )
 

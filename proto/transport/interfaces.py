@@ -16,6 +16,8 @@ from gradsum.proto.address import is_loopback
 
 NCCL: Final = "NCCL_SOCKET_IFNAME"
 GLOO: Final = "GLOO_SOCKET_IFNAME"
+CHOSEN: Final = "_GRADSUM_ADDRESSES"
+"""Lists the addresses of this machine that a launcher has chosen, and that all machines reach."""
 NCCL_FILE: Final = Path("/etc/nccl.conf")
 RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 MAX_INTERFACES: Final = 16  # as in NCCL
@@ -137,6 +139,22 @@ def select(selections: Sequence[Selection], default: str) -> tuple[str, list[Int
 def drop_slow(interfaces: Sequence[Interface]) -> list[Interface]:
     """Return the interfaces without those whose equal share would slow the others down."""
     return [one for one in interfaces if not any(it.is_much_faster(one) for it in interfaces)]
+
+
+def list_addresses(env: Mapping[str, str], bind: str | None, default: str) -> list[str]:
+    """Return the addresses on which this machine's workers may listen for each other.
+
+    They are the launcher's choice, ``bind``, the selected interfaces or ``default``, in that order.
+    """
+    if given := env.get(CHOSEN) or bind:
+        return given.split(",")
+    if is_loopback(default):  # the job is on one machine: expose nothing
+        return [default]
+    _, found, _ = select(read_selections(env), default)
+    real = drop_slow([each for each in found if not each.name.startswith(VIRTUAL)])
+    addresses = [each.address for each in real or found]
+    # Nothing was probed, so only one is used, and preferably the one that is known to work.
+    return [default] if default in addresses or not addresses else addresses[:1]
 
 
 def describe(addresses: Sequence[str], selection: str = "") -> list[str]:

@@ -1,0 +1,258 @@
+"""Chooses the all-gathers and reduce-scatters of a process group that the exchange carries.
+
+All ranks choose alike, from the group, the device type, the dtype, the size and the operation. CPU
+tensors and GPU tensors have separate orders, as they have with Gloo and NCCL, so a thread that
+saves a checkpoint does not disturb training.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any, Final
+
+import torch.distributed as dist
+
+from gradsum.errors import UsageError
+from gradsum.ranges import format_ranges
+from gradsum.system.kept_backend import record_kept_calls
+from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.c10d import Store
+from gradsum.worker.data_parallel.backend.call_queue import CallQueue
+from gradsum.worker.data_parallel.backend.host_copies import run_on_host
+from gradsum.worker.data_parallel.backend.job_start import identify_place
+from gradsum.worker.data_parallel.backend.plaintext import warn_of_kept_call
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
+from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
+from gradsum.worker.data_parallel.sharded.calls import (
+    GATHERS,
+    MIN_GATHER_BYTES,
+    SCATTERS,
+    Call,
+    Pair,
+    read_call,
+)
+from gradsum.worker.data_parallel.sharded.job import ShardedJob, describe_disagreement
+from gradsum.worker.data_parallel.sharded.levels import TwoLevels
+from gradsum.worker.features.components import Resource
+from gradsum.worker.steps.traffic import traffic
+from gradsum.worker.tensors.accelerators import is_capturing
+
+_METHODS: Final = {"gather": GATHERS, "all": GATHERS | SCATTERS}
+
+
+def request_sharded_calls(store: Store, rank: int) -> None:
+    """Note that this rank has set ``collectives``, before a new group connects."""
+    store.set(f"collectives/{rank}", "1")
+
+
+def create_sharded_calls(
+    client: Client,
+    store: Store,
+    ranks: tuple[int, ...],
+    rank: int,
+    *,
+    has_nccl: bool,
+    excluded_devices: Collection[str],
+) -> ShardedCalls | None:
+    """Return the calls of a group that has just connected, or None if it is on one machine."""
+    session, job = client.session, None
+    world_size = dist.get_world_size() if dist.is_initialized() else len(ranks)
+    if world_size == session.size:
+        job = client.features.find(ShardedJob)
+        if job is None and len(ranks) == session.size:
+            job = _open_job(client, store)
+    if job is not None and len({job.places[each] for each in ranks}) == 1:
+        return None
+    return ShardedCalls(
+        client, job, ranks, rank, has_nccl=has_nccl, excluded_devices=excluded_devices
+    )
+
+
+def _open_job(client: Client, store: Store) -> ShardedJob:
+    """Connect all ranks, in the first group that has them all. Collective.
+
+    A rank with the default setting takes no part in this, so it is found by its missing request.
+    """
+    session = client.session
+    if not store.check([f"collectives/{rank}" for rank in session.ranks]):
+        other = next(rank for rank in session.ranks if not store.check([f"collectives/{rank}"]))
+        own = session.settings.collectives
+        error = describe_disagreement(session.rank, own, other, "allreduce")
+        session.fail(error.renew())
+        raise error
+    return client.features.keep(ShardedJob(client, identify_place()))
+
+
+class ShardedCalls(Resource):
+    """Starts the calls of one process group on the exchange.
+
+    Args:
+        ranks: The job's ranks in the group, in its order.
+        job: None if the service does not know these ranks.
+        excluded_devices: The device types for which the script has named another backend.
+
+    Attributes:
+        methods: The names of the group's methods that ``start_call`` takes.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        job: ShardedJob | None,
+        ranks: tuple[int, ...],
+        rank: int,
+        *,
+        has_nccl: bool,
+        excluded_devices: Collection[str],
+    ) -> None:
+        self.methods = _METHODS[client.session.settings.collectives]
+        self._client, self._rank, self._size = client, rank, len(ranks)
+        self._has_nccl, self._excluded_devices = has_nccl, excluded_devices
+        self._levels: dict[str, TwoLevels] = {}  # by device type
+        self._queue: CallQueue | None = None
+        self._gpu_lock = threading.RLock()
+        self._is_on_gpu = self._is_closed = False
+        self._nccl_work: Any = None
+        self._batch: list[Callable[[], None]] = []
+        self._reported: set[str] = set()
+        self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
+        if job is not None:
+            self._obstacle = self._connect(job, ranks)
+
+    def _connect(self, job: ShardedJob, ranks: tuple[int, ...]) -> str:
+        """Prepare the group's calls, or return why the exchange cannot carry them."""
+        rows: dict[bytes, list[int]] = {}
+        for rank in ranks:
+            rows.setdefault(job.places[rank], []).append(rank)
+        few, many = min(map(len, rows.values())), max(map(len, rows.values()))
+        if few < many:
+            return (
+                f"the group of ranks {format_ranges(ranks)} has unequally many ranks on "
+                f"its machines, from {few} to {many}"
+            )
+        label = f"shards {hash(ranks):x}"
+        name = f"{label} {self._client.turn(label)}"
+        machines = MachineRanks(tuple(map(tuple, rows.values())), ranks[self._rank], name)
+        for device in ("cpu", "cuda") if self._has_nccl else ("cpu",):
+            self._levels[device] = TwoLevels(job, machines, ranks, f"{name} {device}")
+        self._queue = CallQueue()
+        self._client.features.add(self, keep_alive=True)
+        return ""
+
+    def choose_call(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Call | None:
+        """Return a method's call if the exchange is to carry it. Otherwise say why not, once."""
+        call = read_call(method, args, kwargs, self._rank, self._size)
+        if call is None or call.device.type == "meta":
+            return None
+        if call.nbytes < (1 if call.op else MIN_GATHER_BYTES):
+            return None
+        if not (obstacle := self._find_obstacle(call)):
+            return call
+        reason = f"{call.name} stays with Gloo or NCCL, because {obstacle}"
+        if reason not in self._reported:
+            self._reported.add(reason)
+            record_kept_calls(self._client.session.settings.node, reason)
+            if self._rank == 0:
+                warn_of_kept_call(self._client, reason)
+        return None
+
+    def _find_obstacle(self, call: Call) -> str:
+        if self._is_closed:
+            return "the worker has left the job"
+        if call.device.type in self._excluded_devices:
+            return f"the script has named that backend for {call.device.type} tensors"
+        if is_capturing(call.device):
+            return "it is captured in a CUDA graph"
+        return self._obstacle or call.find_obstacle()
+
+    def start_call(self, call: Call, timeout: float, *, is_batched: bool) -> Any:
+        """Start a call and return its Work. A call on a device blocks, unless it ``is_batched``.
+
+        Within a batch of coalesced calls NCCL launches nothing, so ``end_batch`` runs those.
+        """
+        traffic.count_carried(call.nbytes)
+        levels = self._levels.get(call.device.type)
+        if levels is None:
+            return self._run_on_host(call, timeout)
+        if call.device.type == "cpu":
+            return adapt_work(self._submit(call, timeout))
+        work = CarriedWork(call.describe_pair(0), call.outputs)
+        run = partial(self._run_on_gpu, levels, call.detach(), timeout, work)
+        if is_batched:
+            self._batch.append(run)
+            return HandledWork()
+        run()
+        return adapt_work(work)
+
+    def _submit(self, call: Call, timeout: float) -> CarriedWork:
+        work = CarriedWork(call.describe_pair(0), call.outputs)
+        if self._queue is not None:
+            run = partial(self._levels["cpu"].run_call, call.detach(), timeout)
+            self._queue.submit_call(run, work)
+        return work
+
+    def _run_on_host(self, call: Call, timeout: float) -> Any:
+        """Run a call on host copies, since NCCL does not serve its device."""
+
+        def start(outputs: list[Any], inputs: list[Any]) -> CarriedWork:
+            shards, fulls = (outputs, inputs) if call.op else (inputs, outputs)
+            pairs = list(map(Pair, shards, fulls))
+            return self._submit(call._replace(pairs=pairs, factor=float(call.factor)), timeout)
+
+        shards, fulls = zip(*call.detach().pairs, strict=True)
+        return run_on_host(start, call.name, (shards, fulls) if call.op else (fulls, shards), {})
+
+    @raises_runtime_errors
+    def _run_on_gpu(self, levels: TwoLevels, call: Call, timeout: float, work: CarriedWork) -> None:
+        with self._gpu_lock:
+            if self._is_on_gpu:
+                raise UsageError(
+                    f"{call.describe_pair(0)} has interrupted another call of its process group",
+                    hint="let a signal handler only set a flag, and act on that after the step",
+                )
+            self._is_on_gpu = True
+            try:
+                earlier, self._nccl_work = self._nccl_work, None
+                if earlier is not None:
+                    earlier.wait()
+                levels.run_call(call, timeout)
+            finally:
+                self._is_on_gpu = False
+        work.complete(None)
+
+    def follow_nccl(self, work: Any) -> None:
+        """Make the next call wait for one of NCCL, as it would on NCCL's own stream."""
+        if work is not None and self._levels:
+            self._nccl_work = work
+
+    def end_batch(self) -> None:
+        """Run the calls of a batch that NCCL has ended."""
+        batch, self._batch = self._batch, []
+        for run in batch:
+            run()
+
+    def wait_for_calls(self) -> None:
+        """Block until the asynchronous calls so far have ended."""
+        if self._queue is not None:
+            self._queue.wait_for_calls()
+
+    def prepare_to_leave(self, timeout: float) -> None:
+        if self._queue is not None:
+            self._queue.wait_for_calls(timeout)
+
+    def close(self) -> None:
+        self.abort()
+        levels, self._levels = self._levels, {}
+        for each in levels.values():
+            each.close()
+
+    def abort(self) -> None:
+        self._is_closed = True
+        self._client.features.remove(self)
+        if self._queue is not None:
+            self._queue.close(self._client.session.settings.shutdown_timeout)

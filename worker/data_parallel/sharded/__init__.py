@@ -1,0 +1,1 @@
+"""The all-gathers and reduce-scatters of sharded training, for the setting ``collectives``."""

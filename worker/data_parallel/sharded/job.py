@@ -1,0 +1,158 @@
+"""What all process groups of a job share: its agreed terms, the exchange and the gather cache."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from gradsum.errors import ConfigError
+from gradsum.proto import condensing
+from gradsum.proto.shm.segment import machine
+from gradsum.ranges import format_bytes
+from gradsum.scheduler.monitoring.network_traffic import GATHER_CACHE, SHARDS_PLAIN, SHARDS_SENT
+from gradsum.system.machine_limits import memory
+from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry, Kind, Mirrors, Owner
+from gradsum.worker.exchange import open_exchange
+
+CACHE_FRACTION: Final = 0.25
+"""The default size of a machine's cache, as a part of the memory that it or its cgroup has."""
+
+_EVICTIONS: Final = "evictions"
+
+
+class Terms(NamedTuple):
+    """What a rank tells the others at the start.
+
+    Attributes:
+        place: Equal for the ranks that count as one machine.
+        host: Equal for the ranks that share ``memory``, even if their launchers differ.
+    """
+
+    collectives: str
+    place: bytes
+    host: str
+    memory: int
+    cache_bytes: int | None
+    staging_bytes: int
+    level: int
+
+
+def describe_disagreement(rank: int, value: str, other: int, other_value: str) -> ConfigError:
+    """Return the error for two ranks with different values of the setting ``collectives``."""
+    return ConfigError(
+        f"rank {other} has --collectives {other_value}, but rank {rank} has --collectives {value}",
+        peer=f"rank {other}",
+        hint="pass the same --collectives, or set the same GRADSUM_COLLECTIVES, on all machines",
+    )
+
+
+def find_budget(terms: Sequence[Terms]) -> int:
+    """Return the bytes of cache that every rank can afford."""
+    if any(each.level == condensing.NOTHING for each in terms):
+        return 0  # the length of a difference reveals what has changed
+    places, hosts = [each.place for each in terms], [each.host for each in terms]
+    budgets = []
+    for each in terms:
+        if each.cache_bytes is None:
+            budgets.append(int(CACHE_FRACTION * each.memory) // hosts.count(each.host))
+        else:
+            budgets.append(each.cache_bytes // places.count(each.place))
+    return min(budgets)
+
+
+def _gather_terms(client: Client, place: bytes) -> Mapping[int, Terms]:
+    session, settings = client.session, client.session.settings
+    sizes = memory().total, settings.gather_cache_bytes, settings.staging_bytes
+    level = condensing.find_level(settings.condense)
+    own = Terms(settings.collectives, place, machine() or place.hex(), *sizes, level)
+    terms = {rank: Terms(*each) for rank, each in session.gather("collectives", own).items()}
+    for rank, other in sorted(terms.items()):
+        if other.collectives != own.collectives:
+            raise describe_disagreement(session.rank, own.collectives, rank, other.collectives)
+    return terms
+
+
+class ShardedJob:
+    """The state that a rank's channels share. All ranks create it, and any thread may use it.
+
+    Attributes:
+        places: The machine of each rank.
+        level: The level of condensing that all ranks support.
+        staging_bytes: The smallest value of that setting.
+    """
+
+    def __init__(self, client: Client, place: bytes) -> None:
+        terms = _gather_terms(client, place)
+        self.client = client
+        self.places = {rank: each.place for rank, each in terms.items()}
+        self.level = min(each.level for each in terms.values())
+        self.staging_bytes = min(each.staging_bytes for each in terms.values())
+        self.peers, self.backends = open_exchange(client).links
+        self._local_size = list(self.places.values()).count(place)
+        self._budget = find_budget(list(terms.values()))
+        self._owner, self._mirrors = Owner(self._budget), Mirrors()
+        self._counterparts: set[int] = set()
+        self._lock = threading.Lock()
+        self._notes = client.session.notes
+        self._notes.update({SHARDS_PLAIN: 0, SHARDS_SENT: 0, GATHER_CACHE: 0})
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether the cache exceeds its budget, as it can if groups have different counterparts."""
+        return self._owner.nbytes + self._mirrors.nbytes > self._budget
+
+    def begin_gather(self, counterparts: Sequence[int]) -> None:
+        """Count a gather, and free the entries that have expired here or on other ranks."""
+        with self._lock:
+            self._owner.begin_gather()
+            self._counterparts.update(counterparts)
+            for rank in self._counterparts:
+                self._receive_evictions(rank)
+
+    def choose_entry(self, kind: Kind, data: Bytes, *, may_grow: bool) -> Entry | None:
+        """Return the entry for a piece of this rank's shard; see ``Owner.choose_entry``."""
+        with self._lock:
+            entry = self._owner.choose_entry(kind, data, may_grow=may_grow and not self.is_overfull)
+            self._send_evictions()
+        return entry
+
+    def advance_mirror(self, owner: int, number: int, version: int, nbytes: int) -> Entry:
+        """Return the entry for a received piece; see ``Mirrors.advance_entry``."""
+        with self._lock:
+            self._receive_evictions(owner)
+            return self._mirrors.advance_entry(owner, number, version, nbytes)
+
+    def close_channel(self, channel: str) -> None:
+        """Free the entries of a channel that has ended."""
+        with self._lock:
+            self._owner.close_channel(channel)
+            self._send_evictions()
+
+    def count_bytes(self, plain: int, sent: int) -> None:
+        """Report that ``plain`` bytes of shards took ``sent`` bytes, and the cache's size."""
+        with self._lock:
+            self._notes[SHARDS_PLAIN] += plain
+            self._notes[SHARDS_SENT] += sent
+            self._notes[GATHER_CACHE] = self._owner.nbytes + self._mirrors.nbytes
+
+    def report_shortage(self) -> None:
+        """Say once that the cache is too small, if it is."""
+        if self._owner.needed:
+            self.client.warn_once(
+                "the gather cache is limited to %s on each machine, and the gathered weights take "
+                "%s; the part that does not fit is sent whole each time. If all machines have the "
+                "memory, raise --gather-cache-bytes (GRADSUM_GATHER_CACHE_BYTES)",
+                format_bytes(self._budget * self._local_size),
+                format_bytes(self._owner.needed * self._local_size),
+            )
+
+    def _send_evictions(self) -> None:
+        for receivers, number, version in self._owner.take_evictions():
+            for rank in receivers:
+                self.peers.send(rank, _EVICTIONS, (number, version))
+
+    def _receive_evictions(self, owner: int) -> None:
+        for message in self.peers.take_arrived(owner, _EVICTIONS):
+            self._mirrors.evict_entry(owner, *message.value)
