@@ -27,6 +27,15 @@ def copy(out: Any, offset: int, source: Any, /) -> None:
 def locate(buffer: Any, /) -> tuple[int, int]:
     """Return the address of a buffer and its length in bytes."""
 
+def encode_difference(new: Any, base: Any, width: int, /) -> bytes:
+    """Return the difference of two disjoint buffers, and copy ``new`` to ``base``."""
+
+def apply_difference(body: Any, base: Any, width: int, /) -> None:
+    """Update ``base`` with a difference, which must not change during the call.
+
+    An invalid body raises ValueError and leaves ``base`` unchanged.
+    """
+
 class Condenser:
     """A payload that is condensed when it is first read, or by the pump that sends it.
 

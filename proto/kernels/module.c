@@ -173,6 +173,50 @@ static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
     return result;
 }
 
+#include "differences.h"
+
+static bool require_base(const Py_buffer *base, const Py_buffer *source, int width) {
+    uintptr_t to = (uintptr_t)base->buf, from = (uintptr_t)source->buf;
+    return require(width == 2 || width == 4, "unsupported width") &&
+           require(to + base->len <= from || from + source->len <= to, "the buffers overlap");
+}
+
+static PyObject *encode_difference(PyObject *Py_UNUSED(module), PyObject *args) {
+    Py_buffer new, base;
+    PyObject *result = NULL;
+    int width;
+    if (!PyArg_ParseTuple(args, "y*w*i:encode_difference", &new, &base, &width)) return NULL;
+    if (require_base(&base, &new, width) && require(new.len == base.len, "the lengths differ")) {
+        PyThreadState *state = release_gil(base.len);
+        uint8_t *body = malloc(DIFFERENCE_ROOM((size_t)base.len));
+        size_t size = body ? write_difference(body, new.buf, base.buf, base.len, width) : 0;
+        acquire_gil(state);
+        result = body ? PyBytes_FromStringAndSize((char *)body, size) : PyErr_NoMemory();
+        free(body);
+    }
+    PyBuffer_Release(&new);
+    PyBuffer_Release(&base);
+    return result;
+}
+
+static PyObject *apply_difference(PyObject *Py_UNUSED(module), PyObject *args) {
+    Py_buffer body, base;
+    PyObject *result = NULL;
+    int width;
+    if (!PyArg_ParseTuple(args, "y*w*i:apply_difference", &body, &base, &width)) return NULL;
+    if (require_base(&base, &body, width)) {
+        PyThreadState *state = release_gil(base.len);
+        Unread unread = {body.buf, (const uint8_t *)body.buf + body.len};
+        bool is_valid = !body.len || (read_difference(unread, NULL, base.len, width) &&
+                                      read_difference(unread, base.buf, base.len, width));
+        acquire_gil(state);
+        if (require(is_valid, "invalid difference")) result = Py_NewRef(Py_None);
+    }
+    PyBuffer_Release(&body);
+    PyBuffer_Release(&base);
+    return result;
+}
+
 #include "messages.h"
 #include "pump.h"
 
@@ -189,6 +233,8 @@ static PyMethodDef methods[] = {
     {"divide", divide, METH_VARARGS, "Divide a buffer into float32."},
     {"copy", copy, METH_VARARGS, "Copy a buffer into another."},
     {"locate", locate, METH_O, "Return the address and length of a buffer."},
+    {"encode_difference", encode_difference, METH_VARARGS, "Code a buffer against its base."},
+    {"apply_difference", apply_difference, METH_VARARGS, "Update a base with a difference."},
     {"bind_zmq", bind_zmq, METH_VARARGS, "Look up the functions of libzmq."},
     {"bind_aes", bind_aes, METH_VARARGS, "Look up the functions of libcrypto."},
     {"bind_aegis", bind_aegis, METH_VARARGS, "Set the addresses of the functions of libaegis."},

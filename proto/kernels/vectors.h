@@ -28,6 +28,7 @@
 
 typedef float Floats __attribute__((vector_size(VECTOR)));
 typedef uint32_t Bits __attribute__((vector_size(VECTOR)));
+typedef int32_t Signed __attribute__((vector_size(VECTOR)));
 typedef uint16_t Halves __attribute__((vector_size(VECTOR)));
 typedef uint8_t Bytes __attribute__((vector_size(VECTOR)));
 
@@ -42,6 +43,7 @@ INLINE void store(char *to, Bits bits) { memcpy(to, &bits, VECTOR); }
 /* load_float16 and load_bfloat16 read VECTOR / 2 bytes. upper_halves packs the upper 16 bits of
  * each lane. stream stores past the cache, to an aligned address. subtract8 stops at zero.
  * nonzero_bytes has a bit for each byte. shuffle8 moves 8 bytes; an index of 0x80 gives zero.
+ * shuffle32 does the same with 32-bit lanes, and sign_bits has the highest bit of each such lane.
  * swap_halves exchanges the upper half of each 32-bit lane of `a` with the lower half of `b`, and
  * swap_bytes does the same in 16-bit lanes. */
 #if defined(__x86_64__)
@@ -93,6 +95,11 @@ INLINE void shuffle8(char *to, const char *from, const uint8_t *indices) {
     _mm_storel_epi64((void *)to, _mm_shuffle_epi8(_mm_loadl_epi64((const void *)from),
                                                   _mm_loadl_epi64((const void *)indices)));
 }
+INLINE Bits shuffle32(Bits a, const uint8_t *indices) {
+    __m256i lanes = _mm256_cvtepi8_epi32(_mm_loadl_epi64((const void *)indices));
+    return (Bits)_mm256_permutevar8x32_epi32((__m256i)a, lanes) & ~(Bits)((Signed)lanes >> 31);
+}
+INLINE unsigned sign_bits(Bits a) { return _mm256_movemask_ps((__m256)a); }
 
 #else
 
@@ -133,5 +140,10 @@ INLINE void swap_bytes(Bits *a, Bits *b) {
 INLINE void shuffle8(char *to, const char *from, const uint8_t *indices) {
     vst1_u8((uint8_t *)to, vtbl1_u8(vld1_u8((const uint8_t *)from), vld1_u8(indices)));
 }
+INLINE Bits shuffle32(Bits a, const uint8_t *indices) {
+    Bits offsets = (Bits)vmovl_u16(vget_low_u16(vmovl_u8(vqshl_n_u8(vld1_u8(indices), 2))));
+    return (Bits)vqtbl1q_u8((uint8x16_t)a, (uint8x16_t)(offsets * 0x01010101 | 0x03020100));
+}
+INLINE unsigned sign_bits(Bits a) { return vaddvq_u32((uint32x4_t)(a >> 31 << (Bits){0, 1, 2, 3})); }
 
 #endif
