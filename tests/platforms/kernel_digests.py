@@ -11,6 +11,7 @@ import numpy as np
 
 sys.path.append(str(Path(__file__).parents[1] / "kernels"))  # the package tests needs pytest
 from gradients import draw_case, draw_payload
+from versions import draw_versions
 
 FORMATS = [("u4", 23, 255), ("u2", 7, 255), ("u2", 10, 31)]  # by type code
 rng, digests = np.random.default_rng(0), defaultdict(hashlib.sha256)
@@ -57,4 +58,13 @@ for case in range(900):
     if _native.add(out, 0, a, 0, condensed, code, 1):
         digests[f"add condensed {code}"].update(out)
         added += 1
-print(json.dumps([_native.INSTRUCTIONS, added, {k: v.hexdigest() for k, v in digests.items()}]))
+
+differences = hashlib.sha256()
+for width in (2, 4) * 500:
+    base, new = draw_versions(rng, width)
+    differences.update(body := _native.encode_difference(new, own := base.copy(), width))
+    _native.apply_difference(body, base, width)
+    assert base.tobytes() == own.tobytes() == new.tobytes()
+
+found = {name: digest.hexdigest() for name, digest in digests.items()}
+print(json.dumps([_native.INSTRUCTIONS, added, found, differences.hexdigest()]))
