@@ -345,6 +345,18 @@ def _list_condensing_rows() -> Iterator[Row]:
     yield Row("amp-bits", title, jobs, measures.PUSH_BITS, 0.05, turns=1)
 
 
+def _list_difference_rows() -> Iterator[Row]:
+    copy, rows = in_one_process("differences.Differences", nbytes=256 << 20), []
+    for name, title, ours, target in (
+        ("compare", "compare equal weights", copy.with_options(operation="encode", rate=0.0), 0.5),
+        ("encode", "encode a step of 2e-5", copy.with_options(operation="encode"), 0.25),
+        ("apply", "apply a step of 2e-5", copy.with_options(operation="apply"), 0.25),
+    ):
+        jobs = {"gradsum": ours, "copy": copy}
+        rows.append(Row(f"diff-{name}", f"{title}: speed / a copy's", jobs, SPEEDUP, target))
+    yield from _group(7, *rows)
+
+
 def _list_other_rows() -> Iterator[Row]:
     ours = Spec(16 * MB, workers=8, per_machine=4, servers=2, relays=True, mbit=50)
     title, jobs = "16 MB, 2 machines of 4, 50 Mbit/s", {"gradsum": ours, "Gloo": ours.with_gloo()}
@@ -698,7 +710,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
         *_list_training_rows(),
     ),
     "Other workloads": (*_list_other_rows(), *_list_disturbance_rows(), *_list_emulation_rows()),
-    "CPU time": COST_ROWS.values(),
+    "CPU time": (*COST_ROWS.values(), *_list_difference_rows()),
     "Compression": _list_compression_rows(),
     "Asynchronous training": _list_asynchronous_rows(),
     "Mixture of experts": _list_moe_rows(),
