@@ -72,8 +72,9 @@ def _describe_traffic(workers: Sequence[Totals]) -> str:
     share = f"{served / total:.0%}"
     if 0 < served < total:
         share = {"0%": "under 1%", "100%": "over 99%"}.get(share, share)
+    path = "gradsum" if any(worker.carried for worker in workers) else "the service"
     return (
-        f"traffic: {share} of this machine's collective bytes went through the service "
+        f"traffic: {share} of this machine's collective bytes went through {path} "
         "(not counting groups that kept their own backend)"
     )
 

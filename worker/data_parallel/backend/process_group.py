@@ -149,9 +149,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         elif carried := shards.choose_call(name, args, kwargs):
             return self._carry(shards, carried)
         work = _call(partial(getattr(self, route), name), name, args, kwargs)
-        if shards is not None and route != "_forward_p2p" and not self._uses_gloo(arguments):
-            shards.follow_nccl(None if self._coalescing else work)
-        return work
+        return work if route == "_forward_p2p" else self._follow_nccl(work, arguments)
 
     return untraced(call)
 
@@ -304,7 +302,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         work = self._start_single_sum(listed[0], op, timeout) if len(listed) == 1 else None
         if work is None and any(op == each for each in _SUMS):
             self._report_plaintext("all_reduce", listed)
-        work = work or _call(self._choose_group(listed, op).allreduce, "allreduce", args, kwargs)
+        if work is None:
+            group = self._choose_group(listed, op)
+            work = _call(group.allreduce, "allreduce", args, kwargs)
+            if group is self._plain:
+                self._follow_nccl(work, listed)
         if is_called_by_powersgd():
             # Its callbacks start all-reduces and wait for them. Those of a completed future run on
             # this thread, as with NCCL, and so in the same order on all ranks.
@@ -325,7 +327,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
         if work is None and any(opts.reduceOp == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
-        return work or _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
+        if work is None:
+            work = _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
+            self._follow_nccl(work, tensors)
+        return work
 
     def _is_captured(self, tensors: list[torch.Tensor]) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
@@ -412,9 +417,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _end_batch(self, device: torch.device) -> Any:
         self._coalescing, self._batch_remaining = False, 0
         work = self._forward(END_COALESCING, device)
-        if self.shards is not None:
-            self.shards.end_batch()
-        return work
+        return work if self.shards is None else self.shards.end_batch(work)
 
     # -- other collectives ---------------------------------------------------------------------
 
@@ -426,6 +429,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if call.timeout is not None and call.timeout > timedelta(0):
             timeout = call.timeout
         return shards.start_call(call, timeout.total_seconds(), is_batched=self._coalescing)
+
+    def _follow_nccl(self, work: Any, arguments: Any) -> Any:
+        """Return the Work of a forwarded collective, after which carried calls are ordered."""
+        if self.shards is not None and self.has_nccl:
+            if (device := _find_gpu(arguments)) and not is_capturing(device):
+                self.shards.follow_nccl(work, is_batched=self._coalescing)
+        return work
 
     def _uses_gloo(self, args: Any) -> bool:
         return not (self.has_nccl and _find_gpu(args))

@@ -116,6 +116,7 @@ class ShardedCalls(Resource):
         self._gpu_lock = threading.RLock()
         self._is_on_gpu = self._is_closed = False
         self._nccl_work: Any = None
+        self._follows_batch = False  # whether NCCL has a collective in the open batch
         self._batch: list[Callable[[], None]] = []
         self._reported: set[str] = set()
         self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
@@ -225,16 +226,20 @@ class ShardedCalls(Resource):
                 self._is_on_gpu = False
         work.complete(None)
 
-    def follow_nccl(self, work: Any) -> None:
+    def follow_nccl(self, work: Any, *, is_batched: bool) -> None:
         """Make the next call wait for one of NCCL, as it would on NCCL's own stream."""
-        if work is not None and self._levels:
+        self._follows_batch = is_batched
+        if work is not None and self._levels and not is_batched:
             self._nccl_work = work
 
-    def end_batch(self) -> None:
-        """Run the calls of a batch that NCCL has ended."""
+    def end_batch(self, work: Any) -> Any:
+        """Run the calls of a batch that NCCL has ended with ``work``, and return its Work."""
+        if self._follows_batch:
+            self.follow_nccl(work, is_batched=False)
         batch, self._batch = self._batch, []
         for run in batch:
             run()
+        return HandledWork() if batch and work is None else work
 
     def wait_for_calls(self) -> None:
         """Block until the asynchronous calls so far have ended."""

@@ -15,9 +15,9 @@ Time is counted in gathers.
 from __future__ import annotations
 
 import itertools
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -39,7 +39,7 @@ _DISTANCES: Final = np.minimum(np.frexp(_STEPS)[1], 7).astype(np.uint8)
 """The bits in the difference of two 16-bit numbers, up to 7. Unrelated ones average over 6."""
 _SIMILAR: Final = 5 * _SAMPLES
 _NOISE: Final = 8  # a distance that a few weights can cover by changing back
-_FORMER_SAMPLES: Final = 128
+_FORMER_SAMPLES: Final = 32
 
 
 class Kind(NamedTuple):
@@ -86,32 +86,28 @@ class _Piece:
     uses: tuple[int, ...] = ()  # the times of the last few
     interval: int = 0  # the longest time between two uses
     repeats: int = 0  # the owner's count at the last use
+    former: tuple[bytes, ...] = ()  # the samples before its last changes
 
 
-@dataclass(slots=True)
-class _Candidates:
-    """The pieces of one kind, and the samples that they had before their last changes."""
-
-    pieces: list[_Piece] = field(default_factory=list)
-    former: deque[bytes] = field(default_factory=lambda: deque(maxlen=_FORMER_SAMPLES))
-
-    def match_sample(self, sample: bytes) -> _Piece | None:
-        """Return the piece that has changed into one with this sample, if any."""
-        if not self.pieces:
-            return None
-        samples = [piece.sample for piece in self.pieces]
-        if sample in samples:
-            return self.pieces[samples.index(sample)]
-        index, distance = _find_nearest(samples, sample)
-        if distance > _SIMILAR:
-            return None
-        # Similar tensors, such as a model and its reference copy, would overwrite one entry in
-        # turn. That shows as a return to an earlier state.
-        if self.former and 2 * _find_nearest(self.former, sample)[1] + _NOISE <= distance:
-            return None
-        self.former.append(samples[index])
-        self.pieces[index].sample = sample
-        return self.pieces[index]
+def _match_sample(pieces: list[_Piece], sample: bytes) -> _Piece | None:
+    """Return the piece that has changed into one with this sample, if any, and update it."""
+    if not pieces:
+        return None
+    samples = [piece.sample for piece in pieces]
+    if sample in samples:
+        return pieces[samples.index(sample)]
+    index, distance = _find_nearest(samples, sample)
+    if distance > _SIMILAR:
+        return None
+    # Similar tensors, such as a model and its reference copy, would overwrite one entry in turn.
+    # That shows as a return to an earlier state.
+    piece = pieces[index]
+    if piece.former and 2 * _find_nearest(piece.former, sample)[1] + _NOISE <= distance:
+        piece.former = ()
+        return None
+    piece.former = (*piece.former, piece.sample)[-_FORMER_SAMPLES:]
+    piece.sample = sample
+    return piece
 
 
 def _draw_sample(data: Bytes, width: int) -> bytes:
@@ -140,7 +136,7 @@ class Owner:
     def __init__(self, budget: int) -> None:
         self.nbytes = self.needed = 0
         self._budget = self._room = budget
-        self._candidates: defaultdict[Kind, _Candidates] = defaultdict(_Candidates)
+        self._candidates: defaultdict[Kind, list[_Piece]] = defaultdict(list)
         self._entries: OrderedDict[_Piece, Entry] = OrderedDict()  # least recently used first
         self._uncached: OrderedDict[_Piece, None] = OrderedDict()
         self._evictions: list[Eviction] = []
@@ -188,9 +184,9 @@ class Owner:
 
     def _record_use(self, kind: Kind, sample: bytes) -> _Piece:
         candidates = self._candidates[kind]
-        if (piece := candidates.match_sample(sample)) is None:
+        if (piece := _match_sample(candidates, sample)) is None:
             piece = _Piece(kind, sample)
-            candidates.pieces.append(piece)
+            candidates.append(piece)
         else:
             piece.interval = max(piece.interval, self._now - piece.uses[-1])
             self._is_repeat = True
@@ -232,7 +228,7 @@ class Owner:
 
     def _keep_sample(self, piece: _Piece) -> None:
         self._uncached[piece] = None
-        alike = self._candidates[piece.kind].pieces
+        alike = self._candidates[piece.kind]
         if len(alike) > MAX_ALIKE:
             uncached = (other for other in alike if other in self._uncached)
             self._forget(min(uncached, key=lambda other: other.uses[-1]))
@@ -241,7 +237,7 @@ class Owner:
 
     def _forget(self, piece: _Piece) -> None:
         del self._uncached[piece]
-        alike = self._candidates[piece.kind].pieces
+        alike = self._candidates[piece.kind]
         alike.remove(piece)
         if not alike:
             del self._candidates[piece.kind]
