@@ -10,7 +10,7 @@ import psutil
 import pytest
 import torch
 
-from tests.combinations import comparison, pipelines, sparse, tables
+from tests.combinations import comparison, pipelines, shards, sparse, tables
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -132,6 +132,17 @@ def test_sparse_gradients(case, run_scenario):
 )
 def test_compare(case, run_scenario):
     check_results(case, run_scenario(comparison.make_scenario(case)))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c in shards.QUICK else pytest.mark.long)
+        for c in shards.CASES
+    ],
+)
+def test_collectives(case, run_scenario):
+    check_results(case, run_scenario(shards.make_scenario(case)))
 
 
 def test_the_quick_cases_cover_every_pair():

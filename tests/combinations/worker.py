@@ -29,7 +29,7 @@ class RefusedAtSetUp(Exception):
 class Worker:
     def __init__(self, stage):
         self.stage = stage
-        self.case = Case(*stage.name.removeprefix("compare-").split("-"))
+        self.case = Case(*stage.name.split("-")[-len(Case._fields) :])
         self.started = 0
         self.weights = []  # of each script that has run to its end
 

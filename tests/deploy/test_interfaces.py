@@ -180,3 +180,20 @@ def test_a_spare_spreads_its_shards_unless_its_coordinator_is_on_loopback(tmp_pa
 def test_serve_names_a_selection_that_it_cannot_test():
     choice = serve._choose_addresses(load({}, {}), [Selection(NCCL, "ib")], DEFAULT, False)
     assert choice.addresses == (DEFAULT,) and "pass --bind 10.1.0.1" in choice.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("env", "bind", "expected"),
+    [
+        ({}, None, [DEFAULT]),
+        ({NCCL: "ib"}, None, ["10.1.0.1"]),
+        ({NCCL: "eth"}, None, [DEFAULT]),
+        ({NCCL: "docker,eth10"}, None, ["10.0.10.1"]),
+        ({GLOO: "eth10"}, None, ["10.0.10.1"]),
+        ({NCCL: "missing"}, None, [DEFAULT]),
+        ({NCCL: "ib"}, "10.0.9.1", ["10.0.9.1"]),
+        ({NCCL: "eth", interfaces.CHOSEN: "10.1.0.1,10.1.1.1"}, None, ["10.1.0.1", "10.1.1.1"]),
+    ],
+)
+def test_workers_listen_for_shards_on_the_selected_network(env, bind, expected):
+    assert interfaces.list_addresses(env, bind, DEFAULT) == expected

@@ -22,6 +22,11 @@ def main(first_timeout=None):
         dist.distributed_c10d._set_pg_timeout(timedelta(minutes=10))
     while not stop:
         take_step(wrapped, step, rank, size)
+        if "GRADSUM_COLLECTIVES" in os.environ:  # the others wait in the gather, not in the sum
+            time.sleep(0.1 * rank)
+            values = torch.arange(size * 20_000.0).view(size, -1) + step
+            dist.all_gather_into_tensor(gathered := torch.empty_like(values), values[rank])
+            assert torch.equal(gathered, values)
         time.sleep(0.1)
         step += 1
         if step == 25:  # some heartbeats later

@@ -5,16 +5,9 @@ import sys
 
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
+from tests.nodes.fast_interfaces import MOCK
 from tests.support.processes import LIMIT, Processes
 
-MOCK = """
-import psutil
-known = psutil.net_if_addrs()
-added = {f"fast{i}": [known["lo"][0]._replace(address=f"127.0.0.{2 + i}")] for i in range(2)}
-psutil.net_if_addrs = lambda: known | added
-from gradsum.cli.entry_point import main
-raise SystemExit(main())
-"""
 SCRIPT = """
 import json, os, torch, torch.distributed as dist
 from gradsum.config import load

@@ -90,7 +90,12 @@ def test_an_outage_beyond_the_lease_and_the_first_timeout_is_survived(job):
 @long
 @pytest.mark.parametrize(
     ("options", "node", "seconds"),
-    [("", "a", 75), ("--lease 30", "b", 20), ("--local relay", "b", 45)],
+    [
+        ("", "a", 75),
+        ("--lease 30", "b", 20),
+        ("--local relay", "b", 45),
+        ("--collectives all", "b", 50),
+    ],
 )
 def test_longer_outages(job, options, node, seconds):
     job.start(options)
