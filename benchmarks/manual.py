@@ -4,9 +4,9 @@ A comment above a table selects its rows by patterns, and may give the template 
 
     <!-- ours gpt2-*-attach | {case} | {speedup:.2f} | -->
 
-``ours`` makes a line for each of gradsum's contenders, and ``all`` for the peers too. The table's
-header is written by hand. The paragraph after ``<!-- run -->`` names the machines and commits, and
-the table after ``<!-- goals -->`` has every target that is missed.
+``first`` makes one line for a row, ``ours`` one for each of gradsum's contenders, and ``all`` one
+for each peer too. The table's header is written by hand. The paragraph after ``<!-- run -->`` names
+the machines and commits, and the table after ``<!-- goals -->`` has every target that is missed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PLOTS: Final = ROOT / "docs/images/paper"
 
 _SPEEDUPS: Final = "| {case} | `{name}` | {time} | {peers} | {speedup:.2f} |"
 _TABLE: Final = re.compile(
-    r"^(?P<head><!-- (?P<scope>ours|all) (?P<patterns>[^|\n]+?)(?: (?P<line>\|.*\|))? -->\n"
+    r"^(?P<head><!-- (?P<scope>first|ours|all) (?P<patterns>[^|\n]+?)(?: (?P<line>\|.*\|))? -->\n"
     r"\|.*\n\|.*\n)(?:\|.*\n)*",
     re.MULTILINE,
 )
@@ -69,7 +69,7 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
         lines = (
             (table["line"] or _SPEEDUPS).format_map(fields)
             for name in names
-            for fields in _list_fields(measured[name], with_peers=table["scope"] == "all")
+            for fields in _list_fields(measured[name], table["scope"])
         )
         return table["head"] + "".join(f"{line}\n" for line in lines)
 
@@ -108,14 +108,15 @@ def _match_names(patterns: str) -> list[str]:
     return [name for names in matches.values() for name in names]
 
 
-def _list_fields(row: Result, *, with_peers: bool) -> Iterator[dict[str, Any]]:
+def _list_fields(row: Result, scope: str) -> Iterator[dict[str, Any]]:
     """Yield the fields of a template for each line of a row."""
     heading = _ROWS[row["name"]].title
     seconds, title = row["seconds"], heading.rpartition(": ")[0] or heading
     planned = row["values"].get("planned")
     labels = [label for label in seconds if label in row["contenders"] and label != "limit"]
     peers = sorted(list_peers(labels), key=seconds.__getitem__)
-    for index, label in enumerate(label for label in labels if with_peers or label not in peers):
+    shown = [label for label in labels if scope == "all" or label not in peers]
+    for index, label in enumerate(shown[:1] if scope == "first" else shown):
         job = row["contenders"][label][0]
         medians = {name: spread["median"] for name, spread in job["spread"].items()}
         steps = job["summary"].get("steps", 1)  # in a round

@@ -133,6 +133,18 @@ def _compare_longest_step(jobs: Comparison) -> Figure:
     return Figure(jobs.ours.summary["longest_step_s"] / jobs.peer.seconds)
 
 
+def _compare_link_bytes(jobs: Comparison) -> Figure:
+    ours, peer = (mean(job.samples["link_bytes"]) for job in (jobs.ours, jobs.peer))
+    return Figure(peer / ours, values={"kb": ours / 1e3, "peer_kb": peer / 1e3})
+
+
+def _compare_sharded_steps(jobs: Comparison) -> Figure:
+    """Return the speedup, and the time of a ring's bytes at the link's full rate beside it."""
+    ours, peer, hybrid = jobs.ours.seconds, jobs.peer.seconds, jobs.timings["gradsum, HSDP"].seconds
+    ring = jobs.ours.summary["ring_bytes"] / (jobs.ours.spec.mbit * 1e6 / 8)
+    return Figure(peer / ours, values={"ring_ms": 1e3 * ring, "hsdp_ms": 1e3 * hybrid})
+
+
 SPEEDUP: Final = Measure(lambda jobs: Figure(jobs.peer.seconds / jobs.ours.seconds), ">=")
 TIME: Final = _divide_by_peer(lambda job: job.seconds)
 CPU_PER_GB: Final = _divide_by_peer(lambda job: job.cpu_seconds / job.wire_gb)
@@ -143,6 +155,8 @@ PUSH_BITS: Final = _divide_by_peer(lambda job: job.summary["push"])._replace(rel
 STEPS: Final = _divide_by_peer(lambda job: job.compute_median("steps_per_s"))._replace(
     relation=">="
 )
+LINK_BYTES: Final = Measure(_compare_link_bytes, ">=")
+SHARDED_SPEEDUP: Final = Measure(_compare_sharded_steps, ">=")
 JOIN_PAUSE: Final = Measure(_compare_join_pause)
 LONGEST_STEP: Final = Measure(_compare_longest_step)
 KEPT_SPEED: Final = Measure(lambda jobs: Figure(jobs.ours.compute_median("kept")), ">=")

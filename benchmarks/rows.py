@@ -345,6 +345,40 @@ def _list_condensing_rows() -> Iterator[Row]:
     yield Row("amp-bits", title, jobs, measures.PUSH_BITS, 0.05, turns=1)
 
 
+def _list_sharded_rows() -> Iterator[Row]:
+    job = Spec(workload="sharded.ShardedSteps", front_end="backend", keys=True, servers=0)
+    two = replace(job, colocated=True, mbit=500, tcp=SHORT_QUEUES).with_settings(COLLECTIVES="all")
+    four, lora = replace(two, workers=4), two.with_options(lora=True)
+    zero = replace(two, needs=("deepspeed",)).with_options(sharding="zero3")
+    for name, title, ours, target in (
+        ("2", "2 machines", two, 3.7),
+        ("4", "4 machines", four, 3.7),
+        ("2x2", "2 machines of 2 ranks", replace(four, per_machine=2), 5.0),
+        ("float32", "sums in float32", two.with_options(reduce_dtype="float32"), 4.9),
+        ("3e-4", "learning rate 3e-4", two.with_options(rate=3e-4), 2.9),
+        ("kept", "no resharding after forward", two.with_options(reshards=False), 2.45),
+        ("accum", "4 micro-batches", two.with_options(microbatches=4), 4.0),
+        ("lora", "LoRA", lora, 100),
+        ("zero3", "ZeRO-3, against FSDP2's bytes", zero, 3.0),
+    ):
+        jobs = {"gradsum": ours, "Gloo": (two if ours is zero else ours).with_gloo()}
+        title += ": Gloo's bytes / ours"
+        yield Row(f"bytes-{name}", title, jobs, measures.LINK_BYTES, target, turns=15)
+    for name, title, ours, mbit, target in (
+        ("2", "2 machines", two, 50, 4.5),
+        ("lora", "2 machines, LoRA", lora, 50, 20),
+        ("4", "4 machines", four, 100, 3.0),
+        ("2", "2 machines", two, 200, 3.0),
+        ("2", "2 machines", two, 1000, 1.05),
+        ("2", "2 machines", two, 10_000, 0.9),
+    ):
+        ours, (short, rate) = replace(ours, mbit=mbit), _name_rate(mbit)
+        hybrid = replace(ours, settings=()).with_options(sharding="hsdp")
+        jobs = {"gradsum": ours, "Gloo": ours.with_gloo(), "gradsum, HSDP": hybrid}
+        name, title = f"fsdp-{name}-{short}", f"{title}, {rate}: speedup"
+        yield Row(name, title, jobs, measures.SHARDED_SPEEDUP, target, turns=15)
+
+
 def _list_difference_rows() -> Iterator[Row]:
     copy, rows = in_one_process("differences.Differences", nbytes=256 << 20), []
     for name, title, ours, target in (
@@ -702,6 +736,7 @@ def _list_slice_rows() -> Iterator[Row]:
 
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Stock DDP": (*_list_condensing_rows(), *_list_ddp_rows()),
+    "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
     "Throughput": (
         *_list_loopback_rows(),
@@ -710,7 +745,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
         *_list_training_rows(),
     ),
     "Other workloads": (*_list_other_rows(), *_list_disturbance_rows(), *_list_emulation_rows()),
-    "CPU time": (*COST_ROWS.values(), *_list_difference_rows()),
+    "CPU time": COST_ROWS.values(),
     "Compression": _list_compression_rows(),
     "Asynchronous training": _list_asynchronous_rows(),
     "Mixture of experts": _list_moe_rows(),
