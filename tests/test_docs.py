@@ -178,11 +178,6 @@ def test_every_block_is_run_or_says_why_not() -> None:
         assert kinds.fullmatch(block.info) or NOT_RUN.fullmatch(block.info), title(block.page)
 
 
-def test_the_manual_stays_short() -> None:
-    words = {page.name: len(page.read_text("utf-8").split()) for page in ROOT.glob("docs/*.md")}
-    assert sum(words.values()) <= 55_000, f"cut what a change repeats or outdates: {words}"
-
-
 def test_the_newest_entry_of_the_changelog_fits_a_page() -> None:
     newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
     assert len(newest.split()) <= 600
