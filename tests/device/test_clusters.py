@@ -3,14 +3,11 @@
 Each launcher has one job for all of its cases, which the tests share. M is GRADIENT_BYTES.
 """
 
-import fcntl
-import functools
-
 import numpy as np
 import pytest
 
 from tests.device.budgets import BUDGETS
-from tests.device.cluster import GRADIENT_BYTES, STAGING_BYTES, Job, run_job
+from tests.device.cluster import GRADIENT_BYTES, STAGING_BYTES, run_job, share_job
 from tests.device.cluster.launch_order import count_orders, find_conflicts
 
 FRONT_ENDS = [
@@ -52,17 +49,10 @@ def list_cases(launcher, gpus):
 @pytest.fixture(scope="module", params=[2, pytest.param(8, marks=pytest.mark.long)])
 def get_job(request, tmp_path_factory):
     """Return a function that runs a launcher's job once, also among several pytest workers."""
-    gpus, base = request.param, tmp_path_factory.getbasetemp()
-    shared = base.parent if hasattr(request.config, "workerinput") else base
+    gpus = request.param
 
-    @functools.cache
     def get(launcher):
-        folder = shared / f"cluster-{launcher}-{gpus}"
-        with open(f"{folder}.lock", "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if not folder.exists():
-                run_job(folder, launcher, gpus, list_cases(launcher, gpus), 250.0 * gpus)
-        return Job(folder, gpus)
+        return share_job(request, tmp_path_factory, launcher, gpus, list_cases(launcher, gpus))
 
     return get
 

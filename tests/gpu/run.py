@@ -1,6 +1,6 @@
 """The GPU tests and benchmarks, with all results in one file. `make gpu` starts this.
 
-It takes twelve minutes at most, and exits with 1 if there is no CUDA device, or if a test or a
+It takes fourteen minutes at most, and exits with 1 if there is no CUDA device, or if a test or a
 benchmark has failed.
 """
 
@@ -30,7 +30,7 @@ NEEDED = (
     "pytest_timeout",
     "hypothesis",
 )
-DOCTOR, TESTS, BENCHMARK = 210.0, 230.0, 115.0
+DOCTOR, TESTS, BENCHMARK = 210.0, 350.0, 115.0
 """Seconds for `gradsum doctor --device`, for all tests, and for each model."""
 GRACE = 10.0
 """Seconds to stop what has taken longer."""

@@ -5,6 +5,7 @@ A job runs many cases (cases.py), and each rank leaves a file for each. To run o
     python -m tests.device.cluster FOLDER LAUNCHER GPUS CASE...
 """
 
+import fcntl
 import json
 import os
 import sys
@@ -28,6 +29,8 @@ _TORCHRUN = "--master-addr 127.0.0.1 --master-port {port}"
 LAUNCHERS = {
     "run": f"run {_TORCHRUN} -m",
     "group": f"run --local group {_TORCHRUN} -m",
+    "gather": f"run --collectives gather {_TORCHRUN} -m",
+    "all": f"run --collectives all {_TORCHRUN} -m",
     "attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",
     "nodes": "launch --serve --min-workers {gpus} -- {python} -m",
     "nodes-again": "launch --serve --min-workers {gpus} --max-restarts 1 -- {python} -m",
@@ -93,4 +96,16 @@ def run_job(folder, launcher, gpus, cases, limit=500.0):
         codes = [node.stop(20.0) if node.running else node.returncode for node in nodes]
         (folder / "exit codes").write_text(json.dumps(codes))
         processes.close()
+    return Job(folder, gpus)
+
+
+def share_job(request, tmp_path_factory, launcher, gpus, cases):
+    """Return a launcher's job, which runs once, also among several pytest workers."""
+    base = tmp_path_factory.getbasetemp()
+    shared = base.parent if hasattr(request.config, "workerinput") else base
+    folder = shared / f"cluster-{launcher}-{gpus}"
+    with open(f"{folder}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            run_job(folder, launcher, gpus, cases, 250.0 * gpus)
     return Job(folder, gpus)

@@ -33,6 +33,11 @@ def main(launcher, *names):
         dist.init_process_group("nccl")
     else:
         dist.init_process_group("nccl", device_id=device)
+    functions = vars(unlike_nodes) | vars(unusual) | vars(cases)
+    if launcher in ("gather", "all"):  # other jobs need not import its libraries
+        from tests.device.cluster import sharded
+
+        functions = vars(sharded)
     costs.watch()
     gc.freeze()  # or the collection before each case takes a second
     for name in names:
@@ -40,8 +45,7 @@ def main(launcher, *names):
         attaches = launcher in ("attach", "nodes") and not name.startswith("stock-")
         gc.collect()
         start = time.process_time()
-        run = (vars(unlike_nodes) | vars(unusual) | vars(cases))[function]
-        result = run(Place(name, rank, wrapper, attaches), *variant)
+        result = functions[function](Place(name, rank, wrapper, attaches), *variant)
         torch.cuda.synchronize()
         result["faults"] = dict(simulator.faults)
         result["cpu_seconds"] = time.process_time() - start

@@ -1,5 +1,7 @@
 """The backend "gradsum" of torch.distributed."""
 
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -8,9 +10,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch  # noqa: F401
 from gradsum.errors import UsageError
+from gradsum.worker.data_parallel.backend import sharded_calls
 from tests.device.run import device_scenario
 from tests.device.scenarios.ddp import train
 from tests.device.scenarios.optimizers import make_mlp
+from tests.gpu.sharded_checks import COUNT, expect_carried
 from tests.support.comparison import get_comparison, shorten_comparison
 
 
@@ -94,3 +98,20 @@ def backend_sends(run):
     for work in dist.batch_isend_irecv(batch):
         work.wait()
     return [theirs]
+
+
+@device_scenario(tolerance=0)
+def backend_shards(run):
+    """Carry gathers and scatters between two ranks that count as two machines."""
+    run.stage.again(collectives="all")
+    with mock.patch.object(sharded_calls, "identify_place", lambda: bytes([run.rank])):
+        run.init_process_group("gradsum")
+    mine, parts = run.draw(0, COUNT), run.draw(1, 2, COUNT)
+    gathered, listed = torch.empty_like(parts), [torch.empty_like(mine) for _ in range(2)]
+    with expect_carried(2, 1):
+        dist.all_gather_single(gathered, mine, async_op=True).get_future().wait()
+        dist.reduce_scatter_single(parts[run.rank], parts, dist.ReduceOp.AVG)
+        dist.all_gather(listed, parts[run.rank])
+    assert all(torch.equal(gathered[r], run.draw(0, COUNT, rank=r)) for r in range(2))
+    assert torch.equal(torch.stack(listed), sum(run.draw(1, 2, COUNT, rank=r) for r in (0, 1)) / 2)
+    return [gathered, parts, *listed]

@@ -49,6 +49,7 @@ class _Window(NamedTuple):
 
     Attributes:
         padded: All of it, with one flat row for each position.
+        padding: The unused ends that align the rows.
         rows: The part of each rank, in the order of the process group.
         column: Those of this rank and its counterparts.
         host: The same in host memory.
@@ -56,6 +57,7 @@ class _Window(NamedTuple):
 
     span: slice
     padded: Tensor
+    padding: Tensor
     rows: list[Tensor]
     column: list[Tensor]
     host: list[Tensor]
@@ -159,6 +161,7 @@ class TwoLevels:
             channel.meet_neighbors()
             self._run_locally(_start_gather, window.padded)
             _copy_all([output[window.span] for output in outputs], window.rows)
+        self._confirm_result(shard.device)
 
     def _reduce(
         self, call: Call, shard: Tensor, inputs: list[Tensor], scratch: _Scratch | None
@@ -170,13 +173,14 @@ class TwoLevels:
             return
         for window in self._list_windows(shard, scratch):
             _copy_all(window.rows, [each[window.span] for each in inputs])
+            window.padding.zero_()  # TORCH_NCCL_NAN_CHECK inspects it
             first = channel.meet_neighbors(factor)
             before, after, divisor = self._split_scale(call.op, dtype, factor, first)
             if before != 1:
                 window.padded.mul_(before)
             self._run_locally(_start_reduction, window.padded)
             _copy_all(window.host, window.column)
-            self._wait_for_device(shard.device)
+            self._confirm_result(shard.device)
             rows = _to_arrays(window.host)
             channel.reduce(rows, rows[channel.index], dtype, after, divisor)
             _copy_all([shard[window.span]], [window.host[channel.index]])
@@ -207,8 +211,8 @@ class TwoLevels:
             host = column = [rows[rank] for rank in self._column]
             if scratch.pinned is not None:
                 host = list(_view_rows(scratch.pinned, len(column), count, shard.dtype)[:, :count])
-            span = slice(start, start + count)
-            yield _Window(span, padded.view(len(self._here), -1), rows, column, host)
+            span, padding = slice(start, start + count), padded[:, count:]
+            yield _Window(span, padded.view(len(self._here), -1), padding, rows, column, host)
 
     def _run_locally(self, start: Callable[[Any, Tensor, Tensor], Any], padded: Tensor) -> None:
         """Run a collective in place among this machine's ranks, which have just met."""
@@ -223,6 +227,15 @@ class TwoLevels:
                 lambda backend: start(backend, whole, own),
                 channel.name,
             )
+
+    def _confirm_result(self, device: torch.device) -> None:
+        """Block until NCCL's calls have ended on all of this machine's ranks.
+
+        If one has died, NCCL may abort its kernel before this rank hears of that.
+        """
+        if device.type != "cpu":
+            self._wait_for_device(device)
+            self._channel.meet_neighbors()
 
     def _wait_for_device(self, device: torch.device) -> None:
         """Block until the current stream is idle. Raise if a failure may have aborted NCCL."""
