@@ -69,6 +69,7 @@ def sharded_large(place, units):
         return _measure(lambda: model(inputs).sum().backward())
 
     kept = []
+    Data().gather()  # releases the output of NCCL's last call, which would lower a peak too
     return {"stock": measure(True), "ours": measure(False)}
 
 
