@@ -51,6 +51,8 @@ def check_gathers(group):
     dist.all_gather_coalesced([list(it) for it in out[2].unbind(1)], list(values[:, me]), group)
     out[3, 0] = functional.all_gather_tensor(values[0, me, None], 0, group)
     group.allgather(output_tensors=list(out[3, 1]), input_tensor=values[1, me]).wait()
+    wrapped = functional.all_gather_tensor(values[0, me, None], 0, group)
+    dist.all_gather_into_tensor(out[0, 0].zero_(), wrapped[me] if me else wrapped[me] + 0, group)
     dist.all_gather_object(objects := [None] * group.size(), values[:, me].clone(), group)
     out[4] = torch.stack(objects, 1)
     assert all(torch.equal(each, values) for each in out)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -144,6 +145,13 @@ def read_reduction(op: Any) -> tuple[str, Any]:
     """Return the name of a ReduceOp, and its factor: a number or tensor for PREMUL_SUM, else 1."""
     name = getattr(op, "op", op).name
     return name, op.__getstate__()[1] if name == "PREMUL_SUM" else 1.0
+
+
+def unwrap_result(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor, or wait for the plain one if it is the result of a functional collective."""
+    module = sys.modules.get("torch.distributed._functional_collectives")
+    wrapper: Any = getattr(module, "AsyncCollectiveTensor", ())
+    return wrapper.wait(tensor) if isinstance(tensor, wrapper) else tensor
 
 
 def end_nccl(backend: Any, method: str) -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+import time
 
 import pytest
 import torch
@@ -40,7 +41,9 @@ class Rank:
 
     def scatter(self, full, op=SUM, out=None):
         out = torch.empty_like(full[0]) if out is None else out
-        self.start("reduce_scatter_single", out, full, op).wait()
+        options = dist.ReduceScatterOptions()
+        options.reduceOp, options.asyncOp = op, False
+        self.start("reduce_scatter_single", out, full, options).wait()
         return out
 
 
@@ -217,6 +220,35 @@ def test_a_callback_may_wait_for_another_call():
         assert torch.equal(future.wait(), draw(0, 2) + draw(1, 2))
 
     run("ab", work)
+
+
+def test_a_callback_may_wait_for_a_queued_call_whose_input_is_reused():
+    has_callback = threading.Event()
+
+    def work(rank):
+        assert rank.rank == 0 or has_callback.wait(LIMIT)
+        full = draw(rank.rank, 2)
+        first, second = (
+            rank.start("reduce_scatter_single", torch.empty(COUNT), full).get_future()
+            for _ in range(2)
+        )
+        future = first.then(lambda _: second.wait()[0])
+        full.zero_()
+        has_callback.set()
+        assert torch.equal(future.wait(), (draw(0, 2) + draw(1, 2))[rank.rank])
+
+    run("ab", work)
+
+
+def test_a_rank_that_exits_completes_its_calls_for_a_late_one():
+    def work(rank):
+        out = torch.empty(2, COUNT)
+        time.sleep(0.5 * rank.rank)
+        rank.start("all_gather_single", out, draw(0, 2)[rank.rank])
+        rank.client.close()
+        assert torch.equal(out, draw(0, 2))
+
+    run("ab", work, shutdown_timeout=0.1)
 
 
 OTHER_CALLS = {

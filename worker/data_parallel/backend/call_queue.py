@@ -1,6 +1,7 @@
 """Runs a process group's calls on CPU tensors in order, on a thread of their own, as Gloo does.
 
-Ranks may therefore start asynchronous calls on several groups in different orders.
+Ranks may therefore start asynchronous calls on several groups in different orders. The callbacks of
+futures run on that thread too, and may wait for other calls.
 """
 
 from __future__ import annotations
@@ -11,70 +12,76 @@ from collections.abc import Callable
 from typing import Final
 
 from gradsum.worker.data_parallel.backend.work import CarriedWork
+from gradsum.worker.exchange.peers import CHECK_INTERVAL
 
 _THREAD: Final = "gradsum-shards"
 
 
 class CallQueue:
-    """A queue of calls, and the thread that runs them."""
+    """A queue of calls, the thread that runs them, and one that takes over if a callback blocks."""
 
     def __init__(self) -> None:
         self._calls: deque[tuple[Callable[[], None], CarriedWork]] = deque()
-        self._submitted = self._completed = 0
-        self._is_closed = False
+        self._unfinished: set[CarriedWork] = set()
         self._changed = threading.Condition()
+        self._closed = threading.Event()
         self._running = threading.Lock()
-        self._thread = threading.Thread(target=self._serve, name=_THREAD, daemon=True)
-        self._thread.start()
+        self._threads = [
+            threading.Thread(target=target, name=_THREAD, daemon=True)
+            for target in (self._serve, self._stand_by)
+        ]
+        for thread in self._threads:
+            thread.start()
 
     def submit_call(self, run: Callable[[], None], work: CarriedWork) -> None:
-        """Queue a call, whose end completes ``work``."""
+        """Queue a call, whose end completes ``work``. Within a callback, run it at once."""
         with self._changed:
+            self._unfinished.add(work)
             self._calls.append((run, work))
-            self._submitted += 1
-            self._changed.notify_all()
-        self._drain_in_callback()
+            self._changed.notify()
+        if threading.current_thread().name == _THREAD:
+            self._drain()
 
-    def wait_for_calls(self, timeout: float | None = None) -> None:
+    def wait_for_calls(self) -> None:
         """Block until the calls so far have ended, each of which has its own deadline."""
-        self._drain_in_callback()
-        with self._changed:
-            submitted = self._submitted
-            self._changed.wait_for(lambda: self._completed >= submitted, timeout)
+        for work in self._unfinished.copy():
+            work.exception()
 
     def close(self, timeout: float) -> None:
-        """End the thread after the queued calls, and wait up to ``timeout`` seconds for that."""
+        """End the threads after the queued calls, and give each ``timeout`` seconds for that."""
         with self._changed:
-            self._is_closed = True
-            self._changed.notify_all()
-        if threading.current_thread() is not self._thread:
-            self._thread.join(timeout)
-
-    def _drain_in_callback(self) -> None:
-        """Run the queued calls now if a future's callback, which may wait for them, is running."""
-        if threading.current_thread().name == _THREAD:
-            while self._run_next():
-                pass
+            self._closed.set()
+            self._changed.notify()
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join(timeout)
 
     def _serve(self) -> None:
-        while self._run_next() or not self._is_closed or self._calls:
+        while self._calls or not self._closed.is_set():
             with self._changed:
-                self._changed.wait_for(lambda: self._calls or self._is_closed)
+                self._changed.wait_for(lambda: self._calls or self._closed.is_set())
+            self._drain()
 
-    def _run_next(self) -> bool:
-        """Run the oldest call, and return False if there is none."""
-        failure = None
-        with self._running:
-            if not self._calls:
-                return False
-            run, work = self._calls.popleft()
-            try:
-                run()
-            except BaseException as error:  # also the SystemExit of a job that was stopped
-                failure = error
-        del run  # the caller may expect its inputs to be freed
-        with self._changed:
-            self._completed += 1
-            self._changed.notify_all()
-        work.complete(failure)
-        return True
+    def _stand_by(self) -> None:
+        in_callback: set[int] = set()
+        while not self._closed.wait(CHECK_INTERVAL):
+            earlier = in_callback
+            in_callback = {id(work) for work in self._unfinished.copy() if work.is_completed()}
+            if in_callback & earlier:
+                self._drain()
+
+    def _drain(self) -> None:
+        """Run the queued calls, and the callbacks of each."""
+        while True:
+            failure = None
+            with self._running:
+                if not self._calls:
+                    return
+                run, work = self._calls.popleft()
+                try:
+                    run()
+                except BaseException as error:  # also the SystemExit of a job that was stopped
+                    failure = error
+            del run  # the caller may expect its inputs to be freed
+            work.complete(failure)
+            self._unfinished.discard(work)

@@ -181,6 +181,9 @@ class ShardedCalls(Resource):
         if levels is None:
             return self._run_on_host(call, timeout)
         if call.device.type == "cpu":
+            if call.op and call.is_async:  # as with Gloo, the script may reuse the input at once
+                pairs = [Pair(out, [it.data.clone() for it in full]) for out, full in call.pairs]
+                call = call._replace(pairs=pairs)
             return adapt_work(self._submit(call, timeout))
         work = CarriedWork(call.describe_pair(0), call.outputs)
         run = partial(self._run_on_gpu, levels, call.detach(), timeout, work)
@@ -247,8 +250,7 @@ class ShardedCalls(Resource):
             self._queue.wait_for_calls()
 
     def prepare_to_leave(self, timeout: float) -> None:
-        if self._queue is not None:
-            self._queue.wait_for_calls(timeout)
+        self.wait_for_calls()  # as long as Gloo would, since a late rank needs them
 
     def close(self) -> None:
         self.abort()

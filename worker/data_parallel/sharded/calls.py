@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.distributed import ReduceOp
 
-from gradsum.worker.compat.c10d import FLAT_COLLECTIVES, read_reduction
+from gradsum.worker.compat.c10d import FLAT_COLLECTIVES, read_reduction, unwrap_result
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 GATHERS: Final = frozenset(
@@ -49,6 +49,7 @@ class Call(NamedTuple):
     op: str = ""
     factor: float | Tensor = 1.0
     timeout: timedelta | None = None
+    is_async: bool = True
 
     @property
     def name(self) -> str:
@@ -67,7 +68,7 @@ class Call(NamedTuple):
     @property
     def nbytes(self) -> int:
         """The size of the shards of all ranks."""
-        return sum(tensor.nbytes for pair in self.pairs for tensor in pair.full)
+        return sum(it.numel() * it.itemsize for pair in self.pairs for it in pair.full)
 
     def describe_pair(self, index: int) -> str:
         """Return what must be equal on all ranks about one pair, in words."""
@@ -87,11 +88,11 @@ class Call(NamedTuple):
         if self.op and self.op not in _SUMS:
             return f"{self.op} is not a sum"
         for shard, full in self.pairs:
-            if len({tensor.numel() for tensor in full}) > 1:
-                return "its shards differ in size"
             for kind in dict.fromkeys(type(tensor) for tensor in (shard, *full)):
                 if kind.__torch_dispatch__ is not Tensor.__torch_dispatch__:
                     return f"its tensors are of the class {kind.__name__}"
+            if len({tensor.numel() for tensor in full}) > 1:
+                return "its shards differ in size"
             if self.op and not _can_reduce(shard.dtype, self.op):
                 return f"gradsum has no {self.op} of {dtype_name(shard.dtype)}"
         return ""
@@ -129,9 +130,9 @@ def read_call(
             timeout = option
         else:
             op, timeout = getattr(option, "reduceOp", option), getattr(option, "timeout", None)
-    if method in GATHERS:
-        return call._replace(timeout=timeout)
-    return Call(call.pairs, *read_reduction(op), timeout)
+    is_async = all(getattr(option, "asyncOp", True) for option in options)
+    reduction, factor = ("", 1.0) if method in GATHERS else read_reduction(op)
+    return Call(call.pairs, reduction, factor, timeout, is_async)
 
 
 def _list_pairs(shards: Any, fulls: Any, rank: int, size: int) -> Iterator[Pair]:
@@ -151,4 +152,4 @@ def _list_pairs(shards: Any, fulls: Any, rank: int, size: int) -> Iterator[Pair]
             fits = len(full) == size and full[rank].numel() == shard.numel()
         if not fits:
             raise ValueError
-        yield Pair(shard, full)
+        yield Pair(unwrap_result(shard), list(map(unwrap_result, full)))
