@@ -43,7 +43,7 @@ help:
 	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
 	@echo "make test-long  the tests that take minutes; ARGS= selects tests"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
-	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
+	@echo "make test-torch the front ends with the oldest and the newest torch, and DeepSpeed: 12 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
 	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
 	@echo "make coverage   branch coverage of the tests and their subprocesses, into build/coverage; ARGS= selects tests"
@@ -97,9 +97,9 @@ test-long: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m "long and not download" $(ARGS)
 
 test-finetune: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py
+	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py tests/frameworks/test_sharded_smollm.py
 
-test-torch: .venv-torch-oldest .venv-torch-newest .venv-torch-libraries
+test-torch: .venv-torch-oldest .venv-torch-newest .venv-torch-libraries .venv-torch-deepspeed
 
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
@@ -218,3 +218,11 @@ OLD_TESTS = PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(BIN)/python -m pytest -q -p pytes
 	  tests/worker/checkpoint/test_load_pretrained.py tests/worker/model_parallel/test_moe_huggingface.py tests/frameworks/test_moe_adapters.py
 	$(OLD_PIP) $@/trainer transformers==5.6.0
 	PYTHONPATH=$(CURDIR)/$@/trainer $(OLD_TESTS) -k "not Rebalance" tests/frameworks/test_elastic_trainer.py
+
+# The newest DeepSpeed, in front of the usual environment. With its dependencies it would bring another torch.
+.PHONY: .venv-torch-deepspeed
+.venv-torch-deepspeed: $(VENV)/.installed-frameworks
+	rm -rf $@
+	DS_BUILD_OPS=0 $(OLD_PIP) $@ --no-deps deepspeed
+	$(OLD_PIP) $@ einops hjson ninja py-cpuinfo pydantic
+	PYTHONPATH=$(CURDIR)/$@ $(BIN)/python -m pytest -q -m long tests/frameworks/test_zero.py
