@@ -102,9 +102,9 @@ class ShardedSteps(Workload):
                 module.set_custom_reduce_scatter(_DirectScatter())
 
     def _apply_zero(self) -> None:
-        """Release weights after each use and prefetch one block, as with a large model."""
+        """Gather weights in both passes, as for a large model. Prefetching would keep this one."""
         block = 3 * WIDTH * HIDDEN
-        zero = {"stage": 3, "reduce_bucket_size": block, "stage3_prefetch_bucket_size": block}
+        zero = {"stage": 3, "reduce_bucket_size": block, "stage3_prefetch_bucket_size": 0}
         config = {
             "train_micro_batch_size_per_gpu": TOKENS,
             "bf16": {"enabled": True},

@@ -1,5 +1,6 @@
 """An owner against its mirrors: gathers are exact for any input, and the cache keeps what pays."""
 
+import os
 from collections import deque
 
 import numpy as np
@@ -237,6 +238,14 @@ def test_layers_that_begin_as_copies_get_separate_entries():
         train(rng, layers)
         sizes = network.gather(*layers, *layers[::-1])
     assert sizes[12:] == [0] * 12 and network.owner.nbytes == 12 * SIZE
+
+
+def test_a_forked_child_holds_no_copy_of_an_entry():
+    data = Mirrors().advance_entry(0, 1, 1, 1 << 20).data
+    data[:] = 7
+    if not (child := os.fork()):
+        os._exit(int(data[-1]))
+    assert os.waitpid(child, 0)[1] == 0 and data.min() == 7
 
 
 def test_ranks_agree_on_the_smallest_budget():

@@ -36,9 +36,11 @@ def announce_plaintext(client: Client) -> None:
 
 
 def warn_of_kept_call(client: Client, reason: str) -> None:
-    """Warn once, in a job with keys, of a call that ``collectives`` was meant to encrypt."""
+    """Say why ``collectives`` does not apply to a call. With keys, the first reason warns."""
     if client.session.settings.keys:
         client.warn_once("%s; its data is not encrypted (see docs/sharded.md)", reason)
+    else:
+        log.info("%s", reason)
 
 
 def warn_of_gradients(client: Client, name: str, arguments: Any) -> None:

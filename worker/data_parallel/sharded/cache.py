@@ -15,8 +15,10 @@ Time is counted in gathers.
 from __future__ import annotations
 
 import itertools
+import mmap
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +33,9 @@ RECURRING: Final = 4  # uses after which a piece may displace others
 LIFETIME: Final = 256  # gathers for which an unused entry is kept at least
 MAX_UNCACHED: Final = 16_384  # samples without an entry
 MAX_ALIKE: Final = 1024  # samples of one kind, beyond which those without an entry are dropped
+
+_MIN_MAPPED_BYTES: Final = 128 << 10
+_MADV_WIPEONFORK: Final = 18
 
 _SAMPLES: Final = 64
 _POSITIONS: Final = np.arange(1, _SAMPLES + 1) * 0.6180339887 % 1  # follow no row or column
@@ -87,6 +92,16 @@ class _Piece:
     interval: int = 0  # the longest time between two uses
     repeats: int = 0  # the owner's count at the last use
     former: tuple[bytes, ...] = ()  # the samples before its last changes
+
+
+def _allocate(nbytes: int) -> Bytes:
+    """Return memory that a forked data loader does not inherit, and so does not keep a copy of."""
+    if nbytes < _MIN_MAPPED_BYTES:
+        return np.empty(nbytes, np.uint8)
+    memory = mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE)
+    with suppress(OSError):  # some sandboxes lack it
+        memory.madvise(_MADV_WIPEONFORK)
+    return np.frombuffer(memory, np.uint8)
 
 
 def _match_sample(pieces: list[_Piece], sample: bytes) -> _Piece | None:
@@ -163,7 +178,7 @@ class Owner:
         if (entry := self._entries.pop(piece, None)) is not None:
             entry = Entry(entry.number, entry.version + 1, entry.data)
         elif may_grow and self._make_room(piece):
-            entry = Entry(next(self._numbers), 1, np.empty(kind.nbytes, np.uint8))
+            entry = Entry(next(self._numbers), 1, _allocate(kind.nbytes))
             self._room -= kind.cost
             self.nbytes += kind.nbytes
         else:
@@ -254,7 +269,7 @@ class Mirrors:
     def advance_entry(self, owner: int, number: int, version: int, nbytes: int) -> Entry:
         """Return an entry for its update to ``version``. Raise ProtocolError if it is stale."""
         key = owner, number
-        held = self._entries.get(key) or Entry(number, 0, np.empty(nbytes, np.uint8))
+        held = self._entries.get(key) or Entry(number, 0, _allocate(nbytes))
         if (held.version + 1, held.data.size) != (version, nbytes):
             raise ProtocolError(
                 f"it sent version {version} of cache entry {number} for {nbytes} bytes, but this "
