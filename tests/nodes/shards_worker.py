@@ -143,6 +143,8 @@ def crash():
             os.kill(os.getpid(), signal.SIGKILL)
         with pytest.raises(RuntimeError) as error:
             gather(draw(0, 2))
+        with pytest.raises(RuntimeError, match="all_gather of"):  # in case it was not waited for
+            dist.barrier()
         Path("error").write_text(str(error.value))
         raise SystemExit(1)
     return sent

@@ -249,7 +249,7 @@ def test_a_forked_child_holds_no_copy_of_an_entry():
 
 
 def test_ranks_agree_on_the_smallest_budget():
-    large = Terms("all", b"a", "a", 8000, None, 1 << 30, condensing.EVERYTHING)
+    large = Terms(b"a", "a", 8000, None, 1 << 30, condensing.EVERYTHING)
     small = large._replace(place=b"b", host="b", memory=4000)
     assert find_budget([large, large, small, small]) == 500
     assert find_budget([large, large._replace(place=b"second launcher")]) == 1000

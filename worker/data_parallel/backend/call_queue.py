@@ -18,9 +18,14 @@ _THREAD: Final = "gradsum-shards"
 
 
 class CallQueue:
-    """A queue of calls, the thread that runs them, and one that takes over if a callback blocks."""
+    """A queue of calls, the thread that runs them, and one that takes over if a callback blocks.
+
+    Attributes:
+        failure: The error of the first call that has failed.
+    """
 
     def __init__(self) -> None:
+        self.failure: BaseException | None = None
         self._calls: deque[tuple[Callable[[], None], CarriedWork]] = deque()
         self._unfinished: set[CarriedWork] = set()
         self._changed = threading.Condition()
@@ -39,7 +44,7 @@ class CallQueue:
             self._unfinished.add(work)
             self._calls.append((run, work))
             self._changed.notify()
-        if threading.current_thread().name == _THREAD:
+        if threading.current_thread().name == _THREAD or self._closed.is_set():
             self._drain()
 
     def wait_for_calls(self) -> None:
@@ -82,6 +87,7 @@ class CallQueue:
                     run()
                 except BaseException as error:  # also the SystemExit of a job that was stopped
                     failure = error
+                    self.failure = self.failure or error
             del run  # the caller may expect its inputs to be freed
             work.complete(failure)
             self._unfinished.discard(work)

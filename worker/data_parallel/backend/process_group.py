@@ -74,7 +74,7 @@ from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_e
 from gradsum.worker.data_parallel.backend.sharded_calls import (
     ShardedCalls,
     create_sharded_calls,
-    request_sharded_calls,
+    require_same_collectives,
 )
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import Timeouts, read_timeout
@@ -449,7 +449,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._models.collect()
         self._pending.wait()
         if self.shards is not None:
-            self.shards.wait_for_calls()
+            self.shards.require_results()
         return self._forward(name, *args, **kwargs)
 
     def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
@@ -567,13 +567,12 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     comparison = client.features.find(Comparison) if sums is not None else None
     if comparison is not None and world is None:
         comparison.enroll(store)
-    carries_shards = client.session.settings.carries_shards and size > 1
-    if carries_shards:
-        request_sharded_calls(store, client.session.rank)
+    if 1 < size == client.session.size:
+        require_same_collectives(client.session, store)
     group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
-    if carries_shards:
+    if client.session.settings.carries_shards and size > 1:
         group.shards = create_sharded_calls(
-            client, store, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded
+            client, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded
         )
     group.is_replacement, group.features = replaced is not None, client.features
     group.job_start = start

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from gradsum.errors import UsageError
+from gradsum.errors import ConfigError, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.system.kept_backend import record_kept_calls
 from gradsum.worker.calls.client import Client
@@ -34,56 +34,61 @@ from gradsum.worker.data_parallel.sharded.calls import (
     Pair,
     read_call,
 )
-from gradsum.worker.data_parallel.sharded.job import ShardedJob, describe_disagreement
+from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.levels import TwoLevels
 from gradsum.worker.features.components import Resource
+from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing
 
 _METHODS: Final = {"gather": GATHERS, "all": GATHERS | SCATTERS}
 
 
-def request_sharded_calls(store: Store, rank: int) -> None:
-    """Note that this rank has set ``collectives``, before a new group connects."""
-    store.set(f"collectives/{rank}", "1")
+def require_same_collectives(session: Session, store: Store) -> None:
+    """Fail the job unless the setting ``collectives`` is that of the first rank to get here.
+
+    Call it before a group connects, so that the other ranks are still waiting and see the error.
+    """
+    own = session.settings.collectives
+    try:
+        first = store.compare_set("collectives", "", f"{session.rank} {own}")
+    except (RuntimeError, TypeError):  # a script's own store may lack this method
+        return
+    rank, _, value = first.decode().partition(" ")
+    if value and value != own:
+        error = ConfigError(
+            f"rank {rank} has --collectives {value}, but rank {session.rank} has "
+            f"--collectives {own}",
+            peer=f"rank {rank}",
+            hint="pass the same --collectives or GRADSUM_COLLECTIVES on all machines",
+        )
+        session.fail(error.renew())
+        raise error
 
 
 def create_sharded_calls(
     client: Client,
-    store: Store,
     ranks: tuple[int, ...],
     rank: int,
     *,
     has_nccl: bool,
     excluded_devices: Collection[str],
 ) -> ShardedCalls | None:
-    """Return the calls of a group that has just connected, or None if it is on one machine."""
+    """Return the calls of a new group, or None if it is on one machine.
+
+    The first group that has all workers connects them, so all of them must call this.
+    """
     session, job = client.session, None
     world_size = dist.get_world_size() if dist.is_initialized() else len(ranks)
     if world_size == session.size:
         job = client.features.find(ShardedJob)
         if job is None and len(ranks) == session.size:
-            job = _open_job(client, store)
+            job = client.features.keep(ShardedJob(client, identify_place()))
     if job is not None and len({job.places[each] for each in ranks}) == 1:
         return None
     return ShardedCalls(
         client, job, ranks, rank, has_nccl=has_nccl, excluded_devices=excluded_devices
     )
-
-
-def _open_job(client: Client, store: Store) -> ShardedJob:
-    """Connect all ranks, in the first group that has them all. Collective.
-
-    A rank with the default setting takes no part in this, so it is found by its missing request.
-    """
-    session = client.session
-    if not store.check([f"collectives/{rank}" for rank in session.ranks]):
-        other = next(rank for rank in session.ranks if not store.check([f"collectives/{rank}"]))
-        own = session.settings.collectives
-        error = describe_disagreement(session.rank, own, other, "allreduce")
-        session.fail(error.renew())
-        raise error
-    return client.features.keep(ShardedJob(client, identify_place()))
 
 
 class ShardedCalls(Resource):
@@ -248,6 +253,13 @@ class ShardedCalls(Resource):
         """Block until the asynchronous calls so far have ended."""
         if self._queue is not None:
             self._queue.wait_for_calls()
+
+    @raises_runtime_errors
+    def require_results(self) -> None:
+        """Wait for those calls, and raise if one has failed, since its output is then stale."""
+        self.wait_for_calls()
+        if self._queue is not None and self._queue.failure is not None:
+            raise self._queue.failure
 
     def prepare_to_leave(self, timeout: float) -> None:
         self.wait_for_calls()  # as long as Gloo would, since a late rank needs them

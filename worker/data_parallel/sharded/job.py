@@ -6,7 +6,6 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from gradsum.errors import ConfigError
 from gradsum.proto import condensing
 from gradsum.proto.shm.segment import machine
 from gradsum.ranges import format_bytes
@@ -30,22 +29,12 @@ class Terms(NamedTuple):
         host: Equal for the ranks that share ``memory``, even if their launchers differ.
     """
 
-    collectives: str
     place: bytes
     host: str
     memory: int
     cache_bytes: int | None
     staging_bytes: int
     level: int
-
-
-def describe_disagreement(rank: int, value: str, other: int, other_value: str) -> ConfigError:
-    """Return the error for two ranks with different values of the setting ``collectives``."""
-    return ConfigError(
-        f"rank {other} has --collectives {other_value}, but rank {rank} has --collectives {value}",
-        peer=f"rank {other}",
-        hint="pass the same --collectives, or set the same GRADSUM_COLLECTIVES, on all machines",
-    )
 
 
 def find_budget(terms: Sequence[Terms]) -> int:
@@ -66,12 +55,8 @@ def _gather_terms(client: Client, place: bytes) -> Mapping[int, Terms]:
     session, settings = client.session, client.session.settings
     sizes = memory().total, settings.gather_cache_bytes, settings.staging_bytes
     level = condensing.find_level(settings.condense)
-    own = Terms(settings.collectives, place, machine() or place.hex(), *sizes, level)
-    terms = {rank: Terms(*each) for rank, each in session.gather("collectives", own).items()}
-    for rank, other in sorted(terms.items()):
-        if other.collectives != own.collectives:
-            raise describe_disagreement(session.rank, own.collectives, rank, other.collectives)
-    return terms
+    own = Terms(place, machine() or place.hex(), *sizes, level)
+    return {rank: Terms(*each) for rank, each in session.gather("collectives", own).items()}
 
 
 class ShardedJob:
