@@ -34,7 +34,8 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     lease connect_timeout start_timeout stall_warning stall_timeout request_timeout shutdown_timeout
     log_level log_format flight condense extend_lease auto_relay staging_bytes site""".split()
 """These act below all front ends."""
-OF_ONE_CALL = "behavior compare differentiable drop_in override_backend table_servers".split()
+OF_ONE_CALL = """behavior collectives compare differentiable drop_in gather_cache_bytes
+    override_backend table_servers""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
 OF_SERVICE = {
     "deterministic": True,
