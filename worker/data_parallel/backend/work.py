@@ -320,10 +320,14 @@ def adapt_work(work: dist.Work) -> Any:
 
     Before torch 2.7, C++ callers accept only a native Work, which reports errors through its future
     but not through ``wait``. So that no error is lost, the functions of torch.distributed get the
-    Python Work, and functional collectives block until they complete.
+    Python Work, and functional collectives block until they complete. A lost error of a CarriedWork
+    would leave stale weights, so scripts get that Work too, and all other callers in torch block.
     """
     if _KEPT_BY_TORCH or (caller := calling_module()) == C10D:
         return work
-    if caller == OPERATORS:
+    is_carried = isinstance(work, CarriedWork)
+    if is_carried and caller and not caller.startswith("torch."):
+        return work
+    if is_carried or caller == OPERATORS:
         work.wait()
     return create_native_work(work.get_future())
