@@ -47,8 +47,8 @@ _GRADIENT_SHARE: Final = 0.01
 
 _NO_GRADIENTS: Final = (
     "nothing to compare: no gradients have passed through torch.distributed's all-reduce, as those "
-    "of DDP and HSDP do. Plain FSDP2 always uses its own backend; attach() and "
-    "DistributedOptimizer always use the service."
+    "of DDP and HSDP do. Plain FSDP2 uses its own backend, or that of --collectives, to which "
+    "--compare does not apply; attach() and DistributedOptimizer always use the service."
 )
 _NO_STEPS: Final = "nothing to compare: no step of an uncompiled torch.optim optimizer was seen."
 
