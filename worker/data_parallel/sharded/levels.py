@@ -28,12 +28,12 @@ from gradsum.worker.data_parallel.sharded.calls import Call, Pair
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.tensors import accelerators
+from gradsum.worker.tensors.host_buffers import ALIGNMENT, align_size
 from gradsum.worker.tensors.wire_bytes import borrow_memory, reals
 
 SCRATCH_SHARE: Final = 8
 """A window takes at most this part of ``staging_bytes``, on the device and in pinned memory."""
 
-_ALIGNMENT: Final = 64  # bytes of a row; NCCL is much slower with unaligned ones
 _LONGEST_PAUSE: Final = 0.001  # seconds between two queries of the device
 
 
@@ -76,7 +76,7 @@ class TwoLevels:
         self._column = [ranks.index(rank) for rank in self._channel.column]
         by_position = [rank for column in zip(*machines.rows, strict=True) for rank in column]
         self._order = [by_position.index(rank) for rank in ranks]
-        most = max(job.staging_bytes // SCRATCH_SHARE // self._size, _ALIGNMENT)
+        most = max(job.staging_bytes // SCRATCH_SHARE // self._size, ALIGNMENT)
         self._window_bytes = 1 << most.bit_length() - 1  # of each shard
 
     def run_call(self, call: Call, timeout: float) -> None:
@@ -114,7 +114,7 @@ class TwoLevels:
         is_cpu = call.device.type == "cpu"
         if is_cpu and len(self._here) == 1:
             return None
-        row = _align(min(max(pair.shard.nbytes for pair in call.pairs), self._window_bytes))
+        row = align_size(min(max(pair.shard.nbytes for pair in call.pairs), self._window_bytes))
         memory = torch.empty(self._size * row, dtype=torch.uint8, device=call.device)
         if is_cpu:
             return _Scratch(memory, None)
@@ -264,13 +264,9 @@ def _start_reduction(backend: Any, whole: Tensor, own: Tensor) -> Any:
     return get_reduce_scatter(backend)(own, whole)
 
 
-def _align(nbytes: int) -> int:
-    return -(-nbytes // _ALIGNMENT) * _ALIGNMENT
-
-
 def _view_rows(memory: Tensor, rows: int, count: int, dtype: torch.dtype) -> Tensor:
-    """Return aligned rows of at least ``count`` elements, from the start of flat bytes."""
-    return memory[: rows * _align(count * dtype.itemsize)].view(dtype).view(rows, -1)
+    """View flat bytes as rows of at least ``count`` elements. NCCL is slow with unaligned ones."""
+    return memory[: rows * align_size(count * dtype.itemsize)].view(dtype).view(rows, -1)
 
 
 def _make_dense(tensor: Tensor) -> Tensor:
