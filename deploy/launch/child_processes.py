@@ -40,6 +40,7 @@ _SHELLS = frozenset(
 _CODES = {"ConfigError": 2, "Unreachable": 3, "PeerLost": 4, "Evicted": 4}  # as gradsum's commands
 _LOST = re.compile(r"\bPeerLost: ")  # also inside the text of a RuntimeError raised by torch
 _UNREACHABLE = re.compile(r"\bUnreachable: ")
+_NODE_ERROR = re.compile(r"Connection (closed|reset) by peer|ncclRemoteError|Broken pipe")
 _STOPPED = re.compile(r"GradsumError: job .* was stopped by the command gradsum stop")
 _READY = re.compile(rb"coordinator ready on (\S+) ")
 _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ERROR \S+: (.*)")
@@ -126,6 +127,16 @@ class Child:
     def has_lost_job(self) -> bool:
         """Whether the worker failed because it lost the coordinator, or peers that it needs."""
         return not self.daemon and (self.victim or any(map(_UNREACHABLE.search, self.tail)))
+
+    @property
+    def has_missed_start(self) -> bool:
+        """Whether the worker failed because the job did not start within ``start_timeout``."""
+        return not self.daemon and "the job did not start" in self.cause
+
+    @property
+    def has_failed_in_node(self) -> bool:
+        """Whether the worker failed in a collective of its node, as when another one has exited."""
+        return any(map(_NODE_ERROR.search, self.tail))
 
     @property
     def stopped(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import time
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ from gradsum.settings.node_files import (
 )
 from gradsum.system.private_directory import has_room, restore
 from gradsum.system.progress_file import count_all_steps, write_earlier_steps
+from gradsum.system.run_notes import RunNotes
 
 EVICTION_GRACE: Final = 3.0
 """Seconds for the workers of an evicted node to exit on their own, with their own errors."""
@@ -48,13 +50,21 @@ class NodeDirectory:
         self._was_elastic = False
         self._evicted_at: float | None = None
 
+    @cached_property
+    def run_notes(self) -> RunNotes:
+        """The notes that outlast each start of the workers."""
+        paths = [str(self._parent / "run-notes")]
+        with suppress(OSError):
+            paths.append(memfd.create_path())
+        return RunNotes.create(paths)
+
     def open_notes(self) -> dict[str, str]:
-        """Return the variable by which the workers' markers arrive without the directory."""
+        """Return the variables by which the workers' notes arrive without the directory."""
         try:
             self._notes = self._notes or Path(memfd.create_path())
         except OSError:
-            return {}
-        return {NOTES_VARIABLE: str(self._notes)}
+            return self.run_notes.variables
+        return self.run_notes.variables | {NOTES_VARIABLE: str(self._notes)}
 
     def renew(self) -> str:
         """Create and return the directory for the next start of all workers."""

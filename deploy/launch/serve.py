@@ -16,6 +16,7 @@ from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
 from gradsum.proto.transport import interfaces
 from gradsum.repeated_warning import Reminder
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
 
 RETRY_INTERVAL: Final = 0.2
@@ -76,6 +77,7 @@ def plan_failover(
     if listing.own:
         keys_of(settings, "coordinator")
     plan = replace(plan, coordinator=str(listing.machines[0]))
+    launch = replace(launch, env={**launch.env, FAILOVER_VARIABLE: "1"})
     # Machines that were started separately must be able to begin the job together.
     return *_plan_members(replace(launch, run=""), settings, plan, listing.bind, note), listing
 

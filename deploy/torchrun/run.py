@@ -211,6 +211,7 @@ class _LocalMachine:
             addresses.choose_gloo_interface(bind, os.environ),
             GRADSUM_COORDINATOR=address,
             GRADSUM_NODE=self._node.renew(),
+            **self._node.run_notes.variables,
         )
         if relays and not site:
             os.environ.update(planning.make_relay_variables(settings.local))

@@ -29,5 +29,5 @@ def leave_marker(folder: Path, name: str) -> None:
         (folder / name).touch()
 
 
-FAILOVER_VARIABLE: Final = "_GRADSUM_FAILOVER_NOTES"
-"""With --failover, names a directory in which workers leave notes for their successors."""
+FAILOVER_VARIABLE: Final = "_GRADSUM_FAILOVER"
+"""Set for the workers and daemons of a launcher with --failover."""

@@ -24,6 +24,7 @@ from gradsum.worker.data_parallel.elastic.rescue import (
     is_job_lost,
     rescue_state,
 )
+from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Drain
@@ -37,6 +38,7 @@ class Autosave(Resource):
     def __init__(self, client: Client) -> None:
         self.is_accumulating = False  # a checkpoint would lack the gradients so far
         self.is_saving = False
+        self.tracker: RunTracker | None = None  # set by the front end before the first ``sync``
         self._client, self._session = client, client.session
         self._drain: Drain | None = getattr(client.session, "drain", None)
         self._checkpoints: Checkpoints | None = None
@@ -150,15 +152,20 @@ class Autosave(Resource):
         roster, before = self._session.roster, self._fence
         has_lost = bool(set(self._ranks) - (set(roster.ranks) - set(roster.joined)))
         self._fence, self._ranks = roster.fence, roster.ranks
-        if self._checkpoints is None:
+        if self._checkpoints is None and self.tracker is None:
             return
-        if self._drain is not None:
+        if self._drain is not None and self._checkpoints is not None:
             self._drain.saves = True
         position, is_new_fence = (int(position[0]), int(position[1])), before != roster.fence
         if is_new_fence:
             self.record_boundary()  # the handover may have replaced the state
+        has_new_ranks = before is None or (is_new_fence and bool(roster.joined))
+        if has_new_ranks and self.tracker is not None:
+            has_lost |= self.tracker.settle_disks(position, roster.fence)
+        if self._checkpoints is None:
+            return
         is_starting = False
-        if before is None or (is_new_fence and roster.joined):
+        if has_new_ranks:
             is_starting = self._agree(position, is_new=before is None)
         if is_new_fence and not is_starting:
             self._look_for_last_save(self._checkpoints, has_lost)

@@ -26,11 +26,9 @@ from gradsum.errors import MismatchError, PeerLost, Refused, StallTimeout, Unrea
 from gradsum.worker.calls.agreement import format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
+from gradsum.worker.data_parallel.elastic.lineage import Position as Position
 
 _LOG = logging.getLogger("gradsum.worker")
-
-Position = tuple[int, int]
-"""The step and the epoch of a State."""
 
 FAILURES: Final = (PeerLost, Refused, StallTimeout, Unreachable)
 """The errors that end a job without casting doubt on its state."""

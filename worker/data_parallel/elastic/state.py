@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, runtime_checkable
@@ -21,6 +22,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from gradsum.errors import UsageError
+from gradsum.settings.node_files import FAILOVER_VARIABLE
+from gradsum.system.run_notes import RunNotes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import describe_loader
 from gradsum.worker.data_parallel.elastic.autosave import Autosave
@@ -148,6 +151,8 @@ class State:
         self._resumed = self._has_inner_loop = False
         self._joining = Joining(client, self._parts(), overwrites)
         self._loaded_weights = b""  # their hash, in a job of nodes
+        # With --failover, the launchers compare the progress of two jobs after a partition.
+        self._notes = RunNotes.find(os.environ if FAILOVER_VARIABLE in os.environ else {})
 
     def state_dict(self, *, exclude: Sequence[object] = ()) -> dict[str, Any]:
         """Return everything that this rank needs to resume, including its random number generators.
@@ -389,6 +394,7 @@ class State:
                 self._divide(ranks)
                 self._restart_drift_checks(roster.fence)
             self._fence = roster.fence
+            self._notes.write_progress((self._number, self.step, self.epoch))
             self._autosave.end_sync((self.step, self.epoch))
             self._syncs += 1
             self._joining.watch_weights(self._parts, self._syncs)

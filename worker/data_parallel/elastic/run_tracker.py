@@ -1,0 +1,287 @@
+"""Keeps a loop or a Trainer in its run, by the rules of ``lineage``.
+
+1. ``begin_stage``, before anything is loaded: the starting ranks compare their launchers' notes.
+2. The front end loads a checkpoint that ``may_resume`` admits, and sets ``loaded``.
+3. ``settle_disks``, whenever new ranks have received the job's state: they learn its history, and
+   set aside what they have brought from elsewhere. Nothing is saved before that.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import socket
+import sys
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from gradsum.errors import UsageError
+from gradsum.settings.runs import make_id
+from gradsum.strict import fail_if_strict
+from gradsum.system.durability import sync_directory
+from gradsum.system.run_notes import Identity, RunNotes
+from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic import lineage
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Position, Record, Stamp
+from gradsum.worker.data_parallel.elastic.rescue import FAILURES
+from gradsum.worker.features.nodes import Node
+
+_LOG = logging.getLogger("gradsum.worker")
+
+KEPT: Final = "_kept-"  # and a number; push_to_hub skips names with an underscore
+
+
+class Disk(Protocol):
+    """A front end's directory of checkpoints on this machine."""
+
+    directory: Path
+
+    def list_checkpoints(self) -> list[Checkpoint]:
+        """Return all that a save could replace or delete, whether it is whole or not."""
+
+    def move_checkpoints(self, checkpoints: Sequence[Checkpoint], folder: Path) -> str:
+        """Move checkpoints into an empty folder, and return how to resume the newest there."""
+
+
+class RunTracker:
+    """One stage of a run on this rank: one ``autosave``, or one call of ``train()``.
+
+    Attributes:
+        loaded: The checkpoint that this rank has loaded before its first ``sync``.
+        source: The one that the job has started from, if this rank was there.
+        is_restart: Whether the launchers have started this stage before.
+    """
+
+    def __init__(self, client: Client, disk: Disk) -> None:
+        self._session, self._disk = client.session, disk
+        self._node = client.features.find(Node)
+        self.stage = client.turn("stage of a run")
+        self.loaded: Checkpoint | None = None
+        self.source: Checkpoint | None = None
+        self.is_restart = False
+        self._notes = RunNotes.find(os.environ)
+        self._key = make_id(sys.argv[:1], self.stage, disk.directory.absolute())
+        settings = self._session.settings
+        self._start = make_id(settings.node, settings.restart_count)
+        self._noted = self._notes.read_identity()
+        self._identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
+        self._record = self._read_record()
+        self._is_settled = False
+
+    @property
+    def stamp(self) -> Stamp | None:
+        """The stamp for a checkpoint that is saved now, or None before the first ``sync``."""
+        return self._record.stamp if self._record and self._is_settled else None
+
+    @property
+    def run(self) -> str:
+        """The run's ID. A rank that joins may not know it before its first ``sync``."""
+        return self._identity.run
+
+    def may_resume(self, checkpoint: Checkpoint) -> bool:
+        """Return whether this start of the job may load a checkpoint of this disk."""
+        return lineage.may_resume(checkpoint, self._identity, self._record)
+
+    def begin_stage(self) -> None:
+        """Agree on the run. Collective for the ranks that start the job; others return at once."""
+        if self._session.outside:
+            return
+        own = tuple(self._identity), self._noted is not None, _encode_record(self._record)
+        seen = self._gather("run", own if self._is_first_of_node() else None) or {0: own}
+        root = max(seen, key=lambda rank: (seen[rank][2] is not None, seen[rank][1], -rank))
+        (run, _, _), is_noted, _ = seen[root]
+        origins = {key for (other, _, keys), *_ in seen.values() if other == run for key in keys}
+        is_founder = self._identity.is_founder and (run == self.run or not is_noted)
+        self._identity = Identity(run, is_founder, tuple(sorted(origins)))
+        records = filter(None, (_decode_record(each[2]) for each in seen.values()))
+        self._record = lineage.choose_record(run, list(records))
+        self.is_restart = self._record is not None
+
+    def settle_disks(self, position: Position, fence: int) -> bool:
+        """Give new ranks the job's history, and protect what their disks hold. Collective.
+
+        Returns:
+            Whether any machine has moved checkpoints.
+
+        Raises:
+            StrictError: If the job has begun anew without a machine that now brings its work.
+        """
+        tag, is_new = f"run at fence {fence}", not self._is_settled
+        has_disk = is_new and self._has_own_disk()
+        found = self._disk.list_checkpoints() if has_disk else []
+        offer = self._describe_offer(position, found)
+        try:
+            offers = self._gather(tag, offer if self._is_first_of_node() else None)
+            self._adopt_offers(list(offers.values()) or [offer], position)
+            foreign = self._list_foreign(found)
+            self._check_late_machine(foreign, position)
+            movers = self._gather(tag, bool(foreign) or None)
+            for rank in movers:  # in turn, since they may share a disk
+                text = self._set_aside(position) if rank == self._session.rank else None
+                self._repeat_on_leader(self._gather(tag, text))
+        except FAILURES:  # a rescue follows, which must not replace them either
+            if not self._is_settled:
+                self._adopt_offers([offer], position)
+            if has_disk:
+                self._set_aside(position)
+            raise
+        finally:
+            self._write_record()
+        self._warn_of_unrelated([each for each in found if each not in foreign])
+        return bool(movers)
+
+    def _gather(self, tag: str, value: Any) -> dict[int, Any]:
+        values = self._session.gather(tag, value)
+        return {rank: values[rank] for rank in sorted(values) if values[rank] is not None}
+
+    def _is_first_of_node(self) -> bool:
+        return self._node is None or not self._node.local_rank
+
+    def _has_own_disk(self) -> bool:
+        """Return whether this rank looks after a disk. Without nodes, all ranks share one."""
+        if self._node is not None:
+            return not self._node.local_rank
+        session = self._session
+        return session.rank == min(session.ranks) and session.rank not in session.roster.joined
+
+    def _describe_offer(self, position: Position, found: list[Checkpoint]) -> dict[str, Any]:
+        if self._is_settled:
+            return {"record": _encode_record(self._record)}
+        offer: dict[str, Any] = {"name": uuid.uuid4().hex[:12], "run": self.run, "known": []}
+        if self.loaded is not None and self.loaded.position == position:
+            stamp = self.loaded.stamp
+            offer["source"] = self.loaded._asdict() | {"stamp": stamp and stamp.encode()}
+        if self._record is None and self._identity.is_founder:
+            offer["known"] = [each.key for each in found[: lineage.MAX_KNOWN]]
+        return offer
+
+    def _adopt_offers(self, offers: list[dict[str, Any]], position: Position) -> None:
+        """Take the record of the running job, or begin a segment if all ranks are new."""
+        running = (_decode_record(offer.get("record")) for offer in offers)
+        self._record = next(filter(None, running), None) or self._begin_segment(offers, position)
+        if self._record.stamp.run != self.run:
+            self._identity = Identity(self._record.stamp.run, False)
+        self._is_settled = True
+
+    def _begin_segment(self, offers: list[dict[str, Any]], position: Position) -> Record:
+        if fields := next((offer["source"] for offer in offers if "source" in offer), None):
+            saved = lineage.decode_stamp(fields["stamp"])
+            self.source = Checkpoint(**fields)._replace(position=position, stamp=saved)
+        history = lineage.extend_history(self.source, offers[0]["name"], position)
+        stamp = Stamp(offers[0]["run"], self.stage, history)
+        if self._record is not None:
+            return self._record._replace(stamp=stamp)
+        known = tuple(dict.fromkeys(key for offer in offers for key in offer["known"]))
+        missing: tuple[int, ...] = ()
+        if position == lineage.START and not self.stage:
+            missing = tuple(range(self._session.settings.world_size or 0))
+        origin = "" if self.source is None else self.source.key
+        return Record(stamp, origin, known[: lineage.MAX_KNOWN], self._list_absent(missing))
+
+    def _list_absent(self, ranks: tuple[int, ...]) -> tuple[int, ...]:
+        return tuple(sorted(set(ranks).difference(self._session.ranks)))
+
+    def _list_foreign(self, found: list[Checkpoint]) -> list[Checkpoint]:
+        record = self._record
+        return [each for each in found if record and lineage.must_set_aside(each, record)]
+
+    def _check_late_machine(self, foreign: list[Checkpoint], position: Position) -> None:
+        if not foreign or self._record is None or self._session.rank not in self._record.missing:
+            return
+        newest = max(foreign, key=lambda each: each.position)
+        if newest.position > position:
+            fail_if_strict(
+                f"the job has begun at step 0 without {socket.gethostname()}, which did not come "
+                f"within start_timeout. It is at step {position[0]}, but that machine has step "
+                f"{newest.position[0]} in {newest.path}. To resume from there, run the commands "
+                "of all machines again"
+            )
+
+    def _set_aside(self, position: Position) -> str | None:
+        """Move this disk's foreign checkpoints, and return the warning that it has logged."""
+        foreign = self._list_foreign(self._disk.list_checkpoints())
+        if not foreign:
+            return None
+        newest, host = max(foreign, key=lambda each: each.position), socket.gethostname()
+        kind = "of another run"
+        if newest.stamp is not None and newest.stamp.run == self.run:
+            kind = "of this run that the job does not continue"
+        found = f"{host} has checkpoints {kind}, up to step {newest.position[0]}"
+        try:
+            folder = create_kept_folder(self._disk.directory)
+            remedy = self._disk.move_checkpoints(foreign, folder)
+            sync_directory(folder)
+            sync_directory(folder.parent)
+        except OSError as error:
+            text = f"{found}, which cannot be moved out of reach of the job's saves: {error}"
+            if os.access(self._disk.directory, os.W_OK):
+                hint = f"move them out of {self._disk.directory}, and start this machine again"
+                raise UsageError(text, hint=hint) from None
+        else:
+            text = (
+                f"{found}; the job is at step {position[0]}. They are kept in "
+                f"{folder.absolute()}, where no save replaces them. To resume them, {remedy}"
+            )
+        _LOG.warning("%s", text)
+        return text
+
+    def _repeat_on_leader(self, texts: dict[int, str]) -> None:
+        session = self._session
+        for rank, text in texts.items():
+            if rank != session.rank and session.rank == min(session.ranks):
+                _LOG.warning("%s", text)
+
+    def _warn_of_unrelated(self, found: list[Checkpoint]) -> None:
+        source = self.source
+        if source is None or self.is_restart:
+            return
+        if others := [each for each in found if not lineage.is_related(each, source)]:
+            other = max(others, key=lambda each: each.position)
+            _LOG.warning(
+                "the disks hold unrelated runs: the job resumes step %d from %s, but %s has step "
+                "%d of another run in %s, which later saves may delete. To resume or keep that "
+                "one, stop the job, and give each run its own directory",
+                *(source.position[0], source.path),
+                *(socket.gethostname(), other.position[0], other.path),
+            )
+
+    def _read_record(self) -> Record | None:
+        """Return the record of an earlier start. One of this start is that of another script."""
+        start, value = self._notes.read_values().get(self._key, (self._start, None))
+        return None if start == self._start else _decode_record(value)
+
+    def _write_record(self) -> None:
+        if self._record is None or not self._is_settled:
+            return
+        record = self._record._replace(missing=self._list_absent(self._record.missing))
+        self._record, value = record, [self._start, _encode_record(record)]
+        if not self._is_first_of_node() or self._notes.read_values().get(self._key) == value:
+            return
+        if self._noted is None or self._noted.run != self.run:
+            self._notes.write_identity(self._identity)
+        if record.origin:
+            self._notes.add_origin(self.run, record.origin)
+        self._notes.write_value(self._key, value)
+
+
+def create_kept_folder(directory: Path) -> Path:
+    """Create a new folder for checkpoints that are set aside, and return it."""
+    folders = (directory / f"{KEPT}{number}" for number in itertools.count(1))
+    folder = next(each for each in folders if not os.path.lexists(each))
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
+def _encode_record(record: Record | None) -> list[Any] | None:
+    if record is None:
+        return None
+    return [record.stamp.encode(), record.origin, list(record.known), list(record.missing)]
+
+
+def _decode_record(value: Any) -> Record | None:
+    if value is None or (stamp := lineage.decode_stamp(value[0])) is None:
+        return None
+    return Record(stamp, value[1], tuple(value[2]), tuple(value[3]))
