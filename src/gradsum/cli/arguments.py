@@ -68,6 +68,7 @@ WORKER = (
     "differentiable",
     "drift",
     "strict",
+    "survivor_saves",
     "behavior",
     "share_gradients",
     "table_servers",

@@ -339,6 +339,12 @@ class Settings:
         "host memory of a machine for the weights that it has gathered, so that only their changes "
         "are sent; auto: a quarter of its memory or cgroup limit",
     )
+    survivor_saves: bool = _option(
+        True,
+        FLAG,
+        "the nodes that survive a failed job save its last step; off: only regular checkpoints "
+        "are saved and resumed",
+    )
 
     @property
     def carries_shards(self) -> bool:

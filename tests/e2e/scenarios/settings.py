@@ -35,7 +35,7 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     log_level log_format flight condense extend_lease auto_relay staging_bytes site""".split()
 """These act below all front ends."""
 OF_ONE_CALL = """behavior collectives compare differentiable drop_in gather_cache_bytes
-    override_backend table_servers""".split()
+    override_backend survivor_saves table_servers""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
 OF_SERVICE = {
     "deterministic": True,

@@ -81,6 +81,8 @@ class Autosave(Resource):
         checkpoints = self._checkpoints
         if checkpoints is None or checkpoints.siblings is None or self._session.alone:
             return
+        if not self._session.settings.survivor_saves:
+            return
         if not self.is_accumulating and not self._client.features.select(LocalStepper):
             checkpoints.record_boundary()
             self._can_rescue = True
@@ -179,6 +181,7 @@ class Autosave(Resource):
         if checkpoints.siblings is None or not self._session.elastic:
             return
         tag = f"disks at fence {self._fence}"
+        has_lost &= self._session.settings.survivor_saves  # else saves keep to their schedule
         if not any(self._session.gather(tag, has_lost).values()) or self._saved == (0, 0):
             return
         newest = None if checkpoints.siblings.node.local_rank else checkpoints.find_newest()
