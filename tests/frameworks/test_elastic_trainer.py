@@ -20,7 +20,7 @@ from transformers import Trainer, TrainingArguments
 import gradsum
 from gradsum.errors import UsageError
 from gradsum.huggingface import elastic
-from gradsum.huggingface.checkpoints import find_checkpoint
+from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates
 from gradsum.worker.compat.library_versions import TESTED
 from tests.promises.models import flatten
 from tests.samples.v0_4_0 import make_trainer, make_trainer_stream
@@ -160,12 +160,13 @@ def test_a_survivors_checkpoint_of_release_0_5_0_resumes(node, caplog):
 
 
 def test_incomplete_checkpoints_are_skipped(node, tmp_path):
-    assert find_checkpoint("run", True, joins=False) is None
+    assert find_checkpoint(list_candidates("run", True, joins=False), True) is None
     for step, text in {2: "{}", 10: "{}", 11: '{"epo', 12: "{}", 13: ""}.items():
         (folder := tmp_path / f"run/checkpoint-{step}").mkdir(parents=True)
         (folder / "trainer_state.json").write_text(text)
     wanted = True, "run/checkpoint-11/", "run/checkpoint-7", False
-    found = [find_checkpoint("run", each, joins=False) for each in wanted]
+    lists = [list_candidates("run", each, joins=False) if each else [] for each in wanted]
+    found = list(map(find_checkpoint, lists, wanted))
     assert found == ["run/checkpoint-12", "run/checkpoint-10", "run/checkpoint-7", None]
 
 

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from transformers import ProgressCallback, Trainer
 from transformers.integrations import MLflowCallback, TensorBoardCallback
 
-from gradsum.huggingface.trackers import may_call_collectives
+from gradsum.huggingface.trackers import log_guess, may_call_collectives
 
 trainer = object.__new__(Trainer)
 
@@ -92,6 +92,8 @@ def enclose(function):
         (Sheet(trainer=object.__new__(OwnTrainer)), False, False),
         (Weights(), False, True),
         (Predicts(), True, True),
+        (Predicts(gradsum_calls_collectives=False), False, False),
+        (Tracker(gradsum_calls_collectives=True), True, True),
         (Inherits(), True, True),
         (CallsHelper(), True, True),
         (CallsOwnTrainer(trainer=object.__new__(OwnTrainer)), True, True),
@@ -106,3 +108,14 @@ def enclose(function):
 def test_the_code_shows_whether_a_tracker_needs_its_node(callback, plain, sharded):
     assert may_call_collectives(callback, is_sharded=False) == plain
     assert may_call_collectives(callback, is_sharded=True) == sharded
+
+
+def test_only_a_guess_is_logged(caplog):
+    caplog.set_level(logging.INFO, "gradsum.worker")
+    log_guess(ProgressCallback(), False)
+    log_guess(Predicts(gradsum_calls_collectives=True), True)
+    log_guess(Predicts(), True)
+    log_guess(Sheet(), False)
+    node, leader = caplog.messages
+    assert "Predicts runs on every rank" in node and "gradsum_calls_collectives = False" in node
+    assert "Sheet runs on the leader" in leader and "gradsum_calls_collectives = True" in leader

@@ -15,73 +15,14 @@ import torch.distributed.checkpoint as dcp
 import transformers
 import trl
 from torch.nn.utils import parameters_to_vector
-from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+from transformers import EarlyStoppingCallback, Trainer
 
-import gradsum
 from gradsum.huggingface import elastic
 from gradsum.huggingface.integrity import find_damage
 from gradsum.huggingface.resuming import describe_entry
-from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.serialization import encode
-
-
-@pytest.fixture(autouse=True)
-def node(monkeypatch, tmp_path):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    gradsum.torch.init_node_group()
-    yield
-    torch.distributed.destroy_process_group()
-    gradsum.shutdown()
-
-
-class Regression(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.weight, self.seen = torch.nn.Parameter(torch.zeros(1)), []
-
-    def forward(self, input_ids, labels):
-        self.seen += labels.tolist() * self.training
-        return {"loss": (self.weight - labels.cos()).square().mean(), "logits": labels}
-
-
-class Steps(transformers.TrainerCallback):
-    def __init__(self):
-        self.rates = []
-
-    def on_step_end(self, args, state, control, lr_scheduler, **_):
-        self.rates.append((state.global_step, lr_scheduler.get_last_lr()[0]))
-
-
-def collate(rows):
-    return {
-        "input_ids": torch.zeros(len(rows)),
-        "labels": torch.tensor([row["labels"] for row in rows]),
-    }
-
-
-def build(is_stock, *callbacks, rows=48, size=2, steps=1, stream=False, metrics=None, **options):
-    """Return a Trainer for a job of two workers, for which the stock one accumulates."""
-    data = [{"input_ids": [0] * (1 + i * 7 % 11), "labels": i} for i in range(rows)]
-    defaults = {"output_dir": "run", "num_train_epochs": 2, "save_steps": 8, "learning_rate": 0.1}
-    args = TrainingArguments(
-        use_cpu=True,
-        disable_tqdm=True,
-        per_device_train_batch_size=size,
-        gradient_accumulation_steps=steps * (2 if is_stock else 1),
-        **defaults | options,
-    )
-    if stream:
-        data = datasets.Dataset.from_list(data).to_iterable_dataset()
-    trainer = (Trainer if is_stock else elastic(Trainer, workers=2))(
-        Regression(), args, collate, data, [{"labels": 0}], compute_metrics=metrics
-    )
-    trainer.steps = Steps()
-    for callback in (trainer.steps, *callbacks):
-        trainer.add_callback(callback)
-    return trainer
-
+from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
 
 LONG, STREAM = {"max_steps": 30}, {"max_steps": 10, "stream": True, "rows": 96}
 
@@ -383,10 +324,10 @@ def test_a_failover_continues_where_the_call_had_come_to(monkeypatch, tmp_path, 
                 raise InterruptedError
 
     build(False).train()  # whose checkpoint-24 is of a run that the script takes back
-    monkeypatch.setenv(FAILOVER_VARIABLE, str(tmp_path))
+    launcher = Launcher(monkeypatch, tmp_path)
     with pytest.raises(InterruptedError):
         build(False, Stop()).train(wanted)
-    default.get().turns["Trainer's note"] -= 1  # as in a new process
+    launcher.restart()
     (trainer := build(False)).train(wanted)
     assert [step for step, _ in trainer.steps.rates] == list(range(17, 25))
 

@@ -54,6 +54,13 @@ class CheckpointHooks(_Mixin):  # type: ignore[misc]
         self.around_load_best_model(super()._load_best_model)
 
 
+class StockCheckpointHook(_Mixin):  # type: ignore[misc]
+    """A mixin with a hook around the stock Trainer's part of a save, without that of subclasses."""
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        self.around_stock_checkpoint(functools.partial(super()._save_checkpoint, *args, **kwargs))
+
+
 def evaluate_and_save(trainer: Any, ignored_keys: list[str] | None) -> None:
     """Do what ``trainer.control`` asks for after a step. It must not ask for a log."""
     finish_step = make_getter("_maybe_log_save_evaluate", library="transformers")(trainer)

@@ -27,9 +27,10 @@ def elastic(cls: type[_Trainer], *, workers: int | None = None) -> type[_Trainer
     """
     require_supported_class(cls)
     from gradsum.huggingface.accumulation import FullSizeLoss
+    from gradsum.huggingface.replacing import LateRotation
     from gradsum.huggingface.trainer import ElasticTrainer
 
     size = None if workers is None else require_int(workers, "workers", 1)
     own = () if cls in FullSizeLoss.__bases__ else (cls,)
-    bases = own if issubclass(cls, ElasticTrainer) else (ElasticTrainer, *own, FullSizeLoss)
+    bases = own if issubclass(cls, ElasticTrainer) else (ElasticTrainer, *own, LateRotation)
     return cast(type[_Trainer], type(cls.__name__, bases, {"elastic_workers": size}))

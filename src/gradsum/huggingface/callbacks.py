@@ -11,7 +11,7 @@ from transformers.trainer_callback import CallbackHandler
 
 from gradsum.errors import GradsumError
 from gradsum.huggingface.accumulation import set_temporarily
-from gradsum.huggingface.trackers import may_call_collectives
+from gradsum.huggingface.trackers import log_guess, may_call_collectives
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel.elastic.arrival import Received
@@ -122,6 +122,8 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
             is_sharded = self._trainer.is_fsdp_enabled or any(map(is_fsdp_module, modules))
             calls = may_call_collectives(callback, is_sharded=is_sharded)
             self._collectives[id(callback)] = callback, calls
+            if self._node.size > 1 and not self._node.local_rank:
+                log_guess(callback, calls)
         return self._collectives[id(callback)][1]
 
     def _runs_here(self, callback: Any) -> bool:

@@ -32,7 +32,8 @@ from gradsum.worker.steps.parts import Resumed
 
 _LOG = logging.getLogger("gradsum.worker")
 
-_NAME: Final = re.compile(r"checkpoint-(\d+)")
+SPARE: Final = "_replaced-"  # before the name of a copy that is kept while a step is saved again
+_NAME: Final = re.compile(rf"(?:{SPARE})?checkpoint-(\d+)")
 
 
 def read_entry(directory: str | Path) -> dict[str, Any] | None:
@@ -41,10 +42,15 @@ def read_entry(directory: str | Path) -> dict[str, Any] | None:
     return None if state is None else get_entry(state)
 
 
+def parse_step(path: Path) -> int | None:
+    """Return the step in the name of a checkpoint."""
+    match = _NAME.fullmatch(path.name)
+    return int(match[1]) if match else None
+
+
 def _list_newest_first(directory: str | Path) -> list[Path]:
-    found = Path(directory).glob("checkpoint-*")
-    steps = {each: int(match[1]) for each in found if (match := _NAME.fullmatch(each.name))}
-    return sorted(steps, key=steps.__getitem__, reverse=True)
+    found = [each for each in Path(directory).glob("*checkpoint-*") if _NAME.fullmatch(each.name)]
+    return sorted(found, key=lambda each: (parse_step(each), each.name), reverse=True)
 
 
 def list_candidates(output_dir: str, wanted: Any, *, joins: bool) -> list[Path]:
@@ -58,16 +64,15 @@ def list_candidates(output_dir: str, wanted: Any, *, joins: bool) -> list[Path]:
     return siblings[siblings.index(path) :] if path in siblings else [path]
 
 
-def find_checkpoint(output_dir: str, wanted: Any, *, joins: bool) -> str | None:
-    """Return the newest whole checkpoint for ``resume_from_checkpoint``, or else a damaged one."""
-    candidates = list_candidates(output_dir, wanted, joins=joins) if wanted else []
+def find_checkpoint(candidates: list[Path], wanted: Any) -> str | None:
+    """Return the first whole candidate for ``resume_from_checkpoint``, or else a damaged one."""
     for path in candidates:
         if is_whole(path) or is_pruned(path, is_named=path == Path(str(wanted))):
             return str(path)
     for path in candidates:
         if read_state(path) is not None:  # which the Trainer writes last
             return str(path)
-    if joins or not wanted or wanted is True or _was_begun(Path(wanted)):
+    if not wanted or wanted is True or _was_begun(Path(wanted)):
         return None
     return str(Path(wanted))  # for the Trainer to refuse
 
@@ -79,9 +84,11 @@ def _was_begun(path: Path) -> bool:
 def locate_best(trainer: Any) -> str | None:
     """Return ``best_model_checkpoint``, with this node's ``output_dir`` if that has it."""
     path: str | None = trainer.state.best_model_checkpoint
-    if path is None or Path(path).is_dir():
-        return path
+    if path is None:
+        return None
     own = Path(trainer.args.output_dir, Path(path).name)
+    if Path(path).is_dir() and (_has_best(trainer, path) or not _has_best(trainer, str(own))):
+        return path
     return str(own) if own.is_dir() else path
 
 

@@ -15,10 +15,11 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from gradsum.errors import StallTimeout
 from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.huggingface.hosts import Hosts
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import HashStore
@@ -28,6 +29,8 @@ from gradsum.worker.data_parallel.elastic.rescue import claim_on_node
 from gradsum.worker.features.nodes import Node
 
 _LOG = logging.getLogger("gradsum.worker")
+
+_SAVED: Final = "the model is in %s"
 
 
 class SavingTrainer(CheckpointHooks):
@@ -40,6 +43,19 @@ class SavingTrainer(CheckpointHooks):
     def prepare_saving(self, client: Client, node: Node) -> None:
         """Note the job in which this Trainer saves."""
         self.__client, self.__node = client, node
+        self.elastic_hosts = Hosts(client, node)
+
+    def finish_training(self) -> None:
+        """Say where the model will be, since the script may save on the leader alone."""
+        self.has_finished_training = True
+        writer = self.__node.rank if self.args.save_on_each_node else find_leader(self.__client)
+        text = "training has finished; the job's output_dir is %s"
+        self.__log_place(text, writer, Path(self.args.output_dir))
+
+    def __log_place(self, text: str, rank: int | None, directory: Path) -> None:
+        is_speaker = not (self.__node.local_rank or self.__client.session.alone)
+        if is_speaker and self.has_finished_training:
+            _LOG.info(text, self.elastic_hosts.describe_place(rank, directory))
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save on the leader's node. After training, the others stand by until that is done."""
@@ -51,13 +67,21 @@ class SavingTrainer(CheckpointHooks):
                 super().save_model(scratch, *args[1:], **others)
         elif self.__has_turn and self.elastic_run is not None:
             self.elastic_run.saver.save_weights(partial(super().save_model, *args, **kwargs))
-        elif self.__has_turn or self.args.save_on_each_node:
+        elif self.__has_turn:
             super().save_model(*args, **kwargs)
+        elif self.args.save_on_each_node:
+            super().save_model(*args, **kwargs)
+            self.__log_place(_SAVED, self.__node.rank, directory)
         elif (leader := self.__find_leader_to_await()) is not None:
             save = partial(SavingTrainer.save_model, self, *args, **kwargs)
             self.__run_once(leader, "save_model", directory, save)
         elif find_leader(self.__client) in self.__node.ranks:
             self.__take_turn(partial(super().save_model, *args, **kwargs))
+            self.__log_place(_SAVED, self.__node.rank, directory)
+        else:
+            self.__log_place(
+                "the leader saves the model in %s", find_leader(self.__client), directory
+            )
 
     def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
         """Upload from the leader. After training, the other nodes stand by until that is done."""
@@ -108,13 +132,12 @@ class SavingTrainer(CheckpointHooks):
         name = leader.name_call(kind)
         turn = leader.stand_by(name, self.__node.ranks)
         if turn is Turn.DONE:
-            if not self.__node.local_rank:
-                text = "training has finished; the leader's node has run %s(), for its %s"
-                _LOG.info(text, kind, directory)
+            self.__log_place(_SAVED, leader.find_rank(), directory)
             return None
         if turn is not Turn.LEADS:
             return self.__stand_in(turn, kind, directory, call)
         result = self.__take_turn(call)
+        self.__log_place(_SAVED, self.__node.rank, directory)
         if isinstance(result, Future):  # an upload in the background
             result.add_done_callback(lambda _: leader.complete_call(name))
         else:
@@ -132,16 +155,19 @@ class SavingTrainer(CheckpointHooks):
             siblings = NodeStore(HashStore(), node._replace(size=1), settings.lease)
         step = self.state.global_step
         with claim_on_node(siblings, directory, step, lambda: False, settings.evict_after) as claim:
-            if claim is None:
+            if claim is None:  # another node has written on this disk
+                self.__log_place(_SAVED, node.rank, directory)
                 return None
             if not node.local_rank:
                 text = "node %d runs %s() for %s, since the leader may not have completed it"
                 _LOG.warning(text, node.number, kind, directory)
             self.__stands_in = turn
             try:
-                return self.__take_turn(call)
+                result = self.__take_turn(call)
             finally:
                 self.__stands_in = None
+        self.__log_place(_SAVED, node.rank, directory)
+        return result
 
 
 @contextmanager

@@ -5,12 +5,14 @@ Only headers and indexes are read, and no code that a pickle names is run.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import pickle  # noqa: TID251  (no class is loaded, see _Placeholder)
 import pickletools
 import re
 import zipfile
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +32,10 @@ _ADAPTERS: Final = ("adapter_model.safetensors", "adapter_model.bin")
 _ADAPTER_CONFIG: Final = "adapter_config.json"
 _FSDP_WEIGHTS: Final = "pytorch_model_fsdp"
 _TEXT_SUFFIXES: Final = ".json .txt .md .py .yaml .jinja .model .spm .bpe .codes .tiktoken".split()
+_EXPORTED: Final = re.compile(r"(pytorch_|adapter_)?model(-\d+-of-\d+)?\.(safetensors|bin)(\..+)?")
+_SAMPLES: Final = 16  # of a file, for a fingerprint
+_SAMPLE_SIZE: Final = 4096
+_MAX_COMPANION: Final = 64 << 20  # bytes; a larger text file is data, not a tokenizer
 _STOCK: Final = re.compile(r"^(training_args|optimizer|sc\w+ler|rng_state|\.)|_fsdp|\d-of-\d")
 
 
@@ -44,7 +50,10 @@ def read_state(directory: str | Path) -> dict[str, Any] | None:
 
 def get_entry(state: dict[str, Any]) -> dict[str, Any]:
     """Return gradsum's entry of a saved state, which is empty if a stock Trainer has saved it."""
-    entry: dict[str, Any] = (state.get("stateful_callbacks") or {}).get(ENTRY, {})
+    callbacks = state.get("stateful_callbacks")
+    entry = callbacks.get(ENTRY) if isinstance(callbacks, dict) else None
+    if not isinstance(entry, dict):
+        return {}
     return entry if entry.get("step") == state.get("global_step") else {}  # or it was passed on
 
 
@@ -83,6 +92,35 @@ def is_pruned(directory: str | Path, *, is_named: bool) -> bool:
 def check_weights(directory: str | Path) -> str | None:
     """Return what is wrong with the model's files of a checkpoint, if anything."""
     return _check_files(Path(directory), _list_model_files(Path(directory)))
+
+
+def compute_fingerprint(directory: Path) -> str:
+    """Return a hash of a checkpoint's state, and of samples of its weights and its optimizer."""
+    digest = hashlib.sha256()
+    with suppress(OSError):
+        digest.update((directory / STATE_FILE).read_bytes())
+        weights, _ = list_exported_files(directory)
+        for path in sorted(
+            (*weights, *directory.glob("optimizer.*"), *directory.glob("*/*.distcp"))
+        ):
+            last = max(0, path.stat().st_size - _SAMPLE_SIZE)
+            with path.open("rb") as file:
+                for sample in range(_SAMPLES):
+                    file.seek(last * sample // (_SAMPLES - 1))
+                    digest.update(file.read(_SAMPLE_SIZE))
+    return digest.hexdigest()
+
+
+def list_exported_files(directory: Path) -> tuple[list[Path], list[Path]]:
+    """Return the weights of a ``save_model``, and the small files that may belong to them."""
+    weights, others = [], []
+    for path in filter(Path.is_file, directory.iterdir()):
+        if _EXPORTED.fullmatch(path.name):
+            weights.append(path)
+        elif path.suffix in _TEXT_SUFFIXES or path.name == "training_args.bin":
+            if path.stat().st_size <= _MAX_COMPANION:
+                others.append(path)
+    return weights, others
 
 
 def _choose_file(directory: Path, names: tuple[str, ...]) -> Path:

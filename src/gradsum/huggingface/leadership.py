@@ -17,11 +17,13 @@ class Leadership:
 
     Attributes:
         writer: The rank that writes the current checkpoint, if one is being written.
+        may_delete: Whether the arguments show their ``save_total_limit``. Pickles always have it.
     """
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self.writer: int | None = None
+        self.may_delete = True
         self._answer: Any = None
 
     def is_process_zero(self) -> Any:
@@ -59,6 +61,15 @@ def _derive_arguments(stock: Any) -> type:
             if self.save_on_each_node:
                 return super().should_save
             return self.gradsum_leadership.is_process_zero() and super().should_save
+
+        @property
+        def save_total_limit(self) -> Any:
+            may_delete = self.gradsum_leadership.may_delete
+            return vars(self).get("save_total_limit") if may_delete else None
+
+        @save_total_limit.setter
+        def save_total_limit(self, limit: Any) -> None:
+            vars(self)["save_total_limit"] = limit
 
         @property  # type: ignore[misc]
         def __class__(self) -> Any:  # which pickle checks, and dataclasses compare and construct

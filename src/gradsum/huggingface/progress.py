@@ -31,6 +31,13 @@ def _require_same(name: str, here: Any, there: Any) -> None:
         )
 
 
+def digest_dataset(data: Any) -> str:
+    """Return a hash of the first samples, or "" if reading them might run random transforms."""
+    data = [data.with_format(None)[:4]] if hasattr(data, "train_test_split") else data
+    data = data.indices if isinstance(data, torch.utils.data.Subset) else data
+    return digest_samples(data[:4]) if isinstance(data, list) else ""
+
+
 class Progress:
     """The ``TrainerState``, the states of the callbacks, and the job's sums for logging.
 
@@ -38,6 +45,7 @@ class Progress:
         name: Identifies the training run, also after it has been resumed.
         layout: What must be equal on all nodes, by its name in errors.
         due: What the step of an unplanned checkpoint has left undone, until the job has done it.
+        continues: The number and the step of each earlier call of this run that it has resumed.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -47,10 +55,8 @@ class Progress:
         self.layout: dict[str, Any] = {}
         self.due: list[str] | None = None
         self._has_own_scheduler = trainer.lr_scheduler is not None
-        data = trainer.train_dataset  # reading any other kind might run random transforms
-        data = [data.with_format(None)[:4]] if hasattr(data, "train_test_split") else data
-        data = data.indices if isinstance(data, torch.utils.data.Subset) else data
-        self.data = digest_samples(data[:4]) if isinstance(data, list) else ""
+        self.data = digest_dataset(trainer.train_dataset)
+        self.continues: list[list[int]] = []
         self._initial: dict[str, Any] | None = None
 
     def compare_data(self, digest: str, where: str) -> None:
@@ -168,6 +174,7 @@ class Progress:
             "size": (self._trainer.elastic_run.workers, self._initial or {}),
             "grouping": self._trainer.elastic_run.batches.describe_grouping(),
             "due": self.due,
+            "continues": self.continues,
             "unsent": self.list_unsent() if self.sums["steps"] else [],
             "own": (self.name, time.time() - self.start, self.sums),
         }
@@ -182,7 +189,7 @@ class Progress:
         vars(self._trainer.state).update(json.loads(state_dict["state"]))
         self._receive_callbacks(state_dict["callbacks"])
         self._trainer.elastic_run.batches.restore_grouping(state_dict["grouping"])
-        self.due = state_dict["due"]
+        self.due, self.continues = state_dict["due"], state_dict["continues"]
         self.name, seconds, sums = state_dict["own"]
         self.start, self.sums = time.time() - seconds, cast(dict[str, float], Counter(sums))
         if state_dict["unsent"] and not self._trainer.args.process_index:

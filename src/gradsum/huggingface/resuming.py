@@ -30,8 +30,14 @@ def describe_batch(args: Any) -> list[int]:
 
 def describe_entry(trainer: Any, *, is_planned: bool = True) -> dict[str, Any]:
     """Return the entry for a checkpoint of the current step."""
-    source = trainer.elastic_run.batches.source
-    return describe_step(trainer, is_planned=is_planned) | describe_position(source)
+    run, entry = trainer.elastic_run, describe_step(trainer, is_planned=is_planned)
+    return entry | describe_position(run.batches.source) | describe_lineage(run)
+
+
+def describe_lineage(run: Any) -> dict[str, Any]:
+    """Return the part of the entry that tells this run's checkpoints from others."""
+    stamp = run.tracker.stamp
+    return {"stamp": stamp and stamp.encode(), "continues": run.progress.continues}
 
 
 def describe_position(source: Any) -> dict[str, Any]:
@@ -103,7 +109,9 @@ def restore_progress(trainer: Any, saved: dict[str, Any], *, speaks: bool) -> No
         _warn_of_changes(trainer, saved)
     position = _read_position(trainer, saved)
     if _is_changed(trainer, saved) and not _holds_all_steps(trainer, position):
-        position = _derive_position(trainer, speaks)
+        if speaks:
+            _warn_of_position(trainer, position)
+        position = _derive_position(trainer)
     elif entry and position["cursor"] and not trainer.args.ignore_data_skip:
         size, grouping = math.prod(entry["batch"]), entry.get("grouping")
         if grouping is None and size != math.prod(describe_batch(trainer.args)):
@@ -154,29 +162,46 @@ def _count_epoch_steps(trainer: Any) -> int:
 
 def _holds_all_steps(trainer: Any, position: Position) -> bool:
     """Return whether the epochs from a position on reach ``max_steps``."""
-    state, args, batches = trainer.state, trainer.args, trainer.elastic_run.batches
-    if not has_length(batches.view) or state.global_step >= state.max_steps:
+    state = trainer.state
+    if not has_length(trainer.elastic_run.batches.view) or state.global_step >= state.max_steps:
         return True
+    return bool(_find_last_step(trainer, position) >= state.max_steps)
+
+
+def _find_last_step(trainer: Any, position: Position) -> int:
+    """Return the step at which the epochs end if the data continues from a position."""
+    state, args, batches = trainer.state, trainer.args, trainer.elastic_run.batches
     cursor = 0 if args.ignore_data_skip else position["cursor"]
     rest = max(0, len(trainer.train_dataset) - cursor) / batches.width
     rounds = math.floor(rest) if args.dataloader_drop_last else math.ceil(rest)
     steps = math.ceil(rounds / args.gradient_accumulation_steps)
     steps += (state.num_train_epochs - position["epoch"] - 1) * _count_epoch_steps(trainer)
-    return bool(state.global_step + steps >= state.max_steps)
+    return int(state.global_step + steps)
 
 
-def _derive_position(trainer: Any, speaks: bool) -> Position:
+def _derive_position(trainer: Any) -> Position:
     """Return the position at which a stock Trainer resumes."""
     state, width = trainer.state, trainer.elastic_run.batches.width
     epoch, steps = divmod(state.global_step, _count_epoch_steps(trainer))
-    cursor = steps * trainer.args.gradient_accumulation_steps * width
-    if speaks:
-        text = (
-            "from the checkpoint's position, %d epochs do not reach step %d. As with a stock "
-            "Trainer, step %d now lies in epoch %d, so samples may be repeated or skipped"
-        )
-        _LOG.warning(text, state.num_train_epochs, state.max_steps, state.global_step, epoch)
-    return _make_position(epoch, cursor)
+    return _make_position(epoch, steps * trainer.args.gradient_accumulation_steps * width)
+
+
+def _warn_of_position(trainer: Any, position: Position) -> None:
+    state, last = trainer.state, _find_last_step(trainer, position)
+    length = _count_epoch_steps(trainer)
+    remedy = (
+        "keep the data and the global batch (gradient_accumulation_steps can make up for a "
+        "smaller batch size)"
+    )
+    if last > state.global_step and math.ceil(last / length) == state.num_train_epochs:
+        remedy = f"set max_steps={last}, or {remedy}"
+    text = (
+        "from the checkpoint's position, %d epochs do not reach step %d. As with a stock "
+        "Trainer, step %d now lies in epoch %d, so samples may be repeated or skipped. To "
+        "continue the data where it was, %s"
+    )
+    step = state.global_step
+    _LOG.warning(text, state.num_train_epochs, state.max_steps, step, step // length, remedy)
 
 
 def _warn_of_changes(trainer: Any, saved: dict[str, Any]) -> None:

@@ -26,7 +26,6 @@ from gradsum.huggingface.starting import Start
 from gradsum.huggingface.versions import compare_versions
 from gradsum.huggingface.voting import Ballot
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.counterparts import gather_nodes
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.compat.huggingface import evaluate_and_save
 from gradsum.worker.data_parallel.elastic.arrival import Received
@@ -65,10 +64,10 @@ class Run(ExitStack):
     def __init__(self, client: Client, node: Node, trainer: Any, start: Start) -> None:
         super().__init__()
         self._client, self._node, self._trainer, self._start = client, node, trainer, start
-        self.workers = start.workers
+        self.workers, self.tracker = start.workers, start.tracker
         self.enter_context(start.hide_false_warnings())
         self.progress = Progress(trainer)
-        self.saver = Saver(client, node, trainer, start.note)
+        self.saver = Saver(client, node, trainer, start.tracker)
         self.accumulation: Accumulation | None = None
         self.phases = Phases()
         self._ballot = Ballot()
@@ -144,7 +143,8 @@ class Run(ExitStack):
 
     def _agree_on_leader(self) -> None:
         """Let all ranks of a node take over the reporting at the same event. Collective."""
-        self._leader = min(gather_nodes(self._client, self._node, "Trainer's leader", None))
+        hosts, output_dir = self._trainer.elastic_hosts, self._trainer.args.output_dir
+        self._leader = min(hosts.gather_ranks("Trainer's leader", output_dir))
         self._trainer.callback_handler.set_leader(self._leader)
         self._reshard()
 
@@ -200,7 +200,6 @@ class Run(ExitStack):
             _LOG.info("each step trains %d samples, as on %d workers", total, self.workers)
         self._state.sync()
         self._start.announce()
-        self.saver.note_start()
         if self.progress.due is not None:
             with set_temporarily(self, "_is_making_up", True):
                 self._make_up(self.progress.due)

@@ -8,7 +8,6 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -19,9 +18,12 @@ from transformers.trainer_utils import rotate_checkpoints
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
 from gradsum.huggingface import resuming
 from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.huggingface.candidates import has_failover
 from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
+from gradsum.huggingface.disk import describe_checkpoint
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
-from gradsum.huggingface.restart_note import RestartNote
+from gradsum.huggingface.replacing import copy_spare, remove_spares
+from gradsum.system.durability import sync_tree
 from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
@@ -36,6 +38,7 @@ from gradsum.worker.data_parallel.elastic.rescue import (
     is_job_lost,
     remove_claims,
 )
+from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
 from gradsum.worker.features.nodes import Node
@@ -56,13 +59,17 @@ class _Books(NamedTuple):
 
 
 class Saver:
-    """The ``Checkpoints`` of one call of ``train()``."""
+    """The ``Checkpoints`` of one call of ``train()``.
+
+    Attributes:
+        rotation: Deletes what the stock Trainer would have deleted in the current save.
+    """
 
     _boundary: Boundary
     _books: _Books
 
-    def __init__(self, client: Client, node: Node, trainer: Any, note: RestartNote) -> None:
-        self._client, self._node, self._trainer, self._note = client, node, trainer, note
+    def __init__(self, client: Client, node: Node, trainer: Any, tracker: RunTracker) -> None:
+        self._client, self._node, self._trainer, self._tracker = client, node, trainer, tracker
         self.directory = Path(trainer.args.output_dir)
         self._store = client.features.get(NodeStore)
         self.siblings: NodeStore | None = self._store
@@ -70,7 +77,7 @@ class Saver:
         self._is_planned = True  # the Trainer has asked for the save that is running
         self._is_alone = False  # and it is a rescue
         self._attempt: str | None = None  # the name of the checkpoint that this node is writing
-        self._abandoned: list[dict[str, Any]] = []
+        self.rotation: Callable[[], None] | None = None
         self._writer = 0  # of the last checkpoint
         self._announced = -1  # the step of the last on_save
 
@@ -78,12 +85,13 @@ class Saver:
     def protect_state(self, state: State) -> Iterator[None]:
         """Save a checkpoint if the job ends inside the block."""
         session, trainer = self._client.session, self._trainer
+        self._autosave = state._autosave
+        self._autosave.tracker = self._tracker
         if session.alone:
             yield
             return
         parts = Parts({"model": trainer.model, "optimizer": unwrap_optimizer(trainer.optimizer)})
         self._boundary = Boundary(self._client, parts, self._read_scheduler)
-        self._autosave = state._autosave
         self._autosave.enable(self, 0)
         try:
             yield
@@ -93,16 +101,11 @@ class Saver:
     def _read_scheduler(self) -> dict[str, Any]:
         return {"scheduler": self._trainer.lr_scheduler.state_dict()}
 
-    def _note_step(self) -> None:
-        if not self._node.local_rank:
-            trainer = self._trainer
-            self._note.write(trainer.elastic_run.progress.name, trainer.state.global_step)
-
     def _describe_end(self) -> dict[str, bool]:
         """Mark a job that the user starts again, whose callbacks follow the Trainer's option."""
         drain = getattr(self._client.session, "drain", None)
         is_drained = drain is not None and (drain.is_last or drain.is_short)
-        return {"stopped": True} if is_drained and not self._note.is_kept else {}
+        return {"stopped": True} if is_drained and not has_failover() else {}
 
     # -- with the job -------------------------------------------------------------------------
 
@@ -116,7 +119,6 @@ class Saver:
             self._autosave.record_boundary()  # which now includes the step's evaluation
         entry = resuming.describe_entry(trainer, is_planned=self._is_planned)
         trainer.state.stateful_callbacks[ENTRY] = entry | self._describe_end()
-        self._note_step()
         self._writer = self._save_on_one_node(save)
         if not trainer.args.save_only_model:
             self._autosave.note_saved((trainer.state.global_step, 0))
@@ -158,10 +160,14 @@ class Saver:
     ) -> Exception | None:
         """Write a checkpoint on this node, and return the error that has prevented that."""
         trainer, node, error = self._trainer, self._node, None
+        self.rotation = None
         try:
             with trainer.leadership.write_on(root):
                 trainer.callback_handler.follow_leader()
                 if not node.local_rank:
+                    is_own = self._tracker.is_in_past(describe_checkpoint(directory))
+                    if is_own and is_whole(directory):
+                        copy_spare(directory)
                     (directory / STATE_FILE).unlink(missing_ok=True)
                 with set_temporarily(
                     self, "_attempt", trainer.state.stateful_callbacks[ENTRY]["save"]
@@ -178,6 +184,8 @@ class Saver:
             has_failed = any(self._store.gather("checkpoint", bool(error), patience).values())
         except StallTimeout as timeout:  # the others wait for this rank in a collective
             raise error or timeout from None
+        if not (has_failed or node.local_rank):
+            error = self._replace_older(directory)
         if error is not None:
             _LOG.warning("node %d cannot save %s: %r", node.number, directory, error)
         if not node.local_rank:
@@ -185,6 +193,18 @@ class Saver:
             if has_failed and not trainer.args.save_on_each_node and not is_whole(directory):
                 shutil.rmtree(directory, ignore_errors=True)
         return error
+
+    def _replace_older(self, written: Path) -> OSError | None:
+        """Sync a checkpoint that all ranks of the node have written, and only then rotate."""
+        try:
+            sync_tree(written)
+            remove_spares(written.parent, self._trainer.state.global_step)
+            if self.rotation is not None:
+                with suppress(FileNotFoundError):  # another node rotates on this disk
+                    self.rotation()
+        except OSError as error:
+            return error
+        return None
 
     def save_weights(self, save: Callable[[], None]) -> None:
         """Call a ``save_model``. In a checkpoint, all ranks of the node raise if the first does.
@@ -222,30 +242,18 @@ class Saver:
             trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
     def find_newest(self) -> Position | None:
-        for path, entry in self._list_own():
-            if entry not in self._abandoned and has_optimizer(path) and is_whole(path):
-                return entry["step"], 0
-        return None
-
-    def _list_own(self) -> Iterator[tuple[Path, dict[str, Any]]]:
-        name = self._trainer.elastic_run.progress.name
         for path in list_candidates(str(self.directory), True, joins=False):
-            if (entry := read_entry(path) or {}).get("run") == name:
-                yield path, entry
-
-    def note_start(self) -> None:
-        """Disregard the later checkpoints of a run that the script has taken back."""
-        step = self._trainer.state.global_step
-        if self._autosave.is_enabled and not self._node.local_rank:
-            later = takewhile(lambda found: found[1]["step"] > step, self._list_own())
-            self._abandoned = [entry for _, entry in later]
+            checkpoint = describe_checkpoint(path)
+            if self._tracker.is_in_past(checkpoint) and has_optimizer(path) and is_whole(path):
+                return checkpoint.position
+        return None
 
     # -- without the job ----------------------------------------------------------------------
 
     def record_boundary(self) -> None:
         """Remember what changes within a step, now that this rank is between two steps."""
         trainer, source = self._trainer, self._trainer.elastic_run.batches.source
-        if not self._autosave.is_enabled:
+        if not (self._autosave.is_enabled and self._client.session.settings.survivor_saves):
             return
         callbacks = trainer.callback_handler.callbacks
         owners = [trainer.control, *(c for c in callbacks if isinstance(c, ExportableState))]
@@ -270,7 +278,6 @@ class Saver:
             for owner, attributes in books.attributes:
                 stack.callback(vars(owner).update, dict(vars(owner)))
                 vars(owner).update(attributes)
-            self._note_step()
             yield trainer.state.global_step, 0
 
     def write_apart(self, siblings: NodeStore, scratch: Path, position: Position) -> None:
@@ -278,6 +285,7 @@ class Saver:
         if len(set(siblings.gather("collectives", count_collectives()).values())) > 1:
             raise MismatchError("its ranks have stopped in different collectives")
         entry = books.entry | resuming.describe_position(books.source) | {"save": scratch.name}
+        entry |= resuming.describe_lineage(trainer.elastic_run)
         trainer.state.stateful_callbacks[ENTRY] = entry | self._describe_end()
         trainer.elastic_run.expect_nothing()
         name = f"checkpoint-{position[0]}"
@@ -313,9 +321,11 @@ class Saver:
         if (written / _ARGUMENTS_FILE).exists():
             with set_temporarily(trainer.args, "save_only_model", False):
                 torch.save(trainer.args, written / _ARGUMENTS_FILE)
+        sync_tree(written)
         with suppress(FileNotFoundError):
             target.rename(written.with_name("replaced"))
         written.rename(target)
+        sync_tree(target)
         limit = trainer.args.save_total_limit
         rotate_checkpoints(str(self.directory), limit, locate_best(trainer), use_mtime=True)
 

@@ -1,27 +1,31 @@
 """Decides from which checkpoint a job starts, and at which size.
 
-The first rank of each node looks at its disk, and the node loads the newest whole checkpoint there.
-The handover then gives all nodes the newest of those, so only then is the start announced.
+The first rank of each node looks at its disk, and the node loads the newest whole checkpoint there
+that the run admits. The handover then gives all nodes the newest of those, so only then is the
+start announced.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from gradsum.errors import UsageError
-from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates
+from gradsum.huggingface.candidates import Candidates, has_failover
+from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates, read_entry
+from gradsum.huggingface.disk import TrainerDisk, describe_checkpoint
 from gradsum.huggingface.integrity import (
     find_damage,
     get_entry,
     has_optimizer,
     is_pruned,
+    is_whole,
     read_state,
 )
-from gradsum.huggingface.restart_note import RestartNote
+from gradsum.huggingface.progress import digest_dataset
 from gradsum.huggingface.resuming import describe_batch, restore_progress
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
@@ -38,6 +42,9 @@ class Offer(NamedTuple):
         is_unplanned: Whether the Trainer had not asked for it, so it knows what was still due.
         workers: The job's full size, or 0 if the checkpoint does not decide it.
         damage: Why it is not whole, if it is not.
+        is_survivors: Whether it was saved because of a failure.
+        family: The name of its training.
+        regular: The step and path of the node's last one that the Trainer had asked for.
     """
 
     path: str
@@ -46,6 +53,9 @@ class Offer(NamedTuple):
     is_unplanned: bool
     workers: int
     damage: str | None
+    is_survivors: bool
+    family: str | None
+    regular: tuple[int, str] | None
 
     @property
     def merit(self) -> tuple[bool, int, bool, bool]:
@@ -58,49 +68,72 @@ class Start:
 
     Attributes:
         path: The checkpoint that this node loads.
-        note: Where this call continues after a failover.
+        tracker: Keeps this call in its run.
         workers: The job's full size. A node that joins corrects it when it gets the state.
     """
 
     def __init__(self, client: Client, node: Node, trainer: Any, wanted: Any) -> None:
         self._trainer, self._wanted, joins = trainer, wanted, client.session.outside
         self._speaks = not (joins or node.local_rank)
-        self.note = RestartNote(client)
-        if wanted is not True and self._speaks:
-            self._wanted = self.note.find_checkpoint(trainer.args.output_dir) or wanted
-        self._is_noted = self._wanted is not wanted
-        self._is_restart = client.session.settings.restart_count > 0
+        self.tracker = TrainerDisk(client, trainer).tracker
+        self.tracker.begin_stage()
+        self._candidates = Candidates(self.tracker, trainer.args.output_dir)
+        if self._speaks:
+            self._wanted = self._candidates.correct_request(wanted)
+        self._is_corrected = self._wanted is not wanted
+        if wanted and self._is_corrected and self._wanted is True:
+            _LOG.warning("%s is not a checkpoint of this run, so it is not resumed", wanted)
+        self._is_restart = client.session.settings.restart_count > 0 or self.tracker.is_restart
         self._offers: dict[int, Offer] = {}  # by node
-        self._skipped: list[str] = []
-        own = self._find_offer(joins) if joins or self._speaks else None
+        self._skipped: list[tuple[str, str]] = []  # the reason and a remedy
+        own = self._find_offer() if self._speaks else None
         if not joins:
             found = gather_nodes(client, node, "Trainer's start", own and tuple(own))
             self._offers = {r // node.size: Offer(*each) for r, each in found.items() if each}
             own = self._offers.get(node.number)
         self._source = max(self._offers, key=lambda n: self._offers[n].merit, default=-1)
         self._best = best = self._offers.get(self._source)
-        decisive = own if joins else best
-        self.workers: int = (
-            trainer.elastic_workers or (decisive and decisive.workers) or node.places
-        )
+        saved_size = self._guess_size() if joins else best and best.workers
+        self.workers: int = trainer.elastic_workers or saved_size or node.places
         self.path: str | None = None
         self._is_newest = own is not None and best is not None and own.merit == best.merit
         # An older checkpoint serves if the newest is lost. One of the same step could replace it.
         if own and best and (self._is_newest or (own.step < best.step and not own.damage)):
             self.path = own.path
         elif own and own.damage and Path(own.path).exists():
-            self._skipped.append(f"{own.path} is incomplete ({own.damage})")
+            self._skip(Path(own.path))
         if self._speaks and best and best.damage:
             text = "%s is incomplete (%s), but no node has a whole checkpoint"
             _LOG.warning(text, self._name_best(), best.damage)
 
-    def _find_offer(self, joins: bool) -> Offer | None:
+    def _guess_size(self) -> int:
+        """Return the size in a checkpoint that seems to be the job's, until the job tells it."""
         args, wanted = self._trainer.args, self._wanted
-        path = find_checkpoint(args.output_dir, wanted, joins=joins)
-        for candidate in list_candidates(args.output_dir, wanted, joins=joins) if wanted else ():
+        if has_failover():  # so the launcher knows the run
+            paths = self._candidates.list_paths(wanted, joins=True)
+        else:
+            paths = list_candidates(args.output_dir, wanted, joins=True) if wanted else []
+        expected = describe_batch(args), digest_dataset(self._trainer.train_dataset)
+        with suppress(OSError, LookupError, TypeError, ValueError):
+            entry = next(filter(None, map(read_entry, paths)), {})
+            if (entry["batch"], entry["data"]) == expected:
+                return max(0, int(entry["workers"]))
+        return 0
+
+    def _skip(self, path: Path) -> None:
+        remedy = ""
+        if is_pruned(path, is_named=True):
+            remedy = f". If that is on purpose, pass resume_from_checkpoint={str(path)!r}"
+        self._skipped.append((f"{path} is incomplete ({find_damage(path)})", remedy))
+
+    def _find_offer(self) -> Offer | None:
+        args, wanted = self._trainer.args, self._wanted
+        candidates = self._candidates.list_paths(wanted)
+        path = find_checkpoint(candidates, wanted)
+        for candidate in candidates:
             if str(candidate) == path:
                 break
-            self._skipped.append(f"{candidate} is incomplete ({find_damage(candidate)})")
+            self._skip(candidate)
         if path is None:
             return None
         state = read_state(path) or {}
@@ -111,7 +144,13 @@ class Start:
         if damage and is_pruned(path, is_named=Path(path) == Path(str(wanted))):
             warn_of_result(_LOG, "training goes on from %s, although %s", path, damage)
             damage = None
-        return Offer(path, step, has_optimizer(path), "due" in entry, workers, damage)
+        is_unplanned, family = "due" in entry, entry.get("run")
+        return Offer(
+            *(path, step, has_optimizer(path), is_unplanned, workers, damage),
+            is_survivors=is_unplanned and not entry.get("stopped"),
+            family=family,
+            regular=_find_regular(candidates, family),
+        )
 
     def _name_best(self) -> str:
         if self._is_newest:
@@ -122,6 +161,28 @@ class Start:
         """Restore what the Trainer has not loaded of this node's checkpoint."""
         if self.path is not None and self._trainer.state.global_step:
             restore_progress(self._trainer, read_state(self.path) or {}, speaks=self._is_newest)
+            self._note_loaded(self.path)
+        if self._speaks:
+            self._review_unused()
+
+    def _review_unused(self) -> None:
+        """Treat the checkpoints that are not resumed, before the first sync sets any aside."""
+        best, last_step = self._best, self._trainer.state.max_steps
+        if not (self._wanted or best):
+            self._warn_of_unused()
+        elif self._is_restart and self._wanted and best:
+            self._warn_of_setback(best)
+        if self._is_restart and (best is None or best.step < last_step):
+            rotates = bool(self._trainer.args.save_total_limit)
+            self._candidates.protect_later_calls(last_step, rotates=rotates)
+
+    def _note_loaded(self, path: str) -> None:
+        loaded = self.tracker.loaded = describe_checkpoint(path)
+        if loaded.stamp is not None and loaded.stamp.run == self.tracker.run:
+            calls = (read_entry(path) or {}).get("continues", [])
+            if loaded.stamp.stage < self.tracker.stage:
+                calls.append([loaded.stamp.stage, loaded.position[0]])
+            self._trainer.elastic_run.progress.continues = calls
 
     def announce(self) -> None:
         """Log where the job starts, now that all nodes have its state.
@@ -147,14 +208,41 @@ class Start:
             where += ", with a new optimizer and schedule"
         elif not best and self._wanted and not self._skipped:
             where += f": {self._trainer.args.output_dir} has no checkpoint on any node"
-        for reason in self._skipped:
-            _LOG.warning("%s: starting from %s", reason, where)
-        if self._wanted and not self._skipped:
+        for reason, remedy in self._skipped:
+            _LOG.warning("%s: starting from %s%s", reason, where, remedy)
+        was_begun = self.tracker.is_restart or (self._is_restart and not self.tracker.stage)
+        if not best and was_begun and (self._wanted or has_failover()):
+            _LOG.warning(
+                "the job restarts at step 0, since no node has a checkpoint of this run in %s. "
+                "If a missing machine has one, run the commands of all machines again",
+                self._trainer.args.output_dir,
+            )
+        elif self._wanted and not self._skipped:
             _LOG.info("starting from %s", where)
-        elif not (self._wanted or step):
-            self._warn_of_unused()
-        if self._is_restart and self._wanted and best and not is_lost:
-            self._warn_of_setback(best)
+        if best and not is_lost:
+            self._explain_checkpoint(best)
+
+    def _explain_checkpoint(self, best: Offer) -> None:
+        last_step = self._trainer.state.max_steps
+        if best.step >= last_step and not self.tracker.is_restart:
+            _LOG.warning(
+                "no step is left to take: %s is of step %d, and training ends at step %d. To "
+                "train anew, use another output_dir, or empty it on every machine",
+                *(self._name_best(), best.step, last_step),
+            )
+        if not best.is_survivors:
+            return
+        regular = [
+            (offer.regular[0], f"{offer.regular[1]} of node {number}")
+            for number, offer in self._offers.items()
+            if offer.regular and offer.family == best.family
+        ]
+        _LOG.info(
+            "%s is a survivor's save, which GRADSUM_SURVIVOR_SAVES=0 turns off; the last regular "
+            "checkpoint is %s",
+            self._name_best(),
+            max(regular)[1] if regular else "on no remaining node",
+        )
 
     def _warn_of_setback(self, best: Offer) -> None:
         """Warn if an automatic restart, which nobody has chosen, has discarded progress."""
@@ -163,8 +251,8 @@ class Start:
                 "the job restarts from %s, which has only the model, so the schedule starts again"
             )
             warn_of_result(_LOG, text, self._name_best())
-        path = find_checkpoint(self._trainer.args.output_dir, True, joins=False)
-        if self._wanted is True or self._is_noted or path is None or find_damage(path):
+        path = find_checkpoint(self._candidates.list_paths(True), True)
+        if self._wanted is True or self._is_corrected or path is None or find_damage(path):
             return
         if (read_state(path) or {}).get("global_step", 0) > best.step:
             text = "the job restarts from %s although %s exists; if that is this run, call %s"
@@ -172,7 +260,7 @@ class Start:
             warn_of_result(_LOG, text, self._name_best(), path, call)
 
     def _warn_of_unused(self) -> None:
-        if path := find_checkpoint(self._trainer.args.output_dir, True, joins=False):
+        if path := find_checkpoint(self._candidates.list_paths(True), True):
             text = "training starts at step 0 although %s exists; if that is this run, call %s"
             warn_of_result(_LOG, text, path, "trainer.train(resume_from_checkpoint=True)")
 
@@ -192,3 +280,12 @@ class Start:
             yield
         finally:
             logger.removeFilter(is_true)
+
+
+def _find_regular(candidates: list[Path], family: str | None) -> tuple[int, str] | None:
+    for path in candidates:
+        with suppress(OSError):
+            entry = read_entry(path)
+            if entry and entry.get("run") == family and "due" not in entry and is_whole(path):
+                return entry["step"], str(path)
+    return None

@@ -80,6 +80,8 @@ class ElasticTrainer(SavingTrainer):
             refusals.refuse("AdaLoRA, whose importance scores a new node would lack")
         if any(parameter.requires_grad for parameter in self.__frozen):  # since the last call
             self.model_wrapped, self.__replica = self.model, None
+        if not self.__client.session.outside:
+            self.elastic_hosts.gather_ranks("Trainer's hosts", self.args.output_dir)
         start = Start(self.__client, self.__node, self, resume_from_checkpoint)
         self.has_finished_training = False
         with Run(self.__client, self.__node, self, start) as run:
@@ -91,7 +93,7 @@ class ElasticTrainer(SavingTrainer):
                 except Exception as error:
                     run.saver.rescue_state(error)
                     raise
-        self.has_finished_training = True
+        self.finish_training()
         return output and output._replace(training_loss=output.metrics["train_loss"])
 
     def attach_replica(self) -> None:

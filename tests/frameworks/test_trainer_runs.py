@@ -1,0 +1,253 @@
+"""An elastic Trainer stays in its run and destroys no work, in one process."""
+
+import errno
+import os
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
+
+import gradsum.strict
+from gradsum.huggingface.disk import describe_checkpoint
+from gradsum.system.run_notes import Identity
+from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
+
+
+class At(TrainerCallback):
+    def __init__(self, step, action):
+        self._call = lambda now: now == step and action()
+
+    def on_step_begin(self, args, state, control, **_):
+        self._call(state.global_step)
+
+
+def interrupt(*_, **__):
+    raise InterruptedError
+
+
+def train_until(step, wanted, **options):
+    with pytest.raises(InterruptedError):
+        build(False, At(step, interrupt), **options).train(wanted)
+
+
+def train(wanted, is_stock=False, **options):
+    """Return the number of steps taken, and the weight."""
+    (trainer := build(is_stock, **options)).train(wanted)
+    trainer.save_model()
+    return len(trainer.steps.rates), trainer.model.weight.item()
+
+
+def read_files(folder):
+    files = filter(Path.is_file, Path(folder).rglob("*"))
+    return {path.relative_to(folder): path.read_bytes() for path in files}
+
+
+def list_folders(folder):
+    return sorted(path.name for path in Path(folder).iterdir() if path.is_dir())
+
+
+OTHER = {"max_steps": 40, "save_steps": 20, "learning_rate": 0.5}
+
+
+def bring_other_experiment(monkeypatch):
+    """Copy the directory "other" into "run", and fail for any warning that strict would raise."""
+    shutil.copytree("other", "run", dirs_exist_ok=True)
+    os.utime("run/model.safetensors", (1, 1))
+    monkeypatch.setattr(gradsum.strict, "fail_if_strict", pytest.fail)
+
+
+@pytest.mark.parametrize("is_stock", [False, True])
+@pytest.mark.parametrize(
+    ("form", "failover"),
+    [(True, True), (True, False), ("last", True), ("last", False), (None, True)],
+)
+def test_a_restart_keeps_another_experiment_apart(
+    monkeypatch, tmp_path, caplog, form, failover, is_stock
+):
+    _, expected = train(None, output_dir="whole")
+    _, other = train(None, is_stock, output_dir="other", **OTHER)
+    launcher = Launcher(monkeypatch, tmp_path, failover)
+    train_until(10, None if form == "last" else form)
+    bring_other_experiment(monkeypatch)
+    launcher.restart()
+    wanted = get_last_checkpoint("run") if form == "last" else form
+    assert train(wanted, save_total_limit=1) == (16, expected)
+    assert list_folders("run") == ["_kept-1", "checkpoint-24"]
+    assert read_files("run/_kept-1") == read_files("other")
+    (kept,) = re.findall(r"output_dir='(.*)' and resume_from_checkpoint=True", caplog.text)
+    Launcher(monkeypatch, tmp_path, failover)
+    assert "no step is left" not in caplog.text
+    assert train(True, output_dir=kept, **OTHER) == (0, other)
+    assert "no step is left" in caplog.text
+
+
+def test_a_restart_that_finds_only_other_checkpoints_warns(monkeypatch, tmp_path, caplog):
+    expected = train(None, output_dir="whole")
+    train(None, output_dir="other", **OTHER)
+    for step, text in {7: '{"glo', 8: "", 9: '{"stateful_callbacks": [1]}', "best": ""}.items():
+        shutil.copytree("other/checkpoint-20", f"other/checkpoint-{step}")
+        Path(f"other/checkpoint-{step}/trainer_state.json").write_text(text)
+    launcher = Launcher(monkeypatch, tmp_path)
+    train_until(3, True)
+    bring_other_experiment(monkeypatch)
+    launcher.restart()
+    assert train(True, save_total_limit=1) == expected
+    assert "no node has a checkpoint of this run" in caplog.text
+    assert read_files("run/_kept-1") == read_files("other")
+
+
+def test_a_first_launch_takes_the_newest_and_warns_of_unrelated_runs(monkeypatch, caplog):
+    _, other = train(None, output_dir="other", **OTHER)
+    train_until(10, True)
+    train(True)
+    assert "unrelated" not in caplog.text
+    bring_other_experiment(monkeypatch)
+    assert train(True) == (0, other)
+    assert "unrelated runs" in caplog.text and "_kept-1" not in list_folders("run")
+
+
+@pytest.mark.parametrize("is_founder", [True, False])
+def test_a_failover_returns_to_a_named_checkpoint_until_it_has_saved(
+    monkeypatch, tmp_path, is_founder
+):
+    train(None, True, output_dir="base")
+    _, expected = train(wanted := "base/checkpoint-8", output_dir="whole")
+    launcher = Launcher(monkeypatch, tmp_path)
+    launcher.notes.write_identity(Identity("run", is_founder))
+    for step in 10, 18:
+        train_until(step, wanted)
+        launcher.restart()
+    assert describe_checkpoint("run/checkpoint-16").stamp.history[0].start == (8, 0)
+    assert train(wanted) == (8, expected)
+
+
+def test_stock_checkpoints_with_the_same_state_differ_by_their_weights():
+    for name, rate in ("a", 0.1), ("b", 0.2):
+        train(None, True, output_dir=name, learning_rate=rate, max_steps=8)
+    shutil.copytree("a", "c")
+    shutil.copy("a/checkpoint-8/trainer_state.json", "b/checkpoint-8")
+    a, b, c = (describe_checkpoint(f"{name}/checkpoint-8").key for name in "abc")
+    assert a == c != b
+
+
+@pytest.mark.parametrize(
+    ("wanted", "second", "limit", "steps"),
+    [
+        (None, "next", 1, (0, 8)),
+        (True, "run", None, (0, 8)),
+        (True, "run", 1, (0, 8)),
+        (None, "run", None, (24, 8)),  # the second call has overwritten those of the first
+        (None, "run", 1, (24, 40)),
+    ],
+)
+def test_each_call_continues_its_own_checkpoints(
+    monkeypatch, tmp_path, wanted, second, limit, steps
+):
+    options = {"max_steps": 40, "output_dir": second, "save_total_limit": limit}
+    _, first = train(True, output_dir="whole")
+    _, last = train(wanted, **options | {"output_dir": "whole"})
+    launcher = Launcher(monkeypatch, tmp_path)
+    train(True, save_total_limit=limit)
+    train_until(34, wanted, **options)
+    newest = read_files(f"{second}/checkpoint-32")
+    launcher.restart()
+    taken, weight = train(True, save_total_limit=limit)
+    assert taken == steps[0] and (weight == first or (wanted and limit))
+    assert list(map(read_files, Path(second).rglob("checkpoint-32"))) == [newest]
+    assert train(wanted, **options) == (steps[1], last)
+
+
+def test_a_later_checkpoint_of_an_earlier_launch_is_not_the_newest():
+    train(None)
+    found = []
+    looks = [At(n, lambda: found.append(trainer.elastic_run.saver.find_newest())) for n in (9, 17)]
+    (trainer := build(False, *looks, save_steps=100)).train("run/checkpoint-8")
+    assert found[0] == (8, 0) and found[1] < (24, 0)
+
+
+def test_kept_checkpoints_find_their_own_best_model():
+    options = {"eval_strategy": "steps", "eval_steps": 8, "load_best_model_at_end": True}
+    options |= {"metric_for_best_model": "score", "metrics": lambda _: {"score": 1}}
+    _, best = train(None, **options)
+    os.rename("run", "kept")
+    assert train(None, learning_rate=0.5, **options)[1] != best
+    assert train(True, output_dir="kept", **options) == (0, best)
+
+
+@pytest.mark.parametrize("is_rescue", [False, True])
+def test_a_checkpoint_is_synced_before_an_older_one_is_deleted(monkeypatch, is_rescue):
+    synced, deleted, remove = set(), [], shutil.rmtree
+
+    def check_and_remove(path, **options):
+        (new,) = set(Path("run").glob("checkpoint-*")) - {Path(path)}
+        assert {each.resolve() for each in (*new.iterdir(), new, new.parent)} <= synced
+        synced.clear()
+        deleted.append(Path(path).name)
+        remove(path, **options)
+
+    def rescue():
+        saver = trainer.elastic_run.saver
+        trainer.state.stateful_callbacks["gradsum"]["step"] = 10
+        saver._write_alone(Path("scratch"))
+        saver._move_in(Path("scratch/checkpoint-10"), (10, 0))
+
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(Path(f"/proc/self/fd/{fd}").resolve()))
+    trainer = build(False, *[At(10, rescue)] * is_rescue, save_total_limit=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", check_and_remove)
+        trainer.train()
+    assert deleted == ["checkpoint-8", *["checkpoint-10"] * is_rescue, "checkpoint-16"]
+    saved = torch.load("run/checkpoint-24/training_args.bin", weights_only=False)
+    assert saved.save_total_limit == trainer.args.save_total_limit == 1
+
+
+def test_a_sync_that_fails_deletes_nothing_unless_it_is_unsupported(monkeypatch):
+    def fail(_):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "fsync", fail)
+    code = errno.EINVAL
+    train_until(18, None, save_total_limit=1)
+    assert list_folders("run") == ["checkpoint-16"]
+    code = errno.EIO
+    with pytest.raises(OSError, match="Input/output"):
+        train(True, save_total_limit=1)
+    assert "checkpoint-16" in list_folders("run")
+
+
+@pytest.mark.parametrize("wanted", [True, "run/checkpoint-8"])
+def test_a_step_that_is_saved_again_survives_a_crash_in_that_save(monkeypatch, wanted):
+    def save_again():
+        with monkeypatch.context() as patch:
+            patch.setattr(Trainer, "_save_rng_state", interrupt)
+            trainer._save_checkpoint(trainer.model, None)
+
+    _, expected = train(None, output_dir="whole")
+    with pytest.raises(InterruptedError):
+        (trainer := build(False, At(8, save_again))).train()
+    assert train(wanted, save_total_limit=1) == (16, expected)
+    assert list_folders("run") == ["checkpoint-24"]
+
+
+def test_the_remedy_for_a_deleted_optimizer_works(caplog):
+    train_until(17, None)
+    for name in "optimizer.pt", "scheduler.pt":
+        Path("run/checkpoint-16", name).unlink()
+    train_until(9, True)
+    (path,) = re.findall(r"on purpose, pass resume_from_checkpoint='(.*)'", caplog.text)
+    (trainer := build(False, learning_rate=0.001, lr_scheduler_type="constant")).train(path)
+    assert trainer.steps.rates[0] == (17, 0.001)
+
+
+def test_the_remedies_for_a_smaller_batch_work(caplog):
+    (whole := build(False, num_train_epochs=1)).train()
+    options = {"size": 1, "num_train_epochs": 1, "output_dir": "next"}
+    train("run/checkpoint-8", **options)
+    assert "set max_steps=16, or keep" in caplog.text
+    for remedy in {"max_steps": 16}, {"steps": 2}:
+        (trainer := build(False, **options | remedy)).train("run/checkpoint-8")
+        assert trainer.model.seen == whole.model.seen[32:]
