@@ -76,6 +76,9 @@ def save_checkpoint(
         Whether this rank has committed the checkpoint together with the job.
     """
     checkpointer = _Checkpointer(client, Parts(parts))
+    for part in parts.values():
+        if isinstance(part, State) and (stamp := part._autosave.stamp) is not None:
+            checkpointer.labels = {"stamp": stamp.encode()}
     try:
         if client is not None and checkpointer.node is not None:
             return _save_on_one_node(
@@ -98,10 +101,16 @@ def save_checkpoint(
 
 
 def save_on_node(
-    client: Client, siblings: NodeStore, directory: Path, parts: dict[str, Any]
+    client: Client,
+    siblings: NodeStore,
+    directory: Path,
+    parts: dict[str, Any],
+    labels: dict[str, Any],
 ) -> None:
     """Write ``parts`` with the ranks of this node alone, even if the job has failed."""
-    _save_alone(siblings.node, siblings, _Checkpointer(client, Parts(parts)), directory)
+    checkpointer = _Checkpointer(client, Parts(parts))
+    checkpointer.labels = labels
+    _save_alone(siblings.node, siblings, checkpointer, directory)
 
 
 def find_saving_node(client: Client, parts: dict[str, Any]) -> Node | None:
@@ -284,6 +293,7 @@ class _Checkpointer:
 
     Attributes:
         node: This rank's node, if the job has nodes and each of them holds the whole model.
+        labels: What a save adds to its header, where earlier releases ignore it.
     """
 
     def __init__(self, client: Client | None, parts: Parts) -> None:
@@ -293,6 +303,7 @@ class _Checkpointer:
             client.apply_delayed_steps()
         self.rank = client.session.rank if client else 0
         self.values: dict[str, Any] = {}
+        self.labels: dict[str, Any] = {}
         self._client, self._parts = client, parts
         self._resharded = list(parts.trained.values())
         hosted = (table for m in parts.modules.values() for _, table in list_hosted_tables(m))
@@ -384,7 +395,7 @@ class _Checkpointer:
         if self.rank == ranks[0]:
             header = {"version": _VERSION, "id": save_id, "ranks": ranks}
             names = {"plain": self._parts.plain, "parts": list(self._parts)}
-            yield Item([(KEY, SHARED)], header | names)
+            yield Item([(KEY, SHARED)], header | names | self.labels)
 
     def open(self, directory: Path) -> str | None:
         """Open the checkpoint and return its identifier, or None if there is none."""

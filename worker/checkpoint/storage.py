@@ -25,7 +25,7 @@ from torch.distributed.checkpoint import metadata as dcp
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.system.archives import FileRange, check_archive, verify_checksums
-from gradsum.system.durability import replace_file
+from gradsum.system.durability import replace_file, sync_directory
 from gradsum.worker.checkpoint.index import decode_index, encode_index
 from gradsum.worker.checkpoint.lora_layout import interleave_columns, is_other_layout, stack_columns
 from gradsum.worker.checkpoint.state_dict import Rows, find_missing_row, get_full_shape
@@ -150,6 +150,7 @@ def commit(
         *(path for path in tables if not path.name.startswith(f"gradsum-{save_id}-")),
     ]
     replaced = _open_whole(directory) if keeps_previous else None
+    sync_directory(directory)  # the names of the data files, before the old index goes
     with replace_file(directory / METADATA, durable=True) as file:
         file.write(encode_index(metadata))
     if replaced is not None:
@@ -243,11 +244,15 @@ def _get_ranges(entry: Any) -> list[tuple[int, int]]:
 
 
 class Reader:
-    """A committed checkpoint. Opening it verifies that no file is missing or truncated."""
+    """A committed checkpoint. Opening it verifies that no file is missing or truncated.
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.index = (directory / METADATA).read_bytes()
+    Args:
+        suffix: That of all its files, which is PREVIOUS for the checkpoint before the last.
+    """
+
+    def __init__(self, directory: Path, suffix: str = "") -> None:
+        self.directory, self._suffix = directory, suffix
+        self.index = (directory / (METADATA + suffix)).read_bytes()
         try:
             metadata = decode_index(self.index)
         except Exception as error:
@@ -257,7 +262,7 @@ class Reader:
         self.keys: set[Key] = set(metadata.planner_data.values())
         ends: dict[str, int] = {}
         for location in self._locations.values():
-            name = location.relative_path
+            name = location.relative_path + suffix
             ends[name] = max(ends.get(name, 0), location.offset + location.length)
         self._nbytes, self.file_names = sum(ends.values()), list(ends)
         for name, end in ends.items():
@@ -326,7 +331,7 @@ class Reader:
 
     def _read_item(self, name: str, corner: torch.Size | None) -> Any:
         location = self._locations[dcp.MetadataIndex(name, corner)]
-        with (self.directory / location.relative_path).open("rb") as file:
+        with (self.directory / (location.relative_path + self._suffix)).open("rb") as file:
             try:
                 view = FileRange(file.fileno(), location.offset, location.length)
                 with zipfile.ZipFile(view) as archive:

@@ -63,8 +63,8 @@ def load_checkpoint(
         MismatchError: If the checkpoint is of a different model or optimizer.
         UsageError: If a file of the checkpoint is missing or truncated.
     """
-    parts = _name_parts(model, optimizer, extra)
-    return checkpoint.load_checkpoint(_find_client(model), find_latest(Path(directory)), parts)
+    parts, client = _name_parts(model, optimizer, extra), _find_client(model)
+    return checkpoint.load_checkpoint(client, find_latest(client, Path(directory), parts), parts)
 
 
 def full_state_dict(model: torch.nn.Module, *, rank0_only: bool = False) -> dict[str, Any]:

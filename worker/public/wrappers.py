@@ -11,6 +11,7 @@ from typing import Any, cast
 import torch
 
 from gradsum.integers import require_int
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.data_parallel.ddp.byteps_ddp import Parallel
 from gradsum.worker.data_parallel.elastic.state import State as _State
@@ -295,8 +296,11 @@ class State(_State):
         )
         require_savable(client, checkpoints.name_parts())  # the first save may be the preemption
         self._autosave.enable(checkpoints, 0 if every is None else require_int(every, "every", 1))
+        self._autosave.tracker = checkpoints.tracker
         session, logger = client.session, logging.getLogger("gradsum.worker")
         if not (session.elastic or session.alone or session.rank):
             logger.warning("autosave cannot save at SIGTERM unless the job has --min-workers")
-        if not session.outside and (loaded := checkpoints.load()):  # a joiner gets the job's state
+        loaded = None if session.outside else checkpoints.load()  # a joiner gets the job's state
+        is_quiet = FAILOVER_VARIABLE in os.environ and session.local_rank
+        if loaded and not is_quiet:
             logger.info("loaded step %d from %s", self.step, loaded)

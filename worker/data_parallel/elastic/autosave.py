@@ -16,6 +16,7 @@ from gradsum.errors import PeerLost, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.worker.calls.agreement import run_on_all
 from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.lineage import Stamp
 from gradsum.worker.data_parallel.elastic.rescue import (
     FAILURES,
     Checkpoints,
@@ -54,6 +55,15 @@ class Autosave(Resource):
     def is_enabled(self) -> bool:
         """Whether the State has a directory."""
         return self._checkpoints is not None
+
+    @property
+    def stamp(self) -> Stamp | None:
+        """The stamp for a checkpoint of the State; before the loop, that of the one it loaded."""
+        if self.tracker is None:
+            return None
+        if self.tracker.stamp is None and self.tracker.loaded is not None:
+            return self.tracker.loaded.stamp
+        return self.tracker.stamp
 
     def enable(self, checkpoints: Checkpoints, every: int) -> None:
         """Save to ``checkpoints`` from the State's first ``sync`` on."""
@@ -200,6 +210,20 @@ class Autosave(Resource):
                 self.rescue(self._saved)
         if self._drain is not None:
             self._drain.end_loop(is_complete=True)
+
+    def warn_if_finished(self) -> None:
+        """Warn if a first launch, whose loop has had no iteration, has resumed a checkpoint."""
+        tracker = self.tracker
+        if tracker is None or tracker.source is None or tracker.is_restart:
+            return
+        source = tracker.source
+        is_of_run = source.stamp is not None and source.stamp.run == tracker.run
+        if not is_of_run and self._session.rank == min(self._session.ranks):
+            self._client.warn_once(
+                "no step is left to take in this loop, since the job has resumed step %d from %s. "
+                "To train anew, give autosave another directory, or empty it on all machines",
+                *(source.position[0], source.path),
+            )
 
     def abandon_loop(self, step: int) -> None:
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""

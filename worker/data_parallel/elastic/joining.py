@@ -95,7 +95,7 @@ class _Notes:
 
     def load_state_dict(self, state_dict: Any) -> None:
         originals, source = state_dict[0]
-        self._joining.values.begin_filling(self._parts, originals)
+        self._joining.values.begin_filling(self._parts, originals, Source(*source).changed)
         self._joining.overwrites.begin_receiving(self._parts, Source(*source))
         if self._joins:
             self._arrival.await_loops(state_dict[1])

@@ -48,6 +48,7 @@ class LoopBoundary:
         settle: Returns the State's other parts as a checkpoint counts them now, and whether a
             loader is being iterated.
         describe: Returns the state dict of such a result.
+        is_ending_epoch: Returns whether the body of an epoch is running, and has no step left.
     """
 
     def __init__(
@@ -56,11 +57,18 @@ class LoopBoundary:
         trained: Parts,
         settle: Callable[[], tuple[dict[str, Any], bool]],
         describe: Callable[[dict[str, Any], bool], dict[str, Any]],
+        is_ending_epoch: Callable[[], bool],
     ) -> None:
+        self.is_ending_epoch = is_ending_epoch
         self._client, self._settle, self._describe = client, settle, describe
         self._boundary = Boundary(client, trained, self._read_values)
         self._mid_epoch = False
         self._collective: dict[type, bool] = {}  # whether a kind of part gathers its state dict
+
+    @property
+    def has_stepped(self) -> bool:
+        """Whether ``show`` has to count the running step as complete."""
+        return self._boundary.has_stepped
 
     def _require_local(self, parts: dict[str, Any]) -> None:
         """Refuse a state dict that is a collective: ranks stop recording at different steps."""
@@ -95,7 +103,7 @@ class LoopBoundary:
     def show(self) -> Iterator[tuple[Position, dict[str, Any]]]:
         """Yield the position and the state dict of the boundary that can be saved."""
         parts, mid_epoch = self._settle()
-        if self._boundary.has_stepped:
+        if self.has_stepped:
             with self._boundary.complete({n: part for n, part in parts.items() if n != "epoch"}):
                 text = "step %d counts as complete, but the script has not run its end"
                 _LOG.warning(text, parts["step"] - 1)

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import os
@@ -51,6 +52,8 @@ class RunTracker:
 
     Attributes:
         loaded: The checkpoint that this rank has loaded before its first ``sync``.
+        is_replaced: Whether the rank has since received other weights than those.
+        passed_over: The keys of newer ones that the job has chosen not to resume. They are kept.
         source: The one that the job has started from, if this rank was there.
         is_restart: Whether the launchers have started this stage before.
     """
@@ -61,7 +64,8 @@ class RunTracker:
         self.stage = client.turn("stage of a run")
         self.loaded: Checkpoint | None = None
         self.source: Checkpoint | None = None
-        self.is_restart = False
+        self.passed_over: set[str] = set()
+        self.is_restart = self.is_replaced = False
         self._notes = RunNotes.find(os.environ)
         self._key = make_id(sys.argv[:1], self.stage, disk.directory.absolute())
         settings = self._session.settings
@@ -84,6 +88,21 @@ class RunTracker:
     def may_resume(self, checkpoint: Checkpoint) -> bool:
         """Return whether this start of the job may load a checkpoint of this disk."""
         return lineage.may_resume(checkpoint, self._identity, self._record)
+
+    def is_in_past(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the running job has passed through the state of a checkpoint."""
+        record = self._record
+        if record is None:
+            return False
+        return checkpoint.key == record.origin or lineage.is_in_past(checkpoint, record.stamp)
+
+    def must_keep(self, checkpoint: Checkpoint) -> bool:
+        """Return whether no save of the running job may replace or delete a checkpoint."""
+        if self.source is not None and checkpoint.key == self.source.key:
+            return False
+        if checkpoint.key in self.passed_over:
+            return True
+        return self._record is not None and lineage.must_set_aside(checkpoint, self._record)
 
     def begin_stage(self) -> None:
         """Agree on the run. Collective for the ranks that start the job; others return at once."""
@@ -151,11 +170,14 @@ class RunTracker:
         if self._is_settled:
             return {"record": _encode_record(self._record)}
         offer: dict[str, Any] = {"name": uuid.uuid4().hex[:12], "run": self.run, "known": []}
-        if self.loaded is not None and self.loaded.position == position:
-            stamp = self.loaded.stamp
-            offer["source"] = self.loaded._asdict() | {"stamp": stamp and stamp.encode()}
+        if self.loaded is not None:
+            offer["source"] = encode_checkpoint(self.loaded)
+            # None has the job's position if the script has set its counters after loading.
+            is_current = self.loaded.position == position
+            offer["fit"] = [is_current, not self.is_replaced, *self.loaded.position]
         if self._record is None and self._identity.is_founder:
-            offer["known"] = [each.key for each in found[: lineage.MAX_KNOWN]]
+            keys = [each.key for each in found if each.key not in self.passed_over]
+            offer["known"] = keys[: lineage.MAX_KNOWN]
         return offer
 
     def _adopt_offers(self, offers: list[dict[str, Any]], position: Position) -> None:
@@ -167,9 +189,8 @@ class RunTracker:
         self._is_settled = True
 
     def _begin_segment(self, offers: list[dict[str, Any]], position: Position) -> Record:
-        if fields := next((offer["source"] for offer in offers if "source" in offer), None):
-            saved = lineage.decode_stamp(fields["stamp"])
-            self.source = Checkpoint(**fields)._replace(position=position, stamp=saved)
+        if loaded := [offer for offer in offers if "source" in offer]:
+            self.source = decode_checkpoint(max(loaded, key=lambda offer: offer["fit"])["source"])
         history = lineage.extend_history(self.source, offers[0]["name"], position)
         stamp = Stamp(offers[0]["run"], self.stage, history)
         if self._record is not None:
@@ -185,8 +206,7 @@ class RunTracker:
         return tuple(sorted(set(ranks).difference(self._session.ranks)))
 
     def _list_foreign(self, found: list[Checkpoint]) -> list[Checkpoint]:
-        record = self._record
-        return [each for each in found if record and lineage.must_set_aside(each, record)]
+        return list(filter(self.must_keep, found))
 
     def _check_late_machine(self, foreign: list[Checkpoint], position: Position) -> None:
         if not foreign or self._record is None or self._session.rank not in self._record.missing:
@@ -207,9 +227,13 @@ class RunTracker:
             return None
         newest, host = max(foreign, key=lambda each: each.position), socket.gethostname()
         kind = "of another run"
-        if newest.stamp is not None and newest.stamp.run == self.run:
+        if newest.key in self.passed_over:
+            kind = "that the job has passed over"
+        elif newest.stamp is not None and newest.stamp.run == self.run:
             kind = "of this run that the job does not continue"
         found = f"{host} has checkpoints {kind}, up to step {newest.position[0]}"
+        if newest.stamp is None and newest.position == lineage.START:
+            found = f"{host} has checkpoints that are damaged or of another program"
         try:
             folder = create_kept_folder(self._disk.directory)
             remedy = self._disk.move_checkpoints(foreign, folder)
@@ -238,7 +262,8 @@ class RunTracker:
         source = self.source
         if source is None or self.is_restart:
             return
-        if others := [each for each in found if not lineage.is_related(each, source)]:
+        trained = [each for each in found if each.position != lineage.START]
+        if others := [each for each in trained if not lineage.is_related(each, source)]:
             other = max(others, key=lambda each: each.position)
             _LOG.warning(
                 "the disks hold unrelated runs: the job resumes step %d from %s, but %s has step "
@@ -269,10 +294,25 @@ class RunTracker:
 
 def create_kept_folder(directory: Path) -> Path:
     """Create a new folder for checkpoints that are set aside, and return it."""
-    folders = (directory / f"{KEPT}{number}" for number in itertools.count(1))
-    folder = next(each for each in folders if not os.path.lexists(each))
-    folder.mkdir(exist_ok=True)
+    for number in itertools.count(1):
+        folder = directory / f"{KEPT}{number}"
+        with contextlib.suppress(FileExistsError):
+            folder.mkdir()
+            break
+    sync_directory(directory)
     return folder
+
+
+def encode_checkpoint(checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return a checkpoint's description in a form that fits a gather."""
+    stamp = checkpoint.stamp
+    return checkpoint._asdict() | {"stamp": stamp and stamp.encode()}
+
+
+def decode_checkpoint(fields: dict[str, Any]) -> Checkpoint:
+    """Return the checkpoint that another rank has described."""
+    (step, epoch), stamp = fields["position"], lineage.decode_stamp(fields["stamp"])
+    return Checkpoint(**fields)._replace(position=(step, epoch), stamp=stamp)
 
 
 def _encode_record(record: Record | None) -> list[Any] | None:

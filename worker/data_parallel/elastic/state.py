@@ -38,6 +38,7 @@ from gradsum.worker.data_parallel.elastic.joining import Joining
 from gradsum.worker.data_parallel.elastic.leader import follow_leader
 from gradsum.worker.data_parallel.elastic.loop_boundary import LoopBoundary
 from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck
+from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.standings import (
     Standing,
     count_restored,
@@ -149,6 +150,7 @@ class State:
         self._batch: tuple[Source, int] | None = None  # with the batch size
         self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
         self._resumed = self._has_inner_loop = False
+        self._has_ended_steps = False  # the inner loop of this epoch has run to its end
         self._joining = Joining(client, self._parts(), overwrites)
         self._loaded_weights = b""  # their hash, in a job of nodes
         # With --failover, the launchers compare the progress of two jobs after a partition.
@@ -192,7 +194,18 @@ class State:
     def _follow_boundaries(self) -> LoopBoundary:
         trained = Parts(self._parts().trained)
         settle = partial(self._settle_parts, list(trained.values()), in_sync=True)
-        return LoopBoundary(self._client, trained, settle, self._describe_parts)
+        return LoopBoundary(
+            self._client, trained, settle, self._describe_parts, self._is_ending_epoch
+        )
+
+    def _is_ending_epoch(self) -> bool:
+        """Return whether the body of an epoch is running, and its inner loop has no step left."""
+        if not self._epoch.running:
+            return False
+        source = self._batch[0] if self._batch else None
+        if self._is_between_steps and isinstance(source, ElasticSampler):
+            return not source.count_remaining()
+        return self._has_ended_steps
 
     def load_state_dict(
         self, state_dict: dict[str, Any], *, exclude: Sequence[object] = ()
@@ -208,8 +221,9 @@ class State:
         """
         rank, node = self._client.session.rank, self._client.features.find(Node)
         values, own = load_parts(self._parts(exclude), state_dict, rank, node)
-        self._joining.values.begin_filling(self._parts(), read_originals(state_dict, rank))
-        self._joining.overwrites.begin_loading(self._parts(), read_changed(state_dict, rank))
+        originals, changed = read_originals(state_dict, rank), read_changed(state_dict, rank)
+        self._joining.values.begin_filling(self._parts(), originals, changed)
+        self._joining.overwrites.begin_loading(self._parts(), changed)
         for name, value in values.items():
             self._assign(name, value)
         self._resumed = True
@@ -236,6 +250,7 @@ class State:
                 self._begin_step()
                 yield from self._run_body(self.step, is_outermost=not self._epoch.running)
                 self._end_step()
+        self._has_ended_steps = True
         if not self._epoch.running:
             self._end_loop()
 
@@ -255,6 +270,7 @@ class State:
         while self.epoch < total:
             self._step.end()
             self._epoch.begin()
+            self._has_ended_steps = False
             yield from self._run_body(self.epoch, is_outermost=True)
             if self._autosave.is_enabled and not self._has_inner_loop:
                 self._client.warn_once(
@@ -284,6 +300,7 @@ class State:
         with self._joining.arrival.run_loop(*loop, self._parts()):
             try:
                 yield from self._run_batches(feed)
+                self._has_ended_steps = True
             finally:
                 self._autosave.rescue_if_failed()
                 feed.close()
@@ -326,10 +343,13 @@ class State:
 
     def _end_loop(self) -> None:
         self._joining.overwrites.settle_doubts()
+        if not (self._step.has_begun or self._epoch.has_begun):
+            self._autosave.warn_if_finished()
         self._autosave.end_loop((self.step, self.epoch))
 
     def _begin_step(self) -> None:
         self._step.begin()
+        self._has_ended_steps = False
         if (outcomes := self._client.features.find(Outcomes)) is not None:
             outcomes.begin_iteration()
 
@@ -391,6 +411,9 @@ class State:
                 ranks = self._hand_over(self._describe_standing(begins, joins))
                 if joins and node is not None:  # its checkpoint's generators are of an earlier step
                     self._loaded = {}
+                if begins and self._loaded_weights and (tracker := self._autosave.tracker):
+                    weights = digest_weights(client, self._parts())
+                    tracker.is_replaced = weights != self._loaded_weights
                 self._divide(ranks)
                 self._restart_drift_checks(roster.fence)
             self._fence = roster.fence
