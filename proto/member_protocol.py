@@ -154,23 +154,26 @@ class MemberProtocol(ABC):
         """Log that the coordinator is silent, once per outage."""
         if not self._silence_logged:
             self._silence_logged = True
-            self.notes.append(f"{self._timeout_error(now).message}; {consequence}")
+            self.notes.append(f"{self._describe_silence(now)}; {consequence}")
 
-    def _timeout_error(self, now: float) -> Unreachable:
+    def _describe_silence(self, now: float) -> str:
         seconds = now - self.last_heard
         state = f"does not answer ({seconds:.0f} s)"
         if self.welcome is not None:
             state = f"has been silent for {seconds:.1f} s"
         if self.key_error is not None and self.welcome is None:
-            cause, remedy = self.key_error
-            text = f"the coordinator at {self.address} {state}: {cause}"
-            hint = f"{remedy}. If it uses keys, this process needs them too (the setting keys)"
-            return Unreachable(text, peer=self.address, hint=hint)
+            return f"the coordinator at {self.address} {state}: {self.key_error[0]}"
         cause = self.lookup_error and f": {self.lookup_error}"
         if self.has_exited:
             cause = ": it has exited"
-        text = f"the coordinator at {self.address} {state}{cause}"
-        return Unreachable(text, peer=self.address, hint=self._explain_silence())
+        return f"the coordinator at {self.address} {state}{cause}"
+
+    def _timeout_error(self, now: float) -> Unreachable:
+        hint = self._explain_silence()
+        if self.key_error is not None and self.welcome is None:
+            _, remedy = self.key_error
+            hint = f"{remedy}. If it uses keys, this process needs them too (the setting keys)"
+        return Unreachable(self._describe_silence(now), peer=self.address, hint=hint)
 
     def _explain_silence(self) -> str:
         """Return the remedy for a coordinator that does not answer."""

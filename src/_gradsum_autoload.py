@@ -27,6 +27,9 @@ NODE_VARIABLE: Final = "GRADSUM_NODE"
 WORKER_VARIABLE: Final = "_GRADSUM_WORKER_PID"
 """Set by a process that has joined, so that its children do not join in its place."""
 
+STORE_PORT_VARIABLE: Final = "_GRADSUM_STORE_PORT"
+"""The MASTER_PORT that ``gradsum run`` has given its workers, which a script may overwrite."""
+
 JOINED: Final = "joined"
 STARTED: Final = "started-torch-distributed"
 WAITING: Final = "waiting-"  # and a PID: that process waits for the other ranks to come

@@ -10,6 +10,7 @@ from gradsum import advice
 from gradsum.cli.arguments import command_parsers
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.log import TextFormatter
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import options
 from gradsum.worker.features import conflicts
 from tests.support import ROOT
@@ -60,3 +61,9 @@ def test_only_settings_without_an_option_are_given_as_variables():
     flags = command_parsers()["run"]._option_string_actions
     assert set(advice.SETTINGS) <= {option.name for option in options()}
     assert not [name for name in advice.SETTINGS if f"--{name.replace('_', '-')}" in flags]
+
+
+def test_failover_needs_no_start_by_hand(monkeypatch):
+    monkeypatch.setenv(FAILOVER_VARIABLE, "1")
+    error = UsageError("stopped", hint="start the coordinator and the job again")
+    assert str(error) == "stopped\n  hint: wait for --failover to start the job again"

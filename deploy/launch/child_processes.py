@@ -29,6 +29,7 @@ from typing import IO, Protocol
 import psutil
 
 from gradsum.deploy.launch.output import TORCH_PREFIX, Lines
+from gradsum.settings.exit_record import NODE_ERROR, ExitRecord, Reason, read_record
 from gradsum.system.held_signal import has_signal, hold_sigterm
 from gradsum.system.parent_death import end_with_parent
 
@@ -38,10 +39,14 @@ _SHELLS = frozenset(
     ("ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "sh", "tcsh", "zsh")
 )
 _CODES = {"ConfigError": 2, "Unreachable": 3, "PeerLost": 4, "Evicted": 4}  # as gradsum's commands
-_LOST = re.compile(r"\bPeerLost: ")  # also inside the text of a RuntimeError raised by torch
-_UNREACHABLE = re.compile(r"\bUnreachable: ")
-_NODE_ERROR = re.compile(r"Connection (closed|reset) by peer|ncclRemoteError|Broken pipe")
-_STOPPED = re.compile(r"GradsumError: job .* was stopped by the command gradsum stop")
+_PRINTED_REASONS = {  # for a worker without a record
+    Reason.PEER_LOST: re.compile(r"\bPeerLost: "),  # also inside a RuntimeError raised by torch
+    Reason.UNREACHABLE: re.compile(r"\bUnreachable: "),
+    Reason.STOPPED: re.compile(r"GradsumError: job .* was stopped by the command gradsum stop"),
+    Reason.MISSED_START: re.compile(r"StallTimeout: the job did not start"),
+    Reason.NODE: NODE_ERROR,
+    Reason.PRELOAD: re.compile(r"ConfigError: --preload failed"),
+}
 _READY = re.compile(rb"coordinator ready on (\S+) ")
 _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ERROR \S+: (.*)")
 
@@ -80,10 +85,10 @@ class Child:
     lines: dict[int, Lines] = field(default_factory=lambda: {1: Lines(), 2: Lines()})
     tail: collections.deque[str] = field(default_factory=lambda: collections.deque(maxlen=_TAIL))
     """The last lines of the child's stderr."""
-    is_leaving: bool = False
-    """Whether the worker has said that it leaves an elastic job on request."""
     address: str | None = None
     """Where the child listens, if it is a coordinator that has said that it is ready."""
+    _has_printed_leaving: bool = False
+    _last_record: ExitRecord | None = None  # once the worker has exited
 
     def record_output(self, line: bytes) -> None:
         """Take note of a line of a daemon's stdout."""
@@ -93,7 +98,7 @@ class Child:
     def record_line(self, line: bytes) -> None:
         """Keep a line of stderr without torch's prefix, which may be a rank within the node."""
         self.tail.append(TORCH_PREFIX.sub(b"", line, count=1).decode(errors="replace"))
-        self.is_leaving |= b"leaving the job as asked" in line
+        self._has_printed_leaving |= b"leaving the job as asked" in line
 
     @property
     def running(self) -> bool:
@@ -106,47 +111,74 @@ class Child:
         return 128 - code if code < 0 else code
 
     @property
-    def cause(self) -> str:
-        """The last line on stderr that looks like an error; "" if none does.
+    def record(self) -> ExitRecord:
+        """Why the worker has ended. Its stderr counts only if it has left no record."""
+        if self.daemon:
+            return ExitRecord()
+        record = self._last_record or read_record(self.env)
+        if not self.running:
+            self._last_record = record
+        return record or self._infer_record()
+
+    def _infer_record(self) -> ExitRecord:
+        text = "\n".join(self.tail)
+        reasons = [reason for reason, pattern in _PRINTED_REASONS.items() if pattern.search(text)]
+        if self._has_printed_leaving:
+            reasons.append(Reason.LEAVING)
+        kind = self._find_error(self.tail).partition(":")[0].rpartition(".")[2]
+        return ExitRecord(tuple(reasons), kind)
+
+    def _find_error(self, lines: Iterable[str]) -> str:
+        """Return the last line that looks like an error, or "".
 
         Python prints the text of ``sys.exit("text")`` alone, with exit code 1.
         """
-        said = [line for line in self.tail if line.strip() and not line[0].isspace()]
+        said = [line for line in lines if line.strip() and not line[0].isspace()]
         errors = [match[1] or match[2] for line in said if (match := _ERROR.match(line))]
         alone = said if self.code == 1 and not self.daemon else []
         return (errors or alone or [""])[-1]
+
+    @property
+    def cause(self) -> str:
+        """The child's error in one line, for messages; "" if it is unknown."""
+        return self._find_error(self.record.error.splitlines() or self.tail)
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the worker leaves an elastic job on request."""
+        return Reason.LEAVING in self.record.reasons
 
     @property
     def victim(self) -> bool:
         """Whether the child failed only as a consequence of another process's failure."""
         if self.daemon:  # 1: the job has failed, 4: a peer was lost
             return self.code == 4 or (self.code == 1 and not self.crashed)
-        return self.code == 4 or any(map(_LOST.search, self.tail))
+        return self.code == 4 or Reason.PEER_LOST in self.record.reasons
 
     @property
     def has_lost_job(self) -> bool:
         """Whether the worker failed because it lost the coordinator, or peers that it needs."""
-        return not self.daemon and (self.victim or any(map(_UNREACHABLE.search, self.tail)))
+        return not self.daemon and (self.victim or Reason.UNREACHABLE in self.record.reasons)
 
     @property
     def has_missed_start(self) -> bool:
         """Whether the worker failed because the job did not start within ``start_timeout``."""
-        return not self.daemon and "the job did not start" in self.cause
+        return Reason.MISSED_START in self.record.reasons
 
     @property
     def has_failed_in_node(self) -> bool:
         """Whether the worker failed in a collective of its node, as when another one has exited."""
-        return any(map(_NODE_ERROR.search, self.tail))
+        return Reason.NODE in self.record.reasons
 
     @property
     def stopped(self) -> bool:
         """Whether the worker failed because ``gradsum stop`` ended its job."""
-        return not self.daemon and any(map(_STOPPED.search, self.tail))
+        return Reason.STOPPED in self.record.reasons
 
     @property
     def failed_to_preload(self) -> bool:
         """Whether the worker could not import a module of ``--preload``, as no restart would."""
-        return self.code == 2 and "--preload failed" in self.cause
+        return self.code == 2 and Reason.PRELOAD in self.record.reasons
 
     @property
     def crashed(self) -> bool:
@@ -157,10 +189,10 @@ class Child:
     def launcher_code(self) -> int:
         """The exit code for the launcher if this child caused the failure.
 
-        This is the child's own code, except that Python's code 1 for an uncaught gradsum error is
+        This is the child's own code, except that a worker's code 1 after a gradsum error is
         replaced by the code that gradsum's commands use for that error.
         """
-        kind = "PeerLost" if self.victim else self.cause.partition(":")[0].rpartition(".")[2]
+        kind = "PeerLost" if self.victim else self.record.kind
         return _CODES.get(kind, 1) if self.code == 1 and not self.daemon else self.code or 1
 
     @property

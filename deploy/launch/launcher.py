@@ -60,6 +60,7 @@ from gradsum.deploy.launch.service import (
 )
 from gradsum.errors import ConfigError, StrictError
 from gradsum.proto.transport.ports import find_lasting_port
+from gradsum.settings import exit_record
 from gradsum.system.service_notify import VARIABLE
 
 ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
@@ -187,6 +188,8 @@ class Launcher:
         has_stdin: bool = False,
     ) -> None:
         start = self._starters[env[_SLOT]].start_process if self._starters else start_process
+        record = self._node.path / f"exit-{len(self._monitor.children)}"
+        env = {**env, exit_record.VARIABLE: str(record)}
         try:
             child = spawn(
                 command,
@@ -243,7 +246,13 @@ class Launcher:
         elif child.code:
             self._failed.append(child)
         elif not child.daemon and not child.left:
+            self._print_withheld(child)  # a wrapper may have hidden the exit code
             self._done = True
+
+    def _print_withheld(self, worker: Child) -> None:
+        """Print the traceback that a worker has omitted because it expected a failover."""
+        for line in worker.record.withheld.splitlines():
+            self._console.line(2, worker.label, line.encode(errors="replace"))
 
     def _watch_workers(self, workers: list[Child]) -> None:
         if self._node_killed_at is not None:
@@ -277,6 +286,7 @@ class Launcher:
         self._kill_workers()
         if self._restartable:
             self._node_killed_at = time.monotonic()
+            self._print_withheld(child)
             self._explain_resuming(child)
             self._console.note(f"{cause}; starting all workers of this node again")
             return
@@ -391,6 +401,7 @@ class Launcher:
                 "--max-restarts restarts only servers and the workers of an elastic job; to "
                 "restart all workers as torchrun does, use gradsum run"
             )
+        self._print_withheld(root_cause)
         self._explain_resuming(root_cause)
         self._console.note(root_cause.describe_failure())
         return root_cause.launcher_code

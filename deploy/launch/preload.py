@@ -27,6 +27,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
+from gradsum.settings import exit_record
+from gradsum.settings.exit_record import ExitRecord, Reason, RecordWriter
 from gradsum.system.parent_death import end_with_parent
 
 VARIABLE: Final = "_GRADSUM_PRELOAD"
@@ -52,8 +54,11 @@ def start() -> None:
             reset_generators = _import_modules(modules)
     except (Exception, SystemExit) as error:
         # Python would report an error of sitecustomize in one line, and still run the script.
+        text = f"ConfigError: --preload failed: {error!r}; check its modules"
+        if exit_record.VARIABLE in os.environ:
+            RecordWriter(os.environ).write(ExitRecord((Reason.PRELOAD,), "ConfigError", text))
         traceback.print_exc()
-        print(f"ConfigError: --preload failed: {error!r}; check its modules", file=sys.stderr)
+        print(text, file=sys.stderr)
         sys.stderr.flush()
         os._exit(2)
     if obstacles := _list_obstacles(inherited):

@@ -289,7 +289,7 @@ SERVER: Final = (
 
 JOB: Final = (
     Column("JOB", lambda row: printable(row[0].job)[:32], right=False),
-    Column("WORKERS", lambda row: str(row[0].workers), 50),
+    Column("WORKERS", lambda row: str(row[0].workers_present), 50),
     Column("STEP", lambda row: str(row[0].step), 40),
     Column(
         "LIMIT",

@@ -290,6 +290,7 @@ def _job(row: Status) -> JobView:
         about=row.get("failure") or row.get("about") or "",
         bottleneck=_bottleneck(row),
         ended=row.get("ended"),
+        workers_present=row.get("workers_present", row["workers"]),
     )
 
 

@@ -160,6 +160,7 @@ class JobView:
     Attributes:
         about: why it failed, or the members that it waits for.
         ended: the Unix time of its end; None while it runs.
+        workers_present: ``workers``, without those that a running job has lost or released.
     """
 
     job: str
@@ -169,6 +170,7 @@ class JobView:
     about: str
     bottleneck: BottleneckView | None
     ended: float | None
+    workers_present: int
 
 
 @dataclass(frozen=True, slots=True)

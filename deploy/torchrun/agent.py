@@ -16,7 +16,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from _gradsum_autoload import NODE_VARIABLE
+from _gradsum_autoload import NODE_VARIABLE, STORE_PORT_VARIABLE
 from gradsum.deploy.torchrun.early_end import EndWatch
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Round
@@ -140,6 +140,8 @@ class _Rounds:
         self._is_meeting = True
         with _explain_wait(parameters, self._note):
             found = next_rendezvous()
+            if found.bootstrap_store_info is not None:
+                os.environ[STORE_PORT_VARIABLE] = str(found.bootstrap_store_info.master_port)
             self._watch = watch = EndWatch(found.store, found.rank)
             meeting = Round(found.store, found.rank, found.world_size, watch.require_others)
             self._listener.begin_round(meeting)

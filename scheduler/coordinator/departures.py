@@ -143,14 +143,17 @@ class Departures:
         text = f"{member.title} ended: {cause}"
         is_expected = phases.phase is JobPhase.FAILED or self._is_deserted(member)
         is_expected |= phases.is_restarting or (member.is_relay and self._members.relays.stand_by)
-        self._outbox.log("info" if is_expected else "warning", text)
+        if is_expected:
+            self._outbox.log("info", text)
+        else:
+            phases.log_trouble("lost", member, text, now)
         unused = self._is_spare(member)
         drained = member.is_draining and unused
         took_part = member.state in PARTICIPATING and not drained
         runs = member.is_worker and took_part and phases.phase is JobPhase.RUNNING
         lost = list_node(self._members, member) if runs else [member]
         for other in lost[1:]:
-            self._outbox.log("warning", f"{other.title} is evicted with its node")
+            phases.log_trouble("lost", other, f"{other.title} is evicted with its node", now)
         for departing in lost:
             phases.depart(departing, MemberState.LOST, now)
         job = phases.job

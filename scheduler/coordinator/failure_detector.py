@@ -147,7 +147,7 @@ class FailureDetector:
             self._departures.lose(member, text + "it is suspended, hung or unreachable", now)
         elif member.closed is not None or silent > self._silence:
             self._probe(member)
-            self._warn_if_silent(member, silent, lease)
+            self._warn_if_silent(member, silent, lease, now)
 
     def _has_stayed_away(self, member: Member, now: float) -> bool:
         """Return whether a member's connection has closed, and it is too late to reconnect."""
@@ -164,7 +164,7 @@ class FailureDetector:
         """Return whether members are reconnecting after all of their connections have closed."""
         return now < self._outage_ends and any(m.closed is None for m in self._members.everyone())
 
-    def _warn_if_silent(self, member: Member, silent: float, lease: float) -> None:
+    def _warn_if_silent(self, member: Member, silent: float, lease: float, now: float) -> None:
         """Warn once about a silent member, after its liveness probe has had time to return."""
         if member.is_relay and self._members.relays.stand_by:
             return
@@ -183,7 +183,7 @@ class FailureDetector:
             text += f": {BUSY_CAUSE}. The job waits for it, up to {limit:g} s (stall_timeout)"
         elif lease == self._members.patience:
             text += f": it is suspended or unreachable. The job waits for it, up to {lease:g} s"
-        self._outbox.log("warning", text)
+        self._phases.log_trouble(found, member, text, now)
 
     def check_progress(self, now: float) -> None:
         """Evict a node whose training thread hangs, while its process still responds (E11)."""
@@ -208,7 +208,8 @@ class FailureDetector:
         """Evict the nodes that hang, unless the job would end: they may still return."""
         text = (
             f"it makes no progress, and the others have waited {hang.seconds:.0f} s for it in "
-            f"{hang.where}, longer than evict_after allows"
+            f"{hang.where}, longer than evict_after allows. If it only waits, as for a reply from "
+            "a service, set GRADSUM_EVICT_AFTER above that wait where the coordinator is started"
         )
         if hang.remaining >= self._config.min_workers:
             for worker in hang.workers:

@@ -70,11 +70,13 @@ class JobPhases:
         self._end_by = 0.0  # deadline for the workers of a failed job to exit
         self._restarted: set[int] = set()  # incarnations of workers that their launchers will stop
         self._withheld: Failed | None = None  # from those workers, until ``_end_by``
+        self._warned: dict[tuple[str, ...], float] = {}  # the times of ``log_trouble``
         self._config = config
         self._coordinator = coordinator
         self._members = members
         self._outbox = outbox
         self._rendezvous = rendezvous
+        self._has_failover = isinstance(rendezvous, FailoverRendezvous)
 
     def resume(self, durable: DurableState, now: float) -> None:
         """Restore the job from a journal.
@@ -138,6 +140,17 @@ class JobPhases:
             self._restarted = {worker.incarnation for worker in workers}
         self._outbox.peer(peer, Stopped(message.req, self.name))
 
+    def log_trouble(self, kind: str, member: Member, text: str, now: float) -> None:
+        """Warn of a silent or lost member; with --failover, once for each machine and role."""
+        key = kind, member.hello.role, member.hello.host, member.hello.launcher
+        self._warned = {k: at for k, at in self._warned.items() if now - at < self._config.silence}
+        if key in self._warned:
+            self._outbox.log("info", text)
+            return
+        if self._has_failover:
+            self._warned[key] = now
+        self._outbox.log("warning", text)
+
     def overdue(self, now: float) -> bool:
         """Return whether the grace period for a failed job's workers to exit has expired."""
         return self.phase is JobPhase.FAILED and now >= self._end_by
@@ -146,7 +159,12 @@ class JobPhases:
         """Start the rendezvous for a new job, warning if it restarts a failed job from scratch."""
         self._members.departed.clear()
         again = any(member.hello.restart for member in self._members.workers.values())
-        if again and self._members.places and self.ended == JobEnd(self.name, failed=True):
+        is_from_scratch = again and not self._has_failover  # which resumes from a save
+        if (
+            is_from_scratch
+            and self._members.places
+            and self.ended == JobEnd(self.name, failed=True)
+        ):
             text = f"job {self.name!r} restarts from the beginning of its script: none of its "
             self._outbox.log("warning", text + "workers was left to hand over its progress")
         self._wait(now)
@@ -211,15 +229,7 @@ class JobPhases:
             self.job.plans.adopt(plan)
             return
         if missing := set(range(self._config.workers)) - dict(plan.members).keys():
-            rendezvous, absence = self._rendezvous, "did not come within start_timeout"
-            if isinstance(rendezvous, FailoverRendezvous) and rendezvous.launchers.is_resuming:
-                absence = "was lost"
-            text = f"job {plan.job!r} starts without worker rank {format_ranges(missing)}, which "
-            text += f"{absence} and can join later"
-            text += "; size() is smaller until then, and data that is split by rank() has gaps"
-            if 0 in missing:
-                text += "; until then, code for rank 0 does not run: use gradsum.is_leader()"
-            self._outbox.log("warning", text)
+            self._log_missing(missing)
         for worker in self._set_aside_late_workers(plan):
             self._rendezvous.welcome(worker)
         self.job = RunningJob(
@@ -228,6 +238,19 @@ class JobPhases:
         self.phase = JobPhase.RUNNING
         self._members.sealed = True
         self._outbox.workers(plan)
+
+    def _log_missing(self, ranks: set[int]) -> None:
+        rendezvous = self._rendezvous
+        text = f"job {self.name!r} starts without worker rank {format_ranges(ranks)}, which "
+        if isinstance(rendezvous, FailoverRendezvous) and rendezvous.launchers.is_resuming:
+            self._outbox.log("info", text + "was lost and can join later")
+            return
+        text += "did not come within start_timeout and can join later"
+        if not self._has_failover:  # whose scripts are written for changing ranks
+            text += "; size() is smaller until then, and data that is split by rank() has gaps"
+            if 0 in ranks:
+                text += "; until then, code for rank 0 does not run: use gradsum.is_leader()"
+        self._outbox.log("warning", text)
 
     def _set_aside_late_workers(self, plan: PlanMessage) -> list[Member]:
         """Make the workers that the job's first plan omits join later, and return them."""
@@ -281,7 +304,10 @@ class JobPhases:
             self._withheld = failure._replace(hint=f"the job has ended: {RESTARTED}")
         else:
             self.failure, self._withheld, self._restarted = failure, None, set()
-            self._outbox.log("error", f"job {self._members.job!r} failed: {failure.message}")
+            if self._has_failover and failure.kind == PeerLost.__name__:
+                self._outbox.log("info", f"job {self.name!r} is interrupted: {failure.message}")
+            else:
+                self._outbox.log("error", f"job {self._members.job!r} failed: {failure.message}")
             self._outbox.workers(failure)
             dump = Dump(f"the job failed: {failure.message}"[:500])
             self._outbox.servers(dump)

@@ -14,7 +14,7 @@ from typing import Any
 
 from gradsum.errors import Evicted, ProtocolError
 from gradsum.proto.control import Abort, Heartbeat, HeartbeatReply, Leave, Left, Refusal
-from gradsum.proto.plans import FetchPlan, Go, PlanMessage
+from gradsum.proto.plans import AtFence, Consumed, FenceAck, FetchPlan, Go, PlanMessage
 from gradsum.scheduler.changes.registry import pages
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
@@ -99,7 +99,7 @@ class Resync:
         self._outbox.peer(member.peer, HeartbeatReply(*level, tuple(sorted(job.left)), patience))
 
     def dismiss(self, peer: bytes, gone: Member | None, message: Any) -> bool:
-        """Tell a former member that it has left or was evicted. Return whether a reply was sent."""
+        """Tell a former member that it has left or was evicted. Return whether that settles it."""
         left = gone is not None and gone.state is MemberState.LEFT
         if gone is not None and not gone.is_worker and not left:
             self.refuse(peer)  # an evicted server may register again
@@ -114,7 +114,9 @@ class Resync:
         elif peer in self._members.departed:
             self._outbox.peer(peer, Left(self._members.departed[peer]))
         else:
-            return False
+            # A worker answers fences until it exits, and the end of its connection, by which it is
+            # forgotten, is reported on another socket that can overtake these messages.
+            return isinstance(message, FenceAck | AtFence | Consumed)
         return True
 
     def refuse(self, peer: bytes) -> None:

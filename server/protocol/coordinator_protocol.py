@@ -150,7 +150,7 @@ class ServerProtocol(MemberProtocol):
         if now - self.last_heard <= welcome.lease or delay >= welcome.lease / 2:
             return
         if now - self._served <= welcome.lease or self.stands_by:  # its launcher stops it
-            self._log_silence("the job continues without it", now)
+            self._log_silence("the job continues without it while all members are there", now)
         elif now - self.last_heard <= self.extend_timeout(welcome.lease):
             self._log_silence(f"the job waits for it, up to {self.patience:g} s", now)
         elif self._once:

@@ -1,4 +1,4 @@
-"""Puts the advice in errors and log lines into the terms of ``gradsum run``.
+"""Puts the advice in errors and log lines into the terms of ``gradsum run`` or ``--failover``.
 
 Messages name the options of ``gradsum launch`` and of the daemons, and many come from the
 coordinator, which does not know how a worker was started. So they are adapted where they are shown.
@@ -38,13 +38,22 @@ PHRASES: Final = {
 }
 """What is said instead of each phrase, in this order."""
 
+_BY_HAND: Final = re.compile(
+    r"start the coordinator and the job again|start the job again from its last checkpoint"
+    r"|(restart the job; to keep a job running|to resume a running job), restart .* its --journal"
+    r"|start it with gradsum coordinator --bind HOST:PORT"
+)
+"""Advice to do what launchers with ``--failover`` do by themselves."""
+
 _NAMES: Final = "|".join(SETTINGS)
 _ASSIGNMENT: Final = re.compile(rf"\bset ({_NAMES})=")
 _CHANGE: Final = re.compile(rf"\b(?:raise|lower) (?:the setting )?({_NAMES})\b(?! \(GRADSUM_)")
 
 
 def adapt_advice(text: str) -> str:
-    """Return ``text`` as a user of ``gradsum run`` needs it, if that has started this process."""
+    """Return ``text`` in the terms of the command that has started this process."""
+    if "_GRADSUM_FAILOVER" in os.environ:  # node_files.FAILOVER_VARIABLE, of a higher layer
+        return _BY_HAND.sub("wait for --failover to start the job again", text)
     if os.environ.get("GRADSUM_DROP_IN") != "1":  # an error may precede the settings
         return text
     for phrase, replacement in PHRASES.items():

@@ -6,10 +6,14 @@ inside gradsum is a bug.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from gradsum.advice import adapt_advice
 from gradsum.long_text import shorten
+
+_observers: Final[list[Callable[[GradsumError], None]]] = []
+"""Called with each new error, so that a worker can record one that its script catches."""
 
 
 class GradsumError(Exception):
@@ -39,6 +43,8 @@ class GradsumError(Exception):
         self.peer = peer
         self.tensor = tensor
         self.hint = shorten(hint) if isinstance(hint, str) else hint
+        for observe in _observers:
+            observe(self)
 
     def __str__(self) -> str:
         text = f"{self.message}\n  hint: {self.hint}" if self.hint else self.message

@@ -31,6 +31,7 @@ from gradsum.worker.data_parallel.backend.timeouts import find_script_timeout
 from gradsum.worker.data_parallel.ddp import ddp_hook, fsdp_hook
 from gradsum.worker.features.conflicts import FSDP, SPARSE, refuse
 from gradsum.worker.public import api
+from gradsum.worker.session.exit_report import exit_report
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.clip_grad import mark_sparse
 from gradsum.worker.steps.state_entry import observe_state_dicts
@@ -127,6 +128,7 @@ def _join(
 ) -> tuple[Client, Callable[[], None] | None]:
     if api.is_initialized():
         return default.get(), None
+    exit_report.begin()
     settings = config.load({"rank": rank, "world_size": size}, os.environ)
     default.join_timeout = find_script_timeout(timeout, settings)
     try:

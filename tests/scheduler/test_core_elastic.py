@@ -27,6 +27,8 @@ from gradsum.proto.plans import (
     PlanMessage,
     Replan,
 )
+from gradsum.scheduler.coordinator.jobs.service_status import summary
+from gradsum.scheduler.members.events import Received
 
 from .driver import CoreDriver, hello, spec
 
@@ -215,3 +217,17 @@ def test_a_worker_that_dies_after_the_others_have_left_fails_the_job() -> None:
     driver.close(b"w1")
     driver.wait(1.0, beat=(b"s0", b"s1"))
     assert driver.over() == [True]
+
+
+def test_a_fence_ack_that_the_end_of_its_connection_has_overtaken_is_no_error() -> None:
+    driver = started()
+    driver.send(b"w2", Leave("shutdown"))
+    driver.close(b"w2")
+    assert not driver.step(Received(b"w2", FenceAck(1, False, 0)))
+
+
+def test_the_list_of_jobs_counts_the_workers_that_are_there() -> None:
+    driver = started()
+    driver.send(b"w2", Abort("boom"))
+    row = summary(driver.core.status())
+    assert (row["workers"], row["workers_present"]) == (3, 2)

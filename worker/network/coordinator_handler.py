@@ -64,6 +64,8 @@ class CoordinatorHandler:
     ) -> None:
         self._start_probe = start_probe
         self._coordinator_protocol = coordinator_protocol
+        # In a failover, the workers of a node would all say the same.
+        self._is_quiet = coordinator_protocol.has_failover and coordinator_protocol.hello.node_rank
         self._job = job
         self._server_io = server_io
         self._watchdog = watchdog
@@ -153,7 +155,8 @@ class CoordinatorHandler:
         notes, self._coordinator_protocol.notes = self._coordinator_protocol.notes, []
         for note in notes:
             job.set_wait_reason(note)
-            log.warning("%s", note)
+            if not self._is_quiet:
+                log.warning("%s", note)
         events, self._coordinator_protocol.events = self._coordinator_protocol.events, []
         for event in events:
             match event:
@@ -202,7 +205,7 @@ class CoordinatorHandler:
         member = self._coordinator_protocol
         is_starting = member.welcome is not None and not member.epoch
         is_usual = is_starting and now - self._started_at < self._quiet_start
-        if not is_usual and self._reminder.due(self._job.called, now):
+        if not (is_usual or self._is_quiet) and self._reminder.due(self._job.called, now):
             grace = self._rendezvous_grace if is_starting else STARTUP_GRACE
             early = now - self._started_at < grace
             log.log(logging.INFO if early else logging.WARNING, "%s", text)

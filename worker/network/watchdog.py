@@ -82,7 +82,8 @@ class Watchdog:
         first = (waiting[0].key, waiting[0].version) if len(waiting) >= MAX_SCANNED else None
         advances, self._first = first != self._first, first
         since = self._late_since
-        warns = since is not None and not advances and self._reminder.due(since, now)
+        is_explained = advances or (since is not None and self._awaits_failover(since, now))
+        warns = since is not None and not is_explained and self._reminder.due(since, now)
         self._skips -= 1
         if warns or self._skips < 0:
             waiting = core.operations.waiting()
@@ -99,6 +100,13 @@ class Watchdog:
         for op in waiting:
             if op.handle is not None and (error := op.handle.overdue(now)):
                 self._job.finish(op.handle, error)
+
+    def _awaits_failover(self, since: float, now: float) -> bool:
+        """Return whether a wait may be for a lost machine, which --failover handles and names."""
+        member, welcome = self._coordinator_protocol, self._coordinator_protocol.welcome
+        if not member.has_failover or welcome is None:
+            return False
+        return member.is_silent(now) or now - since < welcome.lease + self._stall
 
     def report_stall(self, since: float, text: str, now: float) -> None:
         """Ask all of the job's processes to dump their recent events if a wait has stalled.

@@ -23,6 +23,8 @@ LEAVE: Final = control.Leave("shutdown")
 ALLOWED_BEFORE_WELCOME: Final = (control.Welcome, control.Refusal, control.Waiting, control.Failed)
 """The only message types that are processed before Welcome arrives."""
 
+_FAILOVER_HINT: Final = "unless it returns, --failover moves the job to another machine"
+
 
 class WorkerProtocol(MemberProtocol):
     """The worker's side of the coordinator protocol: requests, plan changes, joining, leaving.
@@ -30,7 +32,7 @@ class WorkerProtocol(MemberProtocol):
     Calls that need the coordinator fail once it has been silent for ``request_timeout`` seconds.
     Training itself continues without it. With ``outlasts_outages`` they wait as long as the job
     waits for a member, unless the coordinator has exited. ``is_drop_in`` selects the advice for
-    users of ``gradsum run``.
+    users of ``gradsum run``, and ``has_failover`` that for ``--failover``.
     """
 
     FETCH_INTERVAL = RETRY_INTERVAL
@@ -45,9 +47,11 @@ class WorkerProtocol(MemberProtocol):
         *,
         outlasts_outages: bool = False,
         is_drop_in: bool = False,
+        has_failover: bool = False,
     ) -> None:
         super().__init__(hello, address, connect_timeout, suspect)
         self.events: list[Any] = []
+        self.has_failover = has_failover
         self.epoch = 0
         self.left: frozenset[int] = frozenset()  # ranks that have left the job
         self.gone = False  # this rank has left the job
@@ -136,9 +140,13 @@ class WorkerProtocol(MemberProtocol):
         if delay >= welcome.heartbeat:
             return
         if self.is_silent(now):
-            advice = "training goes on. If it has exited, restart it with the same --journal"
-            advice += ", unless --failover replaces it"
-            if self._is_drop_in:
+            advice = (
+                "training goes on only while all workers and servers are there. If it has exited, "
+                "restart it with the same --journal, unless its launcher does"
+            )
+            if self.has_failover:
+                advice = _FAILOVER_HINT
+            elif self._is_drop_in:
                 advice = "check the network, and the output of gradsum run on that machine"
             self._log_silence(advice, now)
         self.unreachable = now - self.last_heard > self._find_request_timeout()
@@ -150,6 +158,8 @@ class WorkerProtocol(MemberProtocol):
         return self.extend_timeout(usual) if self._outlasts_outages else usual
 
     def _explain_silence(self) -> str:
+        if self.has_failover:
+            return _FAILOVER_HINT
         if not self._is_drop_in:
             return super()._explain_silence()
         return (

@@ -31,6 +31,7 @@ from gradsum.worker.data_parallel.backend.comparison import start_comparison
 from gradsum.worker.data_parallel.elastic.leader import follow_leader, is_leading
 from gradsum.worker.interfaces import Session
 from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
+from gradsum.worker.session.exit_report import exit_report
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps import clip_grad
 from gradsum.worker.steps.drift import is_enabled
@@ -66,6 +67,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
         Unreachable: If the coordinator does not respond.
         StallTimeout: If other workers do not join in time.
     """
+    exit_report.begin()
     overrides.pop("lazy", None)
     if settings is not None and overrides:
         raise UsageError("init() takes settings or overrides, not both")

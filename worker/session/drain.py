@@ -16,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -30,10 +31,11 @@ from gradsum.settings.table import BEFORE_0_4, Settings
 from gradsum.worker.compat.stack import is_called_in_nested_loop
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.protocol.drain import find_last_leavers
+from gradsum.worker.session.exit_report import exit_report
 
 _LOG = logging.getLogger("gradsum.worker")
 
-_LEAVING: Final = "leaving the job as asked"  # by which a launcher tells leaving from finishing
+_LEAVING: Final = "leaving the job as asked"  # a launcher reads it if it has no exit record
 _RESUME: Final = "start the job again from its last checkpoint"
 _FORWARDING: Final = 2.0  # seconds in which another launcher passes on the machine's SIGTERM
 _EXITING: Final = 5.0  # seconds that a drained rank is left to exit
@@ -257,7 +259,9 @@ class Drain:
         if self._has_reported:
             return
         self._has_reported = True
+        exit_report.record_leaving()
         if _LOG.isEnabledFor(logging.INFO):
             _LOG.info(_LEAVING)
         else:
-            sys.stderr.write(f"{_LEAVING}\n")
+            with suppress(OSError, ValueError, AttributeError):  # the script has closed it
+                sys.stderr.write(f"{_LEAVING}\n")

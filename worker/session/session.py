@@ -29,6 +29,7 @@ from gradsum.scheduler.members.admission import AWAITS_LEASE
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
 from gradsum.worker.features.site_limits import require_site_support
@@ -43,6 +44,7 @@ from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.activity import ActivityMonitor
 from gradsum.worker.session.drain import Drain
+from gradsum.worker.session.exit_report import exit_report
 from gradsum.worker.session.route_requests import RouteRequests
 from gradsum.worker.session.run_id import resolve_run_id
 from gradsum.worker.session.waits import Waits, describe_wait
@@ -119,12 +121,14 @@ class Session:
             outlasts_outages=settings.extend_lease
             or settings.origin("request_timeout") == "default",
             is_drop_in=settings.drop_in,
+            has_failover=FAILOVER_VARIABLE in os.environ,
         )
         self.job = JobState(self.protocol)
         self.job.extends_lease = settings.extend_lease
         self.io_thread = IOThread(
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
         )
+        exit_report.begin(self.io_thread)
         self.notes = self.job.notes
         self.drain = Drain(self.job, self.gather, settings)
         self.routes = RouteRequests(
@@ -234,6 +238,7 @@ class Session:
         if self.closed or os.getpid() != self._pid:
             return
         self.job.closed = True
+        exit_report.record_close()
         if self.job.failure is None:
             self.drain.close()
             self._leave()
@@ -570,6 +575,8 @@ class Session:
         elif step_gate.is_asked and not told:
             self.io_thread.post(self.protocol.send_heartbeat_soon)
         self.drain.stop_if_due(now, before, told=told, waited=release is not None)
+        if self.job.failure is None:
+            exit_report.record_step()
 
     def _wait_at_fence(self, release: threading.Event) -> None:
         """Pause training until the new plan takes effect, or raise StallTimeout."""

@@ -150,7 +150,8 @@ class NanGuard(Resource):
             raise describe_nonfinite(name, rank)
         self._client.warn_of_result_once(
             "nan_guard: on rank %d, the gradient of %r is not finite; with GRADSUM_BEHAVIOR=%s, "
-            "this optimizer is not stopped from applying it",
+            "this optimizer is not stopped from applying it. To raise NonFinite here, as gradsum "
+            "0.4 did, set GRADSUM_BEHAVIOR=0.4",
             rank,
             name,
             self._client.session.settings.behavior,

@@ -47,6 +47,7 @@ def summary(status: Mapping[str, Any]) -> dict[str, Any]:
         "job": status["job"] or "",
         "state": status["state"],
         "workers": len(members),
+        "workers_present": sum(member["state"] not in ("left", "lost") for member in members),
         "workers_expected": status["workers"],
         "servers": len(status["servers"]),
         "servers_expected": status["servers_expected"],

@@ -28,6 +28,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.tracing.flight import FORMAT, Event, Head
 from gradsum.tracing.trace import clock_name, require_writable
 
@@ -148,6 +149,8 @@ class FlightRecorder:
             log.warning("the flight record cannot be written: %s", error)
         else:
             level = logging.DEBUG if file == self._announced else logging.INFO  # it was replaced
+            if FAILOVER_VARIABLE in os.environ:  # every loss of a machine writes them
+                level = logging.DEBUG
             self._announced = file
             text = "flight record written: %s; see gradsum doctor --flight %s"
             log.log(level, text, file, folder)

@@ -31,6 +31,7 @@ from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.job_start import find_master_address
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup, Join, Replacement
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.script_store import needs_own_store, open_own_store
 from gradsum.worker.exchange.default_device import set_default_device
 from gradsum.worker.features.conflicts import (
     ELASTIC,
@@ -90,13 +91,14 @@ class BackendOverride:
 
     @raises_runtime_errors
     def rendezvous(self, original: Callable[..., Any], url: str, *args: Any, **kwargs: Any) -> Any:
-        """Refuse a late worker of an elastic job, for which the other ranks would never come."""
+        """Find torch's store. Refuse a late worker of an elastic job, for which no rank comes."""
         if url.startswith("env://") and not _is_suspended.get():
             settings = self._load_settings()
             if settings.launcher and (settings.world_size is None or settings.restart_count):
                 refuse(OVERRIDE, ELASTIC)
             self.locate_master(url, *args, **kwargs)
-        return original(url, *args, **kwargs)
+        stores = original(url, *args, **kwargs)
+        return open_own_store(stores) if needs_own_store(url) else stores
 
     @raises_runtime_errors
     def create_group(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
