@@ -91,6 +91,7 @@ def test_printed_phrases_do_not_count(run_worker, end):
     ("code", "is_quiet"),
     [
         ("fail()", True),
+        ("fail('Refused', 'the coordinator was stopped by --failover, since')", True),
         (GLOO, True),
         (CATCH + "1 / 0", False),
         ("try: 1 / 0\nfinally: fail()", False),

@@ -27,7 +27,8 @@ from gradsum.settings import exit_record
 from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, RecordWriter
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 
-# The coordinator's protocol has no kinds for these two errors.
+# The coordinator's protocol has no kinds for these errors.
+_YIELDED: Final = "the coordinator was stopped by --failover"  # also in a refusal
 _NO_START: Final = "the job did not start"
 _STOPPED: Final = "was stopped by the command gradsum stop"
 _PRINTING_HOOKS: Final = ("sys", "torch", "apport_python_hook")  # packages of the usual excepthooks
@@ -169,7 +170,7 @@ def _classify(error: GradsumError) -> Reason | None:
     message = str(getattr(error, "message", ""))  # a script's subclass may have none
     if isinstance(error, PeerLost):
         return Reason.PEER_LOST
-    if isinstance(error, Unreachable):
+    if isinstance(error, Unreachable) or message.startswith(_YIELDED):
         return Reason.UNREACHABLE
     if isinstance(error, StallTimeout) and message.startswith(_NO_START):
         return Reason.MISSED_START

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 import threading
 import time
@@ -21,6 +22,7 @@ from gradsum.errors import Evicted, GradsumError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.rescue import is_job_lost
 from gradsum.worker.features.components import Component
@@ -52,6 +54,7 @@ class Leader(Component):
     """One rank's view of who leads an elastic job."""
 
     def __init__(self, client: Client) -> None:
+        self.is_followed = False  # by the Trainer, which saves and logs on the leader by itself
         self._client = client
         self._session: Any = client.session  # an elastic one is networked
         self._loop: Loop | None = None
@@ -156,6 +159,8 @@ class Leader(Component):
             thread.join(min(timeout, _RECORD_TIMEOUT))
 
     def _warn_unless_first(self) -> None:
+        if self.is_followed and FAILOVER_VARIABLE in os.environ:
+            return
         if self._session.rank and not self._session.job.is_closing:
             self._client.warn_once(
                 "the job has no rank 0 now, so code under 'if gradsum.rank() == 0' runs nowhere. "
@@ -176,7 +181,10 @@ def follow_leader(client: Client) -> Leader | None:
 def find_leader(client: Client) -> int | None:
     """Return the rank that leads at this moment, or None if this one is not in the job."""
     leader = follow_leader(client)
-    return 0 if leader is None else leader.find_rank()
+    if leader is None:
+        return 0
+    leader.is_followed = True
+    return leader.find_rank()
 
 
 def is_leading(client: Client) -> bool:
