@@ -1,6 +1,8 @@
 """An elastic Trainer stays in its run and destroys no work, in one process."""
 
 import errno
+import json
+import logging
 import os
 import re
 import shutil
@@ -13,8 +15,12 @@ from transformers.trainer_utils import get_last_checkpoint
 
 import gradsum.strict
 from gradsum.huggingface.disk import describe_checkpoint
+from gradsum.huggingface.resuming import describe_entry
 from gradsum.system.run_notes import Identity
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
+from tests.promises.models import flatten
+from tests.samples.v0_4_0 import make_trainer
+from tests.samples.v0_6_0.make_trainer import SAMPLE
 
 
 class At(TrainerCallback):
@@ -251,3 +257,26 @@ def test_the_remedies_for_a_smaller_batch_work(caplog):
     for remedy in {"max_steps": 16}, {"steps": 2}:
         (trainer := build(False, **options | remedy)).train("run/checkpoint-8")
         assert trainer.model.seen == whole.model.seen[32:]
+
+
+def test_a_replacement_resumes_the_sample_of_release_0_6_0(monkeypatch, tmp_path):
+    stamp = describe_checkpoint(shutil.copytree(SAMPLE, "run/checkpoint-6")).stamp
+    assert stamp.stage == 1 and [each.start for each in stamp.history] == [(0, 0), (3, 0)]
+    Launcher(monkeypatch, tmp_path).notes.write_identity(Identity(stamp.run, False))
+    (trainer := make_trainer.build(seed=2)).train(True)
+    expected = json.loads(make_trainer.EXPECTED.read_text())
+    assert flatten(trainer.model).tolist() == pytest.approx(expected, abs=1e-5)
+
+
+def test_a_resume_from_a_survivors_save_names_the_regular_checkpoint(caplog):
+    def save():
+        trainer.state.stateful_callbacks["gradsum"] = describe_entry(trainer, is_planned=False)
+        Trainer._save_checkpoint(trainer, trainer.model, None)
+
+    caplog.set_level(logging.INFO, "gradsum.worker")
+    (trainer := build(False, At(10, save))).train()
+    train("run/checkpoint-16")
+    assert "survivor's save" not in caplog.text
+    train("run/checkpoint-10")
+    assert "run/checkpoint-10 is a survivor's save, which GRADSUM_SURVIVOR_SAVES=0" in caplog.text
+    assert "the last regular checkpoint is run/checkpoint-8 of node 0" in caplog.text

@@ -1,5 +1,7 @@
 """The nodes that survive an elastic Trainer's job keep its checkpoint and its final model."""
 
+import socket
+
 import pytest
 
 from tests.e2e.nodes import LIMIT
@@ -20,6 +22,8 @@ def test_a_full_disk_and_a_lost_final_save_cost_nothing(tmp_path):
         assert [each.wait(LIMIT) for each in job.launchers] == [0, 0], job.describe()
         saves = [(r["at"], r["disk"], r["whole"]) for r in job.read(event="saved")]
         assert saves == [(4, "b", True), (8, "b", True), (10, "b", True)]
+        place = f"the model is in {tmp_path / 'a'} on {socket.gethostname()} (node 0"
+        assert all(place in each.err for each in job.launchers), job.describe()
     with run_trainers(tmp_path, "save_model", "bbb", "export", least=3) as job:
         kill_victim(job)
         assert [each.wait(LIMIT) for each in job.launchers[1:]] == [0, 0], job.describe()
@@ -44,3 +48,12 @@ def test_the_next_node_saves_when_the_last_checkpoint_has_gone_with_its_disk(tmp
         assert job.launchers[1].wait(LIMIT) == 0, job.describe()
         first, second, last = (record["at"] for record in job.read(event="saved"))
         assert first == 100 < second < last == 199
+
+
+@LONG
+def test_without_survivor_saves_a_job_resumes_its_regular_checkpoint(tmp_path):
+    off = {"least": 2, "GRADSUM_SURVIVOR_SAVES": "0"}
+    with run_trainers(tmp_path, "save_model", "ab", "step 6", **off) as job:
+        kill_victim(job)
+        assert job.launchers[1].wait(LIMIT), job.describe()
+    assert [list_disk(tmp_path / disk) for disk in "ab"] == [["checkpoint-4"], []]
