@@ -16,6 +16,7 @@ from gradsum.proto.key_lists import KeyListCodec
 from gradsum.proto.limits import (
     MAX_LISTED,
     MAX_LISTED_TEXT,
+    MAX_ORIGINS,
     MAX_RANKS,
     MAX_TIMEOUT,
     MAX_WAIT_NAME,
@@ -492,7 +493,7 @@ class LauncherState(StrEnum):
 
 
 class LauncherReport(NamedTuple):
-    """Tells a listed machine's coordinator that a launcher with ``--failover`` is alive (E13)."""
+    """Tells a machine's coordinator that a launcher with ``--failover`` is alive (E13)."""
 
     launcher: str  # its ID, as in the Hello of its workers
     host: str
@@ -505,16 +506,32 @@ class LauncherReport(NamedTuple):
     state: str = LauncherState.ACTIVE.value
     place: int = MAX_LISTED  # in the election; the lowest one hosts
     hosts: bool = False  # its own coordinator runs the job
-    coordinator: str = ""  # the listed address that it follows
+    coordinator: str = ""  # the address of the host that it follows, unless that is silent
     has_trained: bool = False  # its workers have been in a running job, so it may have a save
     is_behind: bool = False  # workers of a job that has ended have yet to exit
     failures: int = 0  # the restarts that --max-restarts has counted
     trained_under: str = ""  # the launcher that hosted the last job of its workers
+    address: str = ""  # the IP address and port of its own coordinator
+    follows: str = ""  # the launcher of its host
+    run: str = ""  # its identity, once it has begun
+    origins: tuple[str, ...] = ()  # the keys of the checkpoints from which that has begun
+    progress: tuple[int, int, int] = (0, 0, 0)  # the State, step and epoch of its workers
+    lead: tuple[int, int, int] = (0, 0, 0)  # that of the job that it hosts, for a comparison
+    has_rival: bool = False  # it hosts, and hears another host
+    failover: str = ""  # where the job ran last, while it waits for its restart
+    token: str = ""  # random, and in no reply, so that nobody else can report in its name
+
+    @property
+    def first_run(self) -> str:
+        """The identity of a run that begins under this launcher. It names the command."""
+        return f"{self.command[:8]}-{self.launcher}"
 
     def validate(self) -> None:
         """Raise ProtocolError if a field is out of range. The codec has checked the types."""
         texts = self.launcher, self.host, self.command, self.state, self.coordinator, *self.machines
-        is_short = len(self.machines) <= MAX_LISTED and max(map(len, texts)) <= MAX_LISTED_TEXT
+        texts += self.trained_under, self.address, self.follows, self.run, self.failover, self.token
+        is_short = len(self.machines) <= MAX_LISTED and len(self.origins) <= MAX_ORIGINS
+        is_short &= max(map(len, (*texts, *self.origins))) <= MAX_LISTED_TEXT
         if not (is_short and 0 < self.workers <= MAX_RANKS):
             raise ProtocolError("received a LauncherReport with a field that is out of range")
 
@@ -540,6 +557,12 @@ class LauncherReply(NamedTuple):
     is_resuming: bool  # some launcher ``has_trained``
     sizes: tuple[int, int, int] | None  # of such a launcher with the same command
     end: str  # "finished" or "stopped" if its command must not be started again, else ""
+    peers: tuple[tuple[str, str], ...] = ()  # the launchers that would host first, with ``address``
+    run: str = ""  # the one that this coordinator runs or would continue
+    origins: tuple[str, ...] = ()  # of that run
+    is_founder: bool = False  # the asking launcher has taken part in its first start, here
+    progress: tuple[int, int, int] = (0, 0, 0)  # the most of the launchers that follow this one
+    was_reached: bool = False  # a launcher other than its own has reported to it
 
 
 class Moved(NamedTuple):

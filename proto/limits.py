@@ -31,3 +31,5 @@ MAX_IN_FLIGHT: Final = 1024  # unacknowledged data frames from one process to an
 MAX_CONNECTIONS: Final = 16  # data connections between a worker and a server
 MAX_LISTED: Final = 16  # machines of --failover
 MAX_LISTED_TEXT: Final = 300  # characters of one of their addresses
+NO_PLACE: Final = MAX_LISTED + 1  # in their election, for a machine that cannot host
+MAX_ORIGINS: Final = 16  # checkpoints from which the stages of one run have begun

@@ -14,7 +14,7 @@ from gradsum.deploy.terminal_text import format_count, join_printable
 from gradsum.errors import GradsumError, ProtocolError, Unreachable, UsageError
 from gradsum.proto.address import parse_address, parse_addresses
 from gradsum.proto.control import Failed, Moved, StatusQuery, StatusReply
-from gradsum.proto.transport.client import request
+from gradsum.proto.transport.client import KeysRefused, request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import format_bytes, format_ranges, named
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
@@ -50,6 +50,8 @@ def ask(
     """Request the status of a coordinator, or of one of its jobs. Raises Unreachable, ConfigError,
     ProtocolError, or UsageError if there is no such job."""
     reply = query_coordinator(coordinator, StatusQuery(1, job), StatusReply, timeout, keys)
+    if not reply.status["job"] and reply.status.get("failover"):
+        return reply.status
     if job and reply.status["job"] != job:  # a coordinator of one job does not look at the name
         raise unknown_job_error(job)
     return reply.status
@@ -67,10 +69,16 @@ def query_coordinator(
     address, *others = parse_addresses(coordinator, "--coordinator")
     reply = request(address, message, timeout, keys, tuple(others))
     if isinstance(reply, Moved):  # it stands by, with --failover
-        reply = request(parse_address(reply.address), message, timeout, keys)
+        try:
+            reply = request(parse_address(reply.address), message, timeout, keys)
+        except KeysRefused:
+            raise
+        except Unreachable:  # by now, the one that stands by may know why
+            reply = request(address, message, timeout, keys, tuple(others))
     if isinstance(reply, Moved):
-        text = f"the job's coordinator is moving to {reply.address}"
-        raise Unreachable(text, peer=coordinator, hint="try again in a few seconds")
+        text = f"the job's coordinator at {reply.address} does not answer, or is moving"
+        hint = "a failover may be in progress: try again in a few seconds"
+        raise Unreachable(text, peer=reply.address, hint=hint)
     if isinstance(reply, Failed):
         error = UsageError if reply.kind == UsageError.__name__ else GradsumError
         raise error(reply.message, hint=reply.hint)
@@ -155,13 +163,18 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
         yield ""
         yield "--job NAME shows the members of a job"
         return
+    if status.get("failover"):
+        yield f"failover in progress: {status['failover']}"
+        if not status["job"]:
+            return
     yield f"job      {status['job'] or 'none'}"
-    here = f"{format_count(len(members), status['workers'])} workers"
+    present = sum(member["state"] not in ("left", "lost") for member in members)
+    here = f"{format_count(present, status['workers'])} workers"
     if status["job"] or "jobs" not in status:  # an idle multi-job service has a pool instead
         yield f"members  {here}, {format_count(len(servers), status['servers_expected'])} servers"
     if status.get("servers_waiting") and "service" not in status:
         yield f"idle     {status['servers_waiting']} servers wait for a job"
-    if status["missing"]:
+    if status["missing"] and not status.get("failover"):  # a restart needs only the survivors
         yield f"waiting  {status['missing']}"
     if status.get("failure"):
         yield f"failed   {status['failure']}"
@@ -273,7 +286,7 @@ def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             (
                 job["job"],
                 job["state"],
-                format_count(job["workers"], job["workers_expected"]),
+                format_count(job.get("workers_present", job["workers"]), job["workers_expected"]),
                 format_count(job["servers"], job["servers_expected"]),
                 job["step"],
                 job["tensors"],

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
 import zmq
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.address import Address
+from gradsum.proto.address import Address, parse_address
 from gradsum.proto.control import CONTROL, LauncherReport, Refusal
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.key_check import KeyCheck
@@ -25,18 +25,20 @@ class StandbyLinks:
     found without TCP's backoff, and gets no old reports.
     """
 
-    def __init__(self, addresses: Sequence[Address], keys: Keys | None, patience: float) -> None:
-        self._addresses, self._keys, self._patience = addresses, keys, patience
+    def __init__(self, keys: Keys | None, patience: float) -> None:
+        self._keys, self._patience = keys, patience
         self._context, self._names = new_context(), NameLookup()
         self._links: dict[int, tuple[Dealer, KeyCheck]] = {}
         self._due: dict[int, float] = {}
 
-    def send(self, report: LauncherReport, now: float) -> None:
-        """Send a report to every machine."""
+    def send(self, report: LauncherReport, addresses: Mapping[int, str], now: float) -> None:
+        """Send a report to these machines, and close the connections to all others."""
+        for index in self._links.keys() - addresses.keys():
+            self._disconnect(index)
         data = CONTROL.encode(report)
-        for index in range(len(self._addresses)):
+        for index, address in addresses.items():
             if index not in self._links or now >= self._due[index]:
-                self._connect(index)
+                self._connect(index, parse_address(address))
                 self._due[index] = now + self._patience
             dealer, _ = self._links[index]
             dealer.follow(silent=False)
@@ -58,9 +60,9 @@ class StandbyLinks:
                 with suppress(ProtocolError):
                     yield index, CONTROL.decode(dealer.socket.recv())
 
-    def _connect(self, index: int) -> None:
+    def _connect(self, index: int, address: Address) -> None:
         self._disconnect(index)
-        address, check = self._addresses[index], KeyCheck(self._keys, "worker")
+        check = KeyCheck(self._keys, "worker")
         self._names.look_up(address.host)
         dealer = Dealer(
             self._context,
@@ -76,6 +78,7 @@ class StandbyLinks:
     def _disconnect(self, index: int) -> None:
         if index in self._links:
             dealer, check = self._links.pop(index)
+            del self._due[index]
             check.close()
             dealer.socket.close(0)
 

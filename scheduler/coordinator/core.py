@@ -172,6 +172,8 @@ class CoordinatorCore:
             "unkept": self._journal_error,
             "turned_away": self._turned_away,
         }
+        if self._launchers is not None:
+            head["failover"] = self._describe_failover()
         return head | describe(self._config, self.members, self._phases, self._now, detailed)
 
     def step(self, event: Event, now: float) -> list[Action]:
@@ -261,6 +263,9 @@ class CoordinatorCore:
         if (launchers := self._launchers) is None:
             self._outbox.peer(peer, _NO_FAILOVER)
             return
+        if launchers.is_forged(report):
+            self._outbox.reject_message(peer, "LauncherReport in the name of another launcher")
+            return
         launchers.record(report, self._now)
         if launchers.is_standby and self.phase is not JobPhase.IDLE:
             self._stop("--failover, since another machine takes over")
@@ -268,6 +273,11 @@ class CoordinatorCore:
             self._stop(f"--failover, since {report.host} may have a newer state")
         if (reply := launchers.answer(report, self._find_stage())) is not None:
             self._outbox.peer(peer, reply)
+
+    def _describe_failover(self) -> str:
+        if self._launchers is None or self.phase is JobPhase.RUNNING:
+            return ""
+        return self._launchers.describe_failover()
 
     def _find_stage(self) -> JobStage:
         if self.job is not None and self.phase is JobPhase.RUNNING:
@@ -406,6 +416,10 @@ class CoordinatorCore:
 
     def _on_stop_job(self, peer: bytes, message: StopJob) -> None:
         """Stop the named job. A retried request gets the same reply while the workers exit."""
+        if self.phase is JobPhase.IDLE and (failover := self._describe_failover()):
+            error = UsageError(f"a failover is in progress: {failover}", hint="try again after it")
+            self._outbox.peer(peer, failed(message.req, error))
+            return
         if self.phase is JobPhase.IDLE or message.job != self.members.job:
             self._outbox.peer(peer, failed(message.req, unknown_job_error(message.job)))
             return

@@ -1,8 +1,10 @@
 """The coordinator's part of ``gradsum launch --failover`` (E13). No I/O.
 
-Every listed machine runs a coordinator, which stands by until its own launcher *hosts* the job. All
-launchers report to all of them, so each knows which machines are alive:
+Every machine with the key runs a coordinator, which stands by until its own launcher *hosts* the
+job. All launchers report to those that would host first, so each knows which machines are alive:
 
+- It tells them each other's addresses, and the run that they continue. It disregards launchers
+  that have trained in another run.
 - It gives each launcher a block of ranks, by preference the one that it has or asks for.
 - It starts a job again as soon as all launchers that have trained are back, and not before, since
   any of them may have the only newest save.
@@ -12,6 +14,7 @@ launchers report to all of them, so each knows which machines are alive:
 
 from __future__ import annotations
 
+import hmac
 from typing import Final
 
 from gradsum.proto.control import (
@@ -22,12 +25,14 @@ from gradsum.proto.control import (
     LauncherState,
     Waiting,
 )
+from gradsum.proto.limits import MAX_LISTED
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, WORKER, Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.minimum import list_whole_nodes
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.system.run_notes import NO_PROGRESS
 
 MAX_LAUNCHERS: Final = 4096  # that are alive at once
 DISCOVERY: Final = 5.0  # seconds, or the lease, in which launchers find a new coordinator
@@ -35,7 +40,11 @@ _ENDS: Final = (LauncherState.FINISHED, LauncherState.STOPPED)
 
 
 class LauncherDirectory:
-    """The living launchers of a job, as the coordinator of the launcher ``owner`` sees them."""
+    """The living launchers of a job, as the coordinator of the launcher ``owner`` sees them.
+
+    Attributes:
+        run: The identity of the run that a job here continues, or "" if it would begin one.
+    """
 
     def __init__(self, config: Config, members: Membership, owner: str) -> None:
         self.owner: LauncherReport | None = None
@@ -45,6 +54,10 @@ class LauncherDirectory:
         self._ranks: dict[str, int] = {}  # the first one of each launcher
         self._joined: dict[str, int] = {}  # the latest restart of each that was in a running job
         self._ends: dict[str, str] = {}  # by command
+        self._peers: tuple[tuple[str, str], ...] = ()
+        self._founders: set[str] = set()  # of a run that has begun here
+        self._hosted_run = self.run = ""  # the former of the last job that has started here
+        self._was_reached = False
         self._losses = 0
         self._opened: float | None = None
         self._now = self._due = 0.0
@@ -72,7 +85,7 @@ class LauncherDirectory:
     def may_be_ahead(self, report: LauncherReport) -> bool:
         """Return whether a launcher comes from a job that has run elsewhere."""
         owner = self.owner
-        is_here = owner is not None and report.coordinator == owner.coordinator
+        is_here = owner is not None and report.follows == owner.follows
         return (
             is_here
             and report.launcher in self._ranks
@@ -91,6 +104,39 @@ class LauncherDirectory:
         here = {worker.hello.launcher for worker in ready}
         return [each for each in (trained if is_enough else placed) if each.launcher not in here]
 
+    def is_forged(self, report: LauncherReport) -> bool:
+        """Return whether a report has the ID of a known launcher, but not its token."""
+        known = self.owner if report.launcher == self._owner else self._reports.get(report.launcher)
+        if known is None:
+            return False
+        return not hmac.compare_digest(known.token.encode(), report.token.encode())
+
+    def describe_failover(self) -> str:
+        """Return what a job that does not run waits for, or "" unless it is about to restart."""
+        active = self._list_active()
+        lost = next((report.failover for report in active if report.failover), "")
+        if not lost or self.end or self.owner is None:
+            return ""
+        text = f"job {self.owner.job!r} has lost its coordinator at {lost}, and restarts by itself"
+        if lost in (self.owner.coordinator, self.owner.address):
+            text = f"job {self.owner.job!r} restarts by itself"
+        names = [each.host + " (saving)" * each.is_behind for each in active[:8]]
+        if len(active) > len(names):
+            names.append(f"and {len(active) - len(names)} more")
+        return f"{text}; machines that are alive: {', '.join(names)}"
+
+    def begin_job(self, starters: list[Member]) -> bool:
+        """Fix the run of a job that starts. Return False while a launcher has yet to learn it."""
+        names = {worker.hello.launcher for worker in starters}
+        for report in map(self._reports.get, names):
+            is_founder = report is not None and report.launcher in self._founders
+            if report is not None and report.run != self.run and (report.run or not is_founder):
+                return False
+        if not self.run and self.owner is not None:
+            self.run, self._founders = self.owner.first_run, names
+        self._hosted_run = self.run
+        return True
+
     def record(self, report: LauncherReport, now: float) -> None:
         """Take note of a launcher's report."""
         self.update(now)
@@ -102,16 +148,17 @@ class LauncherDirectory:
             return
         self._opened = now if self._opened is None else self._opened
         self._reports[report.launcher], self._heard[report.launcher] = report, now
-        if report == before:
+        self._was_reached |= report.launcher != self._owner
+        if before and report == before._replace(progress=report.progress, lead=report.lead):
             return
         if before and (before.state, before.failures) != (report.state, report.failures):
             self._losses += 1
-        if report.state in _ENDS and report.has_trained:
+        if report.state in _ENDS and report.has_trained and not self._is_of_other_run(report):
             self._ends.setdefault(report.command, report.state)
         elif before and report.has_trained > before.has_trained:  # the next run has begun
             if self._ends.get(report.command) == LauncherState.FINISHED:
                 del self._ends[report.command]
-        self._assign_ranks()
+        self._review_reports()
 
     def update(self, now: float) -> None:
         """Forget the launchers that have been silent for the lease."""
@@ -127,7 +174,7 @@ class LauncherDirectory:
             del self._reports[name], self._heard[name]
             self._losses += 1
         self.record_job()
-        self._assign_ranks()
+        self._review_reports()
 
     def record_job(self) -> None:
         """Note who takes part in the running job, and whether it was stopped."""
@@ -148,8 +195,12 @@ class LauncherDirectory:
             self.record_job()
         active = self._list_active()
         trained = [each for each in active if each.has_trained]
+        followers = [each for each in trained if each.follows == self._owner]
+        if is_running:  # those that have yet to join may come from another job
+            followers = [each for each in followers if each.trained_under == self._owner]
+        origins = (each.origins for each in active if each.run == self.run)
         return LauncherReply(
-            self.owner,
+            self.owner._replace(token=""),
             stage.value,
             self._ranks.get(report.launcher),
             self._joined.get(report.launcher),
@@ -160,10 +211,47 @@ class LauncherDirectory:
                 (e.sizes for e in trained if e.command == report.command or not report.sizes), None
             ),
             "" if is_running else str(self._ends.get(report.command, "")),
+            self._peers,
+            self.run,
+            max(origins, key=len, default=()),
+            report.launcher in self._founders,
+            max((each.progress for each in followers), default=NO_PROGRESS),
+            self._was_reached,
         )
 
     def _list_active(self) -> list[LauncherReport]:
-        return [each for each in self._reports.values() if each.state == LauncherState.ACTIVE]
+        active = (each for each in self._reports.values() if each.state == LauncherState.ACTIVE)
+        return [each for each in active if not self._is_of_other_run(each)]
+
+    def _is_of_other_run(self, report: LauncherReport) -> bool:
+        return report.has_trained and bool(self.run) and report.run not in ("", self.run)
+
+    def _review_reports(self) -> None:
+        if self.is_standby:
+            self._hosted_run, self._founders = "", set()
+        self.run = self._choose_run()
+        able = [each for each in self._reports.values() if each.address]
+        able.sort(key=lambda each: (not each.hosts, each.place, each.launcher))
+        self._peers = tuple((each.launcher, each.address) for each in able[:MAX_LISTED])
+        self._assign_ranks()
+
+    def _choose_run(self) -> str:
+        """Return the run of this machine if that is decided, or else the one that is furthest."""
+        owner = self.owner
+        if owner is None or self._hosted_run:
+            return self._hosted_run
+        if owner.has_trained or (owner.follows and not owner.hosts):
+            return owner.run
+        reports = [each for each in self._reports.values() if self._continues_run(each)]
+        best = max(reports, key=lambda e: (e.has_trained, e.progress, e.run), default=None)
+        return "" if best is None else best.run
+
+    def _continues_run(self, report: LauncherReport) -> bool:
+        """Return whether a launcher has trained in its run, or has come to replace one that has."""
+        if report.state != LauncherState.ACTIVE or not report.run:
+            return False
+        is_same_command = report.run.partition("-")[0] == report.first_run.partition("-")[0]
+        return report.has_trained or (is_same_command and report.command not in self._ends)
 
     def _assign_ranks(self) -> None:
         """Give out blocks of ranks: first to their holders, then to launchers that have trained."""
@@ -219,6 +307,10 @@ class FailoverRendezvous(Rendezvous):
 
     def choose_starters(self, now: float) -> list[Member]:
         """Return the workers with which the job starts now, in rank order, or none."""
+        starters = self._list_starters(now)
+        return starters if starters and self.launchers.begin_job(starters) else []
+
+    def _list_starters(self, now: float) -> list[Member]:
         launchers, members, config = self.launchers, self._members, self._config
         launchers.update(now)
         if launchers.is_standby or launchers.age < min(DISCOVERY, config.lease):

@@ -48,6 +48,7 @@ class RunNotes:
 
     def __init__(self, paths: Sequence[str]) -> None:
         self._paths = tuple(paths)
+        self._parsed: tuple[int, dict[str, Any]] = 0, {}  # with the size of the notes then
 
     @classmethod
     def create(cls, paths: Sequence[str]) -> RunNotes:
@@ -75,11 +76,14 @@ class RunNotes:
 
     def read_values(self) -> dict[str, Any]:
         """Return the last value of each key."""
-        values = {}
-        for line in max(self._read(-1), key=len, default=b"")[_HEADER.size :].split(b"\n"):
+        data, values = max(self._read(-1), key=len, default=b""), {}
+        if len(data) == self._parsed[0]:
+            return self._parsed[1]
+        for line in data[_HEADER.size :].split(b"\n"):
             with suppress(ValueError):  # its writer was killed, or the disk is full
                 key, value = json.loads(line)
                 values[key] = value
+        self._parsed = len(data), values
         return values
 
     def write_identity(self, identity: Identity) -> None:

@@ -1,0 +1,117 @@
+"""The disks and the training of simulated spot machines, under the rules of ``lineage``.
+
+A model is the list of the jobs that have trained its steps, so the checks know where it comes from
+without the stamps that they test.
+"""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from gradsum.worker.data_parallel.elastic import lineage
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Record, Segment, Stamp
+
+EVERY, LIMIT = 5, 2  # save_steps and save_total_limit
+
+
+class Violation(AssertionError):
+    """Its first argument names the property: descent, newest, brought, one job or finishes."""
+
+
+class Saved(NamedTuple):
+    checkpoint: Checkpoint
+    model: tuple
+
+
+@dataclass(eq=False)
+class Run:
+    """A first launch: the model that it began from, the saves that were there, and its jobs."""
+
+    origin: tuple
+    present: list
+    jobs: set = field(default_factory=set)
+
+    def require_descent(self, model):
+        shared = 0
+        while shared < min(len(model), len(self.origin)) and model[shared] == self.origin[shared]:
+            shared += 1
+        if not self.jobs.issuperset(model[shared:]):
+            raise Violation("descent", f"the model has steps of {set(model[shared:]) - self.jobs}")
+
+
+@dataclass
+class Disk:
+    saves: list = field(default_factory=list)  # the oldest file first
+    kept: list = field(default_factory=list)
+
+
+def make_stale_disk(rng, name):
+    """Return a disk with the checkpoints of another experiment, with or without stamps."""
+    stamp = rng.choice((None, Stamp(name, 0, (Segment(0, name, (0, 0)),))))
+    last = EVERY * rng.choice((2, 6, 12, 60))
+    steps = last - EVERY, last
+    return Disk([Saved(Checkpoint("", (n, 0), stamp, name), (name,) * n) for n in steps])
+
+
+class Training:
+    """What the workers of one job do, from its start on. ``runs`` has all runs by identity."""
+
+    def __init__(self, name, starters, runs):
+        self.name = name
+        identities = [each.core.identity for each in starters]
+        identity = identities[0].run
+        assert {each.run for each in identities} == {identity}, "the starters disagree"
+        origins = tuple(key for each in identities for key in each.origins)
+        record = lineage.choose_record(identity, [each.record for each in starters if each.record])
+        offers, known = [], []
+        for machine, own in zip(starters, identities, strict=True):
+            own = own._replace(origins=origins)
+            saves = machine.disk.saves
+            offers += [each for each in saves if lineage.may_resume(each.checkpoint, own, record)]
+            known += [each.checkpoint.key for each in saves if own.is_founder]
+        source, self.model = max(offers, key=lambda each: len(each.model), default=(None, ()))
+        stamp = Stamp(identity, 0, lineage.extend_history(source, name, (len(self.model), 0)))
+        record = record or Record(stamp, source.key if source else "", tuple(known))
+        self.record = record._replace(stamp=stamp)
+
+        present = [each for machine in starters for each in machine.disk.saves]
+        trained = next((each.run for each in starters if each.run), None)
+        self.run = runs.setdefault(identity, trained or Run(self.model, present))
+        self.run.require_descent(self.model)
+        own = [len(each.model) for each in present if each.model[-1] in self.run.jobs]
+        if len(self.model) < max(own, default=0):
+            raise Violation("newest", f"{name} starts at {len(self.model)}, not at {max(own)}")
+        self.run.jobs.add(name)
+        for machine in starters:
+            self.admit(machine)
+
+    def admit(self, machine):
+        if machine.run not in (None, self.run):
+            raise Violation("descent", f"{machine.name} has changed its run")
+        machine.run, machine.record, machine.model = self.run, self.record, self.model
+        disk = machine.disk
+        disk.kept += [s for s in disk.saves if lineage.must_set_aside(s.checkpoint, self.record)]
+        disk.saves = [each for each in disk.saves if each not in disk.kept]
+
+    def take_step(self, members):
+        self.model += (self.name,)
+        for machine in members:
+            machine.model = self.model
+        if len(self.model) % EVERY == 0:
+            save(members[0])
+
+
+def save(machine):
+    """Save as the Trainer does, which replaces the same step and deletes the oldest files."""
+    model, disk, run = machine.model, machine.disk, machine.run
+    if not model or any(each.model == model for each in disk.saves):
+        return
+    before = disk.saves
+    new = Saved(Checkpoint("", (len(model), 0), machine.record.stamp), model)
+    disk.saves = [*(each for each in before if len(each.model) != len(model)), new][-LIMIT:]
+    for old in before:
+        if old in disk.saves or old.model == model[: len(old.model)]:
+            continue
+        if old.model[-1] in run.jobs:
+            raise Violation("newest", f"step {len(model)} has replaced {len(old.model)} of its run")
+        if all(old.model != each.model for each in run.present):
+            raise Violation("brought", f"{machine.name} has lost a checkpoint of {old.model[-1]}")
