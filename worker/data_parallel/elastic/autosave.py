@@ -229,7 +229,7 @@ class Autosave(Resource):
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""
         if self._checkpoints is None:
             return
-        if has_job_failed(self._client) and self._checkpoints.siblings is not None:
+        if is_job_lost(self._client) and self._checkpoints.siblings is not None:
             self.rescue()
         elif step != self._saved[0] and self._session.rank == min(self._session.ranks):
             text = "the loop was left early at step %d: autosave has saved nothing since step %d"

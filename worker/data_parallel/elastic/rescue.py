@@ -70,7 +70,9 @@ def is_job_lost(client: Client) -> bool:
     """Return whether the job has failed so, or calls to its coordinator now time out."""
     session: Any = client.session
     if hasattr(session, "job") and session.job.failure is None:
-        return bool(session.protocol.unreachable)
+        silence = time.monotonic() - session.protocol.last_heard  # the flag follows a little later
+        has_timed_out = not session.job.closed and silence > session.settings.request_timeout
+        return bool(session.protocol.unreachable or has_timed_out)
     return has_job_failed(client)
 
 

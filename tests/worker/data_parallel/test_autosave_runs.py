@@ -1,0 +1,206 @@
+"""Which checkpoint ``State.autosave`` resumes, and which it keeps, in a process that is alone."""
+
+import errno
+import itertools
+import logging
+import os
+import shutil
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+
+import gradsum
+from gradsum.system.run_notes import VARIABLE, RunNotes
+from gradsum.worker.checkpoint import autosave_files
+from tests.promises.models import flatten, make_mlp
+from tests.samples.v0_6_0 import make_loop
+
+UNFINISHED = "gradsum-step-8-epoch-0"
+
+
+def train(directory, steps=10, seed=0, **settings):
+    """Return the first step, the validated steps and the weights."""
+    gradsum.init(**settings)
+    try:
+        first, state = make_loop.train_loop(directory, seed, steps)
+        return first, state.validated, flatten(state.model).tolist()
+    finally:
+        gradsum.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def _capture_log(caplog, monkeypatch):
+    """``init`` would stop the records on their way to the root logger."""
+    logger = logging.getLogger("gradsum.worker")
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    monkeypatch.setattr(logger, "propagate", False)
+
+
+@pytest.fixture
+def sample(tmp_path):
+    """A directory of release 0.6.0, with the regular steps 3 and 6, and an unfinished step 8."""
+    return shutil.copytree(make_loop.FOLDER, tmp_path / "sample")
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Like ``train``, but each call is the next start under one launcher."""
+    notes, count = RunNotes.create([str(tmp_path / "notes")]), itertools.count()
+
+    def start_again(*arguments):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(VARIABLE, notes.variables[VARIABLE])
+            patch.setenv("GRADSUM_NODE", str(tmp_path / f"node-{next(count)}"))
+            return train(*arguments)
+
+    return start_again
+
+
+def list_steps(directory):
+    return [each.position[0] for each in autosave_files.list_saves(directory) if each.is_readable]
+
+
+def test_the_sample_resumes_before_its_unfinished_step(sample, tmp_path, caplog):
+    weights = pytest.approx(train(tmp_path / "whole")[2], abs=1e-6)
+    assert train(sample, seed=1) == (6, [7], weights)
+    assert f"state.autosave('{sample}/_kept-1')" in caplog.text
+    assert "counts as complete" not in caplog.text and "unrelated" not in caplog.text
+    assert train(sample / "_kept-1", seed=1) == (8, [], weights)
+    assert "step 7 counts as complete" in caplog.text
+
+
+def test_an_unfinished_save_is_resumed_if_the_others_turn_out_damaged(sample):
+    for file in sample.glob("*.distcp*"):
+        file.write_bytes(bytes(1000) + file.read_bytes()[1000:])
+    assert list_steps(sample) == [8, 6, 3]
+    assert train(sample)[0] == 8
+
+
+def test_going_back_does_not_lead_into_another_run(sample, tmp_path, caplog):
+    train(other := tmp_path / "other", 7, seed=1)
+    (sample / UNFINISHED).rename(other / UNFINISHED)
+    assert train(other, strict=True)[0] == 8
+    assert "the disks hold unrelated runs" in caplog.text
+
+
+def test_a_survivors_save_names_the_way_back_to_the_regular_checkpoint(tmp_path, caplog):
+    train(saved := tmp_path / "saved", 3)
+    train(later := shutil.copytree(saved, tmp_path / "later"), 5)
+    later.rename(saved / "gradsum-step-5-epoch-0")
+    assert train(saved, 5)[0] == 5
+    advice = f"SURVIVOR_SAVES=0, a job resumes the regular checkpoint instead, step 3 in {saved}"
+    assert advice in caplog.text
+    assert train(saved, survivor_saves=False)[0] == 3
+    assert list_steps(saved / "_kept-1") == [5]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_load_checkpoint_goes_back_only_if_it_resumes_a_state(sample, monkeypatch):
+    def load_weights(directory):
+        gradsum.load_checkpoint(directory, model := make_mlp(1))
+        return flatten(model).tolist()
+
+    dcp.load({"model": (regular := make_mlp(1))}, checkpoint_id=sample)
+    assert load_weights(sample) == load_weights(sample / UNFINISHED) != flatten(regular).tolist()
+    gradsum.init()
+    try:
+        state = make_loop.build_state(1)
+        gradsum.load_checkpoint(sample, state.model, state.optimizer, state=state)
+    finally:
+        gradsum.shutdown()
+    assert state.step == 6
+    monkeypatch.setenv("GRADSUM_SURVIVOR_SAVES", "0")
+    assert load_weights(sample) == flatten(regular).tolist()
+
+
+def test_only_a_first_launch_warns_that_no_step_is_left(tmp_path, start, caplog):
+    assert [start(tmp_path)[0], start(tmp_path)[0]] == [0, 10]
+    assert "no step is left" not in caplog.text
+    assert train(tmp_path, strict=True)[0] == 10
+    assert "no step is left" in caplog.text
+
+
+def test_a_restart_resumes_the_checkpoint_without_a_stamp_that_it_began_from(tmp_path, start):
+    gradsum.init()
+    state = make_loop.build_state(0)
+    state.step = 5
+    gradsum.save_checkpoint(tmp_path, state.model, state.optimizer, state=state)
+    gradsum.shutdown()
+    assert [start(tmp_path, steps)[0] for steps in (5, 6, 10)] == [5, 5, 6]
+    assert not list(tmp_path.glob("_kept-*"))
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_restart_that_finds_only_another_run_begins_anew(tmp_path, start, caplog, is_damaged):
+    expected = start(saved := tmp_path / "saved")
+    shutil.rmtree(saved)
+    train(saved, 20, seed=1)
+    for index in saved.glob(".metadata*") if is_damaged else ():
+        index.write_text("damaged")
+    files = {file.name: file.read_bytes() for file in saved.iterdir()}
+    assert start(saved) == expected
+    assert "no machine has a whole checkpoint of its run" in caplog.text
+    assert {file.name: file.read_bytes() for file in saved.glob("_kept-1/*")} == files
+
+
+def test_the_save_before_the_last_stays_when_the_last_is_set_aside(tmp_path, start):
+    start(tmp_path, 6)
+    train(tmp_path, 7)  # another launch has continued it meanwhile
+    assert [start(tmp_path, 6)[0], start(tmp_path)[0]] == [6, 6]
+    assert list_steps(tmp_path / "_kept-1") == [7]
+
+
+class PowerLoss(BaseException):
+    pass
+
+
+def move_until_lost(directory, names, changes, has_links):
+    """Move checkpoints, and return False if that takes more than some changes of a directory."""
+    count = itertools.count()
+
+    def guard(function):
+        def call(*arguments, **options):
+            if next(count) >= changes:
+                raise PowerLoss
+            if function.__name__ == "link" and not has_links:
+                raise OSError(errno.ENOTSUP, "no hard links")
+            return function(*arguments, **options)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in "link", "unlink", "rename", "replace":
+            patch.setattr(os, name, guard(getattr(os, name)))
+        try:
+            autosave_files.move_saves(directory, [directory / n for n in names], directory / "kept")
+        except PowerLoss:
+            return False
+    return True
+
+
+@pytest.mark.parametrize("has_links", [False, True])
+@pytest.mark.parametrize("moved", [[6], [3], [8, 6, 3]], ids=str)
+def test_an_interrupted_move_loses_nothing(tmp_path, moved, has_links):
+    names = {8: UNFINISHED, 6: "", 3: ".metadata.previous"}
+    for changes in itertools.count():
+        directory = shutil.copytree(make_loop.FOLDER, tmp_path / str(changes))
+        (directory / "kept").mkdir()
+        is_done = move_until_lost(directory, map(names.get, moved), changes, has_links)
+        left, kept = list_steps(directory), list_steps(directory / "kept")
+        assert {*left, *kept} == names.keys() and {*left, *moved} == names.keys()
+        if is_done:
+            break
+    assert changes > 2 and kept == moved and len(left + kept) == 3
+
+
+@pytest.mark.parametrize("behavior", ["0.3", "0.4"])
+def test_a_variable_that_an_old_behavior_leaves_empty_is_named(tmp_path, caplog, behavior):
+    for steps in 2, 4:
+        gradsum.init(behavior=behavior)
+        state = gradsum.State(model=torch.nn.Linear(1, 1), history=(history := []))
+        state.autosave(tmp_path)
+        history.extend(state.steps(steps))
+        gradsum.shutdown()
+    assert history == ([2, 3] if behavior == "0.3" else [0, 1, 2, 3])
+    assert caplog.text.count("set GRADSUM_BEHAVIOR=0.4") == (behavior == "0.3")
