@@ -69,7 +69,7 @@ def _derive_arguments(stock: Any) -> type:
 
         @save_total_limit.setter
         def save_total_limit(self, limit: Any) -> None:
-            vars(self)["save_total_limit"] = limit
+            self.__dict__["save_total_limit"] = limit
 
         @property  # type: ignore[misc]
         def __class__(self) -> Any:  # which pickle checks, and dataclasses compare and construct
