@@ -103,6 +103,9 @@ class Election:
     def record(self, number: int, reply: LauncherReply, now: float) -> None:
         """Take note of the reply of a machine."""
         self._advance(now)
+        if number in self._expected and self._is_own(Host(number, reply)):
+            # The coordinators of the others may have taken as long to start.
+            self._expected = dict.fromkeys(self._expected, now)
         self._replies[number], self._heard[number] = reply, now
         self._expected.pop(number, None)
 

@@ -24,7 +24,7 @@ from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.control import JobStage, LauncherState
 from gradsum.repeated_warning import Reminder
 from gradsum.settings.table import Settings
-from gradsum.system.run_notes import Identity
+from gradsum.system.run_notes import NO_PROGRESS, Identity
 
 MAX_UNEXPLAINED: Final = 3  # free restarts in a row while no machine has failed or left
 NODE_EXIT_TIMEOUT: Final = 3.0  # seconds for a node's workers to follow the first that has exited
@@ -210,6 +210,8 @@ class FailoverCore(Generic[W]):
         is_running = host is not None and host.is_running
         if is_running and not start.has_joined:
             self._process(Event.JOB_RUNS_WITHOUT_WORKERS)
+        if self._has_missed_first_choice():
+            reporter.is_founder = False
         if self.phase is Phase.STARTING:  # the host may be lost before it can say so
             start.has_joined |= machine.has_joined
         if start.has_joined and start.seat is not None:
@@ -244,6 +246,13 @@ class FailoverCore(Generic[W]):
         since = min(self._now, self._saving_elsewhere_since)
         self._saving_elsewhere_since = since if reply.awaits_save else math.inf
         return host
+
+    def _has_missed_first_choice(self) -> bool:
+        """Return whether the run has chosen its checkpoint, and trains, without this machine."""
+        host = self._election.host
+        if host is None or self._reporter.report.progress != NO_PROGRESS:
+            return False
+        return self.phase in (Phase.SEEKING, Phase.JOINING) and host.reply.progress != NO_PROGRESS
 
     def _is_failing_over(self) -> bool:
         host = self._election.host

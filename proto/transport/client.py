@@ -60,14 +60,17 @@ def request(
                 socket.send(CONTROL.encode(message), NOW)
             if wait_for(socket, zmq.POLLIN):
                 return CONTROL.decode(socket.recv())
-        raise _explain_silence(check, " or ".join(map(str, addresses)), timeout)
+        raise _explain_silence(check, addresses, timeout)
     finally:
         check.close()
         context.destroy(linger=0)
 
 
-def _explain_silence(check: KeyCheck, where: str, timeout: float) -> Unreachable:
+def _explain_silence(
+    check: KeyCheck, addresses: tuple[Address, ...], timeout: float
+) -> Unreachable:
     """Return the error for a missing answer, with what the handshakes say about it."""
+    where = " or ".join(map(str, addresses))
     text = f"no answer from the coordinator at {where}"
     if check.refusal and not check.is_accepted:
         cause, hint = check.refusal
@@ -80,4 +83,9 @@ def _explain_silence(check: KeyCheck, where: str, timeout: float) -> Unreachable
         "is it running there? start it with: gradsum coordinator --bind HOST:PORT; "
         "if it was started with keys, add --keys DIR"
     )
+    if len(addresses) > 1:
+        hint = (
+            "is it running there? A job with --failover may have finished, or moved to the "
+            "addresses that its launchers print; if it was started with keys, add --keys DIR"
+        )
     return (NoReply if check.is_accepted else Unreachable)(text, peer=where, hint=hint)

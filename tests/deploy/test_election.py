@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 
 from gradsum.cli import entry_point
+from gradsum.deploy.launch.contacts import MAX_LEARNED, Contacts
 from gradsum.deploy.launch.election import Election
 from gradsum.deploy.launch.listed_machines import choose_own, parse_list
 from gradsum.proto.control import LauncherReply, LauncherReport
@@ -109,6 +110,55 @@ def test_a_job_below_its_minimum_yields_even_to_one_that_has_not_started():
     election.record(1, rival._replace(owner=rival.owner._replace(hosts=True)), cluster.now)
     election.decide(cluster.now, is_able=True)
     assert not election.hosts and election.host.number == 1
+
+
+def meet(steps, runs="rr", stages=("running", "running"), paces=(0, 0)):
+    """Let two hosts hear each other, each a tick late, and return which of them still host."""
+    elections = [Election(name, 2, LEASE, SUSPECT, 0.0) for name in "ab"]
+    for election in elections:
+        election.hosts = True
+    for tick in range(12):
+        replies = []
+        for place, each in enumerate(elections):
+            owner = LauncherReport("ab"[place], "", "", "", (), (2, 1, 0), 1, place, place=place)
+            owner = owner._replace(hosts=each.hosts, lead=each.lead, has_rival=each.has_rival)
+            reply = LauncherReply(owner, stages[place], 0, None, 0, False, True, None, "")
+            progress = 0, steps[place] + tick * paces[place], 0
+            replies.append(reply._replace(run=runs[place], progress=progress))
+        for place, election in enumerate(elections):
+            for other in (0, 1) if tick else (place,):
+                election.record(other, replies[other], tick * TICK)
+            election.decide(tick * TICK, is_able=True)
+    return "".join(name for name, each in zip("ab", elections, strict=True) if each.hosts)
+
+
+@pytest.mark.parametrize(
+    ("steps", "options", "hosts"),
+    [
+        ((90, 250), {}, "b"),
+        ((250, 90), {}, "a"),
+        ((90, 90), {}, "a"),
+        ((90, 91), {"paces": (5, 5)}, "b"),  # each hears only of steps that it has passed
+        ((90, 95), {"paces": (9, 5)}, "b"),  # the first overtakes it after the comparison
+        ((90, 250), {"runs": "rs"}, "ab"),
+        ((90, 250), {"stages": ("running", "waiting")}, "b"),
+        ((91, 90), {"stages": ("short", "running")}, "b"),
+    ],
+)
+def test_of_two_jobs_of_one_run_the_one_that_is_behind_yields(steps, options, hosts):
+    assert meet(steps, **options) == hosts
+
+
+def test_learned_addresses_are_bounded_and_displace_only_silent_ones():
+    contacts = Contacts(["first:7700"], LEASE)
+    for wrong in "", "name:7700", "0.0.0.0:7700", "10.0.0.1:0", "10.0.0.1:x":
+        assert contacts.learn_address(wrong, 0.0) is None
+    numbers = [contacts.learn_address(f"10.0.0.1:{port}", 0.0) for port in range(1, 100)]
+    assert [*filter(None, numbers)] == [*range(1, MAX_LEARNED + 1)]
+    contacts.note_alive(1, now := 31 * LEASE)
+    new = contacts.learn_address("10.0.0.2:1", now)
+    assert contacts.list_due(now) == {0: "first:7700", 1: "10.0.0.1:1", new: "10.0.0.2:1"}
+    assert contacts.list_due(36 * LEASE).keys() == set(range(new + 1)) - {2}
 
 
 def test_a_pause_of_the_launcher_loses_no_machine():

@@ -128,3 +128,16 @@ def test_without_failover_the_job_ends_and_says_how_to_resume(job):
     first, second = job.start_all(*options, failover=False)
     first.kill()
     assert second.wait() == 3 and "to resume from the newest save" in second.err, second.tail
+
+
+def test_the_status_names_a_failover_and_counts_the_workers_that_are_there(job):
+    first, second = job.start_all("--min-workers=1")
+    (job.folder / "hold-1").touch()
+    first.kill()
+    wait_for_output(second, "start 1")
+    text = f"failover in progress: job 'j' has lost its coordinator at {job.listed[0]}"
+    assert text in job.ask("status", "--job=j")
+    (job.folder / "hold-1").unlink()
+    wait_for_output(second, "running 1")
+    status = job.ask("status")
+    assert "1 of 2 workers" in status and "failover" not in status

@@ -29,8 +29,8 @@ OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 class SpotJob:
     """A job of three machines. ``launchers`` has those that are alive, by name."""
 
-    def __init__(self, lab, folder, script, options, size):
-        self.lab, self.folder, self.size = lab, folder, size
+    def __init__(self, lab, folder, script, options, size, machines):
+        self.lab, self.folder, self.size, self.machines = lab, folder, size, machines
         self.launchers, self.ranks, self.records = {}, {}, []
         env = {"PYTHONPATH": PATH, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
         self.processes = Daemons(folder, SPOT_FOLDER=str(folder), **env, **SETTINGS, **OFFLINE)
@@ -43,15 +43,18 @@ class SpotJob:
             self.boot(machine, rank)
         self.wait_for_all()
 
-    def boot(self, machine, rank):
+    def boot(self, machine, rank, listed=LISTED, *, has_key=True):
         """Run the command on a machine with an empty disk; without a rank, with --join."""
         disk = self.folder / machine
         shutil.rmtree(disk, ignore_errors=True)
         disk.mkdir()
+        shutil.copytree(self.folder / "keys", disk / "keys")
+        if not has_key:
+            (disk / "keys/coordinator.secret").unlink()
         self.lab.set_connected(machine, True)
-        listed = ",".join(map(self.lab.address, LISTED))
+        listed = ",".join(map(self.lab.address, listed))
         words = ["launch", "--serve", "--failover", listed, "--job", "spot", "--grace", "60"]
-        words += ["--keys", str(self.folder / "keys"), "--nproc-per-node", str(self.size)]
+        words += ["--keys", str(disk / "keys"), "--nproc-per-node", str(self.size)]
         words += (
             ["--join"] if rank is None else ["--nnodes=3", f"--node-rank={rank}", *self._options]
         )
@@ -113,7 +116,7 @@ class SpotJob:
     def find_host(self):
         """Return the machine whose coordinator runs the job."""
         address = self.read("step")[-1]["coordinator"].partition(":")[0]
-        return next(machine for machine in MACHINES if self.lab.address(machine) == address)
+        return next(machine for machine in self.machines if self.lab.address(machine) == address)
 
     def count_setbacks(self, since=0.0):
         """Return the steps by which the job has gone back, or which it has skipped, since then."""
@@ -142,17 +145,17 @@ class SpotJob:
 
 
 @contextmanager
-def run_spot_job(folder, kind, *options, size=1):
+def run_spot_job(folder, kind, *options, size=1, machines=MACHINES):
     """Start a job of a loop or of the Trainer on the listed machines."""
     script = Path(__file__).with_name(f"spot_{kind}.py")
     with ExitStack() as stack:
         try:
-            lab = stack.enter_context(Lab(MACHINES, 1000.0))
+            lab = stack.enter_context(Lab(machines, 1000.0))
         except Unavailable as why:
             pytest.skip(str(why))
-        job = SpotJob(lab, folder, script, options or (f"--min-workers={size}",), size)
+        job = SpotJob(lab, folder, script, options or (f"--min-workers={size}",), size, machines)
         stack.callback(job.processes.kill)
-        for machine in MACHINES:
+        for machine in machines:
             stack.callback(job.signal_machine, machine, signal.SIGKILL)
         job.start()
         yield job

@@ -5,8 +5,10 @@ SPOT_LOSSES (40), SPOT_SEED and SPOT_LEASE change the long tests.
 
 import os
 import random
+import re
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -98,10 +100,10 @@ def test_a_coordinator_that_was_cut_off_rejoins_the_one_job(tmp_path, options):
 
 
 @long
-def test_machines_that_are_not_listed_keep_the_state_until_a_listed_one_comes(tmp_path):
+def test_machines_without_the_key_keep_the_state_until_a_listed_one_comes(tmp_path):
     with run_spot_job(tmp_path, "loop") as job:
         job.lose("c")
-        job.boot("d", None)
+        job.boot("d", None, has_key=False)
         job.wait_for_all()
         job.wait_for_all()  # in its first iteration, a node cannot tell whether a step is complete
         job.lose("a")
@@ -165,12 +167,72 @@ def test_random_losses_cost_at_most_one_step_each(tmp_path, kind, size):
 def test_losses_with_notice_give_the_weights_of_a_stock_trainer(tmp_path):
     with run_spot_job(tmp_path, "trainer") as job:
         lose_machines(job, min(LOSSES, 6), random.Random(SEED), always_has_notice=True)
-        end = job.finish()[0]
-        script = [sys.executable, str(ROOT / "tests/nodes/spot_trainer.py")]
-        env = {"SPOT_STOCK": str(end["step"]), "SPOT_FOLDER": str(tmp_path), "HF_HUB_OFFLINE": "1"}
-        done = run(script, LIMIT, **env)
-        assert done.returncode == 0, done.stderr
-        weights = job.read("stock")[0]["weights"]
-        error = max(abs(a - b) for a, b in zip(end["weights"], weights, strict=True))
-        print(f"largest error after {end['step']} steps: {error:.1e}")
-        assert error < 1e-5
+        assert compare_with_stock(job, job.finish()[0]) < 1e-5
+
+
+def compare_with_stock(job, end):
+    """Return the largest difference from the weights of one stock Trainer."""
+    script = [sys.executable, str(ROOT / "tests/nodes/spot_trainer.py")]
+    env = {"SPOT_STOCK": str(end["step"]), "SPOT_FOLDER": str(job.folder), "HF_HUB_OFFLINE": "1"}
+    done = run(script, LIMIT, **env)
+    assert done.returncode == 0, done.stderr
+    weights = job.read("stock")[0]["weights"]
+    error = max(abs(a - b) for a, b in zip(end["weights"], weights, strict=True))
+    print(f"largest error after {end['step']} steps: {error:.1e}")
+    return error
+
+
+@long
+@pytest.mark.parametrize(("kind", "has_notice"), [("trainer", True), ("loop", False)])
+def test_each_machine_is_replaced_twice_at_a_new_address(tmp_path, kind, has_notice):
+    with run_spot_job(tmp_path, kind, machines="abcdefghi") as job:
+        for victim, newcomer in zip("abcdef", "defghi", strict=True):
+            since = time.monotonic()
+            if has_notice:
+                job.launchers[victim].terminate()
+            rank = job.lose(victim, has_notice=has_notice)
+            job.boot(newcomer, rank, listed=max(job.launchers))  # the last replacement
+            job.wait_for_all()
+            job.wait_for_all()
+            assert job.count_setbacks(since) <= (0 if has_notice else 1), job.describe()
+        ends = job.finish()
+        assert {end["machine"] for end in ends} == set("ghi")
+        if has_notice:
+            assert compare_with_stock(job, ends[0]) < 1e-5
+
+
+def test_a_split_heals_and_the_job_then_outlives_its_whole_list(tmp_path):
+    with run_spot_job(tmp_path, "loop") as job:
+        job.lose("c")
+        job.boot("d", 2)
+        job.wait_for_all()
+        job.wait_for_all()
+        job.lab.set_connected("b", False)
+        job.wait_until(lambda: len(list_steps_under(job, "b")) > 2)
+        job.wait_until(lambda: list_steps_under(job, "a")[-1] > list_steps_under(job, "b")[-1])
+        job.lab.set_connected("b", True)
+        job.wait_for_all()
+        assert job.find_host() == "a" and "joins it" in job.launchers["b"].err, job.describe()
+        kept = re.search(r"up to step (\d+);.* kept in (\S+),", job.launchers["b"].err)
+        assert int(kept[1]) >= list_steps_under(job, "b")[-1] - 1
+        assert kept[2] == str(tmp_path / "b/output/_kept-1") and any(
+            Path(kept[2]).rglob("*.distcp")
+        )
+
+        job.lose("b")
+        reached = job.wait_for_all()["step"]
+        job.lose("a")
+        job.boot("e", 0)  # with the first list, so it has to hear the announcements
+        job.wait_for_all()
+        assert list_steps_under(job, job.find_host())[0] >= reached, job.describe()
+        advice = "no address of the list is left. Start replacements with --failover "
+        advice += ",".join(f"{job.lab.address(machine)}:7700" for machine in "de")
+        job.wait_until(lambda: all(advice in each.err for each in job.launchers.values()))
+        assert len(job.finish()) == 2
+        for wrong in "Traceback", "gradsum coordinator", "--journal", "has gaps":
+            assert wrong not in job.launchers["d"].err
+
+
+def list_steps_under(job, host):
+    address = f"{job.lab.address(host)}:7700"
+    return [record["step"] for record in job.read("step") if record["coordinator"] == address]

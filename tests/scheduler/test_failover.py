@@ -210,3 +210,54 @@ def test_an_ordinary_coordinator_refuses_reports_and_none_takes_a_malformed_one(
     assert (type(ordinary.replies["b"]), type(host.replies["b"])) == (Refusal, LauncherReply)
     with pytest.raises(ProtocolError, match="out of range"):
         CONTROL.decode(CONTROL.encode(host.reports["b"]._replace(workers=0)))
+
+
+def test_a_worker_key_cannot_make_a_host_yield():
+    host = Host()
+    host.add("b", 2, token="secret")
+    host.start_workers("b")
+    host.add("other", 0, hosts=True, lead=(0, 1000, 0))
+    seen = host.replies["other"].owner
+    assert seen == host.reports["b"]._replace(token="")
+    answers = host.send("other", seen._replace(hosts=False))
+    assert LauncherReply not in map(type, answers) and host.core.phase is JobPhase.WAITING
+
+
+def test_a_launcher_of_another_run_gets_no_ranks_and_cannot_end_the_job():
+    host = Host()
+    host.add("b", 2, has_trained=True, run="ours")
+    host.add("c", 4, has_trained=True, run="theirs", progress=(0, 900, 0))
+    host.add("d", 0, has_trained=True, run="theirs", state="finished")
+    host.start_workers("b")
+    host.run(LEASE)
+    assert host.has_started and host.replies["c"].rank is None
+    assert (host.replies["b"].run, host.replies["b"].end) == ("ours", "")
+
+
+def test_only_the_launchers_of_the_first_start_are_founders():
+    host = Host()
+    for name, rank in ("b", 2), ("a", 0), ("c", 4):
+        host.add(name, rank)
+        host.start_workers(name)
+    assert host.replies["b"].run == ""
+    host.run(LEASE)
+    host.add("late", None)
+    assert {reply.run for reply in host.replies.values()} == {host.reports["b"].first_run}
+    assert [reply.is_founder for reply in host.replies.values()] == [True, True, True, False]
+
+
+@pytest.mark.parametrize(("command", "run"), [("command", "command-a"), ("next", "")])
+def test_a_replacement_keeps_the_run_of_lost_machines_unless_it_has_another_script(command, run):
+    host = Host()
+    host.add("b", 2, run="command-a", command=command)
+    assert host.replies["b"].run == run
+
+
+def test_a_standby_whose_host_is_silent_reports_the_failover_itself():
+    host = Host()
+    host.add("b", 2, hosts=False, has_trained=True, is_behind=True, failover="a:7700")
+    (reply,) = host.send("admin", StatusQuery(1))
+    assert reply.status["failover"] == (
+        "job 'job' has lost its coordinator at a:7700, and restarts by itself; "
+        "machines that are alive: b (saving)"
+    )

@@ -9,14 +9,14 @@ from itertools import count
 from types import SimpleNamespace as Values
 
 from gradsum.deploy.launch import failover_core
-from gradsum.deploy.launch.failover_core import Action, FailoverCore
+from gradsum.deploy.launch.failover_core import Action, FailoverCore, Phase
 from gradsum.deploy.launch.reporter import OwnCoordinator, Reporter
 from gradsum.errors import GradsumError
 from gradsum.proto.control import JobStage, LauncherReport, LauncherState
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import MemberState
-from tests.sim.spot_disks import Training, save
+from tests.sim.spot_disks import Run, Training, save
 
 LEASE, START_TIMEOUT = 10, 40
 LOST = Values(
@@ -101,6 +101,9 @@ class Coordinator:
             starters = self.rendezvous.choose_starters(now) if self.workers else []
             if starters and all(self.machine.reaches(each.machine) for each in starters):
                 self.sealed, self.due = True, now + cluster.rng.choice((1, 2, 6))  # it loads
+                machines = [each.machine for each in starters]
+                trained = next((each.run for each in machines if each.run), None)
+                self.run = cluster.runs.setdefault(self.launchers.run, trained or Run(machines))
                 for worker in starters:
                     worker.state, worker.doing = MemberState.ACTIVE, "training"
         elif not self.members or (self.stage is JobStage.SHORT and not cluster.waits):
@@ -112,7 +115,7 @@ class Coordinator:
         cluster = self.cluster
         if self.training is None:
             starters = [each.machine for each in self.members]
-            self.training = Training(f"job {next(cluster.numbers)}", starters, cluster.runs)
+            self.training = Training(f"job {next(cluster.numbers)}", starters, self.run)
             cluster.events["start"] += 1
             cluster.events["unlisted host"] += self.machine.address not in cluster.listed
         for worker in self.workers.values():
@@ -181,6 +184,9 @@ class Machine:
             and (self.worker.doing == "training" or self.worker.coordinator.sealed)
         )
         self.core.observe(self.describe(), now)
+        host, run = reporter.election.host, cluster.runs.get(reporter.report.run)
+        if self.core.phase is Phase.JOINING and host and any(host.reply.progress) and run:
+            run.founders = [each for each in run.founders if each is not self]
         if self.worker:
             self.run_worker(self.worker, now)
         try:

@@ -5,6 +5,7 @@ without the stamps that they test.
 """
 
 from dataclasses import dataclass, field
+from os.path import commonprefix
 from typing import NamedTuple
 
 from gradsum.worker.data_parallel.elastic import lineage
@@ -24,16 +25,19 @@ class Saved(NamedTuple):
 
 @dataclass(eq=False)
 class Run:
-    """A first launch: the model that it began from, the saves that were there, and its jobs."""
+    """A first launch: the model that it began from, the saves that were there, and its jobs.
 
-    origin: tuple
-    present: list
+    If a partition comes between the first start and the choice of a checkpoint, each side has to
+    choose among the disks of its own ``founders``, so there may be several origins.
+    """
+
+    founders: list
+    origins: list = field(default_factory=list)
+    present: list = field(default_factory=list)
     jobs: set = field(default_factory=set)
 
     def require_descent(self, model):
-        shared = 0
-        while shared < min(len(model), len(self.origin)) and model[shared] == self.origin[shared]:
-            shared += 1
+        shared = max((len(commonprefix([model, each])) for each in self.origins), default=0)
         if not self.jobs.issuperset(model[shared:]):
             raise Violation("descent", f"the model has steps of {set(model[shared:]) - self.jobs}")
 
@@ -53,10 +57,10 @@ def make_stale_disk(rng, name):
 
 
 class Training:
-    """What the workers of one job do, from its start on. ``runs`` has all runs by identity."""
+    """What the workers of one job do, from its start on."""
 
-    def __init__(self, name, starters, runs):
-        self.name = name
+    def __init__(self, name, starters, run):
+        self.name, self.run = name, run
         identities = [each.core.identity for each in starters]
         identity = identities[0].run
         assert {each.run for each in identities} == {identity}, "the starters disagree"
@@ -74,8 +78,12 @@ class Training:
         self.record = record._replace(stamp=stamp)
 
         present = [each for machine in starters for each in machine.disk.saves]
-        trained = next((each.run for each in starters if each.run), None)
-        self.run = runs.setdefault(identity, trained or Run(self.model, present))
+        if not any(each.run for each in starters):
+            first = [
+                s for machine in starters if machine in run.founders for s in machine.disk.saves
+            ]
+            run.origins.append(max((each.model for each in first), key=len, default=()))
+            run.present += first
         self.run.require_descent(self.model)
         own = [len(each.model) for each in present if each.model[-1] in self.run.jobs]
         if len(self.model) < max(own, default=0):

@@ -1,0 +1,89 @@
+"""The launchers of ``--failover`` with their disks, under random faults and with planted bugs."""
+
+from collections import Counter
+
+import pytest
+
+from gradsum.deploy.launch import election
+from gradsum.deploy.launch.election import Election
+from gradsum.deploy.launch.reporter import Reporter
+from gradsum.proto.limits import NO_PLACE
+from gradsum.worker.data_parallel.elastic import lineage
+from tests.sim.spot_disks import Violation
+from tests.sim.spot_faults import Scenario
+
+SEEDS, BATCH = 2000, 100
+EVENTS = {"start", "stale disk", "returned disk", "kept", "unlisted host", "merge"}
+find_place, set_run, must_set_aside = Reporter._find_place, Reporter.set_run, lineage.must_set_aside
+
+
+def is_of_run(checkpoint, record):
+    return checkpoint.stamp is not None and checkpoint.stamp.run == record.stamp.run
+
+
+BUGS = {
+    "a restart takes the highest step": ("descent", lineage, "may_resume", lambda *_: True),
+    "a replacement chooses like a founder": (
+        "descent",
+        Reporter,
+        "set_run",
+        lambda self, run, is_founder: set_run(self, run, is_founder=True),
+    ),
+    "all of the run's own checkpoints rotate": (
+        "newest",
+        lineage,
+        "must_set_aside",
+        lambda *both: must_set_aside(*both) and not is_of_run(*both),
+    ),
+    "a joiner's other checkpoints rotate": (
+        "brought",
+        lineage,
+        "must_set_aside",
+        lambda *both: must_set_aside(*both) and is_of_run(*both),
+    ),
+    "a job that runs never yields": ("one job", election, "_is_same_run", lambda *_: False),
+    "steps are not compared": ("one job", Election, "_publish_lead", lambda *_: None),
+    "only listed machines host": (
+        "finishes",
+        Reporter,
+        "_find_place",
+        lambda self: (
+            NO_PLACE if self.coordinator and self.coordinator.entry is None else find_place(self)
+        ),
+    ),
+}
+FIRST = {
+    "a restart takes the highest step": 15,
+    "a replacement chooses like a founder": 75,
+    "a joiner's other checkpoints rotate": 12,
+    "steps are not compared": 35,
+    "only listed machines host": 66,
+}
+"""The seed that finds a bug, where the search would take long. It goes on from there."""
+
+
+@pytest.mark.parametrize(
+    "first", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(BATCH, SEEDS, BATCH))]
+)
+def test_a_run_finishes_as_one_job_with_its_own_model_and_destroys_no_work(first):
+    events = Counter()
+    for seed in range(first, first + BATCH):
+        try:
+            events += Scenario(seed).play()
+        except AssertionError as error:
+            pytest.fail(f"python -m tests.sim.spot_faults {seed}: {error}")
+    assert events.keys() == EVENTS
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found(bug, monkeypatch):
+    broken, *patch = BUGS[bug]
+    monkeypatch.setattr(*patch)
+    for seed in range(FIRST.get(bug, 0), SEEDS):
+        try:
+            Scenario(seed).play()
+        except Violation as violation:
+            if violation.args[0] == broken:
+                print(f"{bug}: seed {seed}")
+                return
+    pytest.fail(f"no seed violates {broken!r}")
