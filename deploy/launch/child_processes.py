@@ -29,7 +29,7 @@ from typing import IO, Protocol
 import psutil
 
 from gradsum.deploy.launch.output import TORCH_PREFIX, Lines
-from gradsum.settings.exit_record import NODE_ERROR, ExitRecord, Reason, read_record
+from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, read_record
 from gradsum.system.held_signal import has_signal, hold_sigterm
 from gradsum.system.parent_death import end_with_parent
 
@@ -120,6 +120,16 @@ class Child:
             self._last_record = record
         return record or self._infer_record()
 
+    def _find_verdict(self) -> ExitRecord:
+        """Return the record, without an error that the script has caught and not reported.
+
+        Such a script exits with a code of its own, which the launcher has always passed on.
+        """
+        record = self.record
+        if record.is_caught and not any(f"{record.kind}: " in line for line in self.tail):
+            return ExitRecord()
+        return record
+
     def _infer_record(self) -> ExitRecord:
         text = "\n".join(self.tail)
         reasons = [reason for reason, pattern in _PRINTED_REASONS.items() if pattern.search(text)]
@@ -153,12 +163,12 @@ class Child:
         """Whether the child failed only as a consequence of another process's failure."""
         if self.daemon:  # 1: the job has failed, 4: a peer was lost
             return self.code == 4 or (self.code == 1 and not self.crashed)
-        return self.code == 4 or Reason.PEER_LOST in self.record.reasons
+        return self.code == 4 or Reason.PEER_LOST in self._find_verdict().reasons
 
     @property
     def has_lost_job(self) -> bool:
         """Whether the worker failed because it lost the coordinator, or peers that it needs."""
-        return not self.daemon and (self.victim or Reason.UNREACHABLE in self.record.reasons)
+        return not self.daemon and (self.victim or not JOB_LOSSES.isdisjoint(self.record.reasons))
 
     @property
     def has_missed_start(self) -> bool:
@@ -192,7 +202,7 @@ class Child:
         This is the child's own code, except that a worker's code 1 after a gradsum error is
         replaced by the code that gradsum's commands use for that error.
         """
-        kind = "PeerLost" if self.victim else self.record.kind
+        kind = "PeerLost" if self.victim else self._find_verdict().kind
         return _CODES.get(kind, 1) if self.code == 1 and not self.daemon else self.code or 1
 
     @property

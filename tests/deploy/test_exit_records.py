@@ -63,8 +63,8 @@ ENDINGS = {
     "misses the start": ("fail('StallTimeout', 'the job did not start')", "has_missed_start", 1),
     "has a bad setting": ("sys.excepthook = print; config.load({'lease': 'x'}, {})", "", 2),
     "fails in its node": (GLOO, "has_failed_in_node", 1),
-    "exits in its hook": ("sys.excepthook = lambda *_: os._exit(1); fail()", LOST, 4),
-    "catches and exits": (CATCH + "session.close(); sys.exit(7)", LOST, 7),
+    "exits in its hook": ("sys.excepthook = lambda *_: os._exit(1); fail()", "has_lost_job", 1),
+    "catches and exits": (CATCH + "session.close(); sys.exit(7)", "has_lost_job", 7),
     "raises another": (CATCH + "raise ValueError from None", LOST, 4),
     "gets it from torch": ("lose(); raise RuntimeError('callback: PeerLost: gone')", LOST, 4),
     "has a later bug": ("sys.excepthook = print\n" + CATCH + "pass\n1 / 0", "", 1),
@@ -78,6 +78,12 @@ def test_the_record_says_why_a_silent_worker_has_ended(run_worker, code, facts, 
     child = run_worker(f"hide()\n{code}")
     assert [fact for fact in FACTS if getattr(child, fact)] == facts.split(), child.cause
     assert (child.launcher_code if child.code else 0) == status
+
+
+@pytest.mark.parametrize(("handler", "status"), [("pass", 1), ("traceback.print_exc()", 4)])
+def test_a_script_that_catches_a_loss_keeps_the_exit_code_of_0_5(run_worker, handler, status):
+    child = run_worker(f"import traceback\n{CATCH}{handler}; sys.exit(1)")
+    assert child.has_lost_job and child.launcher_code == status
 
 
 @pytest.mark.parametrize("end", ["os._exit(1)", "raise RuntimeError(PHRASES)"])

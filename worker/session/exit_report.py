@@ -154,7 +154,7 @@ class ExitReport:
         if self._writer is None or self._pid != os.getpid():
             return False
         with self._lock:
-            record = self._uncaught or self._given
+            record = self._uncaught or self._given._replace(is_caught=bool(self._given.kind))
             reasons = set(record.reasons)
             if self._is_leaving:
                 reasons.add(Reason.LEAVING)

@@ -49,12 +49,14 @@ class ExitRecord(NamedTuple):
         kind: The name of its exception's class.
         error: That exception, as at the end of a traceback.
         withheld: The traceback, if the worker has not printed it.
+        is_caught: Whether the script has handled the exception, and so chosen its exit code.
     """
 
     reasons: tuple[str, ...] = ()
     kind: str = ""
     error: str = ""
     withheld: str = ""
+    is_caught: bool = False
 
 
 class RecordWriter:
