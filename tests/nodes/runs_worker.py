@@ -54,7 +54,7 @@ def train(directory, epochs):
             for inputs in batch:
                 batch.scale_loss(model(inputs).square().mean()).backward()
             optimizer.step()
-            if "waits" in habits and state.step == 5:
+            if "waits" in habits and state.step == 6:
                 report(event="waiting")
                 wait_for_file("continue")
                 gradsum.barrier()

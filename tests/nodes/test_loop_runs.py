@@ -117,7 +117,7 @@ def test_a_node_saves_if_a_call_in_its_step_finds_the_coordinator_gone(tmp_path)
         job.coordinator.kill()
         (tmp_path / "continue").touch()
         assert job.launchers[0].wait(LIMIT) == 3, job.describe()
-        assert list_disk(tmp_path / "a") == ["gradsum-step-6-epoch-0"], job.describe()
+        assert list_disk(tmp_path / "a") == ["gradsum-step-7-epoch-0"], job.describe()
 
 
 def start_restarting(job, command):

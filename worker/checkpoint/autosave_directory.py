@@ -237,7 +237,10 @@ class AutosaveDirectory:
         remove_claims(self.directory, position[0])
 
     def _is_of_job(self, save: Save) -> bool:
-        return save.is_readable and self.tracker.is_in_past(save.checkpoint)
+        tracker = self.tracker
+        if save.checkpoint == tracker.loaded and not tracker.is_replaced:
+            return True  # without a stamp, each disk's copy of a step has another key
+        return save.is_readable and tracker.is_in_past(save.checkpoint)
 
     def find_newest(self) -> Position | None:
         saves = filter(self._is_of_job, autosave_files.list_saves(self.directory))
