@@ -120,6 +120,8 @@ class LauncherDirectory:
         text = f"job {self.owner.job!r} has lost its coordinator at {lost}, and restarts by itself"
         if lost in (self.owner.coordinator, self.owner.address):
             text = f"job {self.owner.job!r} restarts by itself"
+        silence = max(2 * self._config.heartbeat, self._config.lease / 4)
+        active = [each for each in active if self._now - self._heard[each.launcher] < silence]
         names = [each.host + " (saving)" * each.is_behind for each in active[:8]]
         if len(active) > len(names):
             names.append(f"and {len(active) - len(names)} more")

@@ -256,6 +256,9 @@ def test_a_replacement_keeps_the_run_of_lost_machines_unless_it_has_another_scri
 def test_a_standby_whose_host_is_silent_reports_the_failover_itself():
     host = Host()
     host.add("b", 2, hosts=False, has_trained=True, is_behind=True, failover="a:7700")
+    host.add("a", 0, hosts=True)
+    del host.reports["a"]
+    host.run(LEASE / 2)
     (reply,) = host.send("admin", StatusQuery(1))
     assert reply.status["failover"] == (
         "job 'job' has lost its coordinator at a:7700, and restarts by itself; "

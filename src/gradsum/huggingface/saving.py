@@ -321,7 +321,8 @@ class Saver:
         if (written / _ARGUMENTS_FILE).exists():
             with set_temporarily(trainer.args, "save_only_model", False):
                 torch.save(trainer.args, written / _ARGUMENTS_FILE)
-        sync_tree(written)
+        if target.exists():  # otherwise a kill during the sync would cost the save
+            sync_tree(written)
         with suppress(FileNotFoundError):
             target.rename(written.with_name("replaced"))
         written.rename(target)

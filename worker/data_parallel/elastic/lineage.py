@@ -21,7 +21,7 @@ Position = tuple[int, int]
 """The step and the epoch of a State."""
 
 START: Final[Position] = (0, 0)
-MAX_SEGMENTS: Final = 128  # in a stamp
+MAX_SEGMENTS: Final = 32  # in a stamp, so that those of all machines fit in a gather
 MAX_KNOWN: Final = 2000  # keys in a record, which has to fit in a gather
 
 
@@ -120,6 +120,8 @@ def is_related(checkpoint: Checkpoint, chosen: Checkpoint) -> bool:
     if first is not None and second is not None:
         if first.run == second.run:
             return True
+        if first.history[-1].number < second.history[0].number:  # too old for the stamp to tell
+            return checkpoint.family == chosen.family
         return first.history[-1] in second.history or second.history[-1] in first.history
     if checkpoint.family and chosen.family:
         return checkpoint.family == chosen.family

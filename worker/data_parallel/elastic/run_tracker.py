@@ -33,6 +33,7 @@ from gradsum.worker.features.nodes import Node
 _LOG = logging.getLogger("gradsum.worker")
 
 KEPT: Final = "_kept-"  # and a number; push_to_hub skips names with an underscore
+_MAX_SENDERS: Final = 8  # of a job without nodes, besides the first rank of each machine
 
 
 class Disk(Protocol):
@@ -109,7 +110,7 @@ class RunTracker:
         if self._session.outside:
             return
         own = tuple(self._identity), self._noted is not None, _encode_record(self._record)
-        seen = self._gather("run", own if self._is_first_of_node() else None) or {0: own}
+        seen = self._gather("run", own if self._is_sender() else None) or {0: own}
         root = max(seen, key=lambda rank: (seen[rank][2] is not None, seen[rank][1], -rank))
         (run, _, _), is_noted, _ = seen[root]
         origins = {key for (other, _, keys), *_ in seen.values() if other == run for key in keys}
@@ -133,7 +134,7 @@ class RunTracker:
         found = self._disk.list_checkpoints() if has_disk else []
         offer = self._describe_offer(position, found)
         try:
-            offers = self._gather(tag, offer if self._is_first_of_node() else None)
+            offers = self._gather(tag, offer if self._is_sender() else None)
             self._adopt_offers(list(offers.values()) or [offer], position)
             foreign = self._list_foreign(found)
             self._check_late_machine(foreign, position)
@@ -158,6 +159,14 @@ class RunTracker:
 
     def _is_first_of_node(self) -> bool:
         return self._node is None or not self._node.local_rank
+
+    def _is_sender(self) -> bool:
+        """Return whether this rank sends what it knows. A gather could not hold that of all."""
+        session = self._session
+        if self._node is not None:
+            return not self._node.local_rank
+        informed = set(session.ranks).difference(session.roster.joined if self._is_settled else ())
+        return not session.local_rank or session.rank in sorted(informed)[:_MAX_SENDERS]
 
     def _has_own_disk(self) -> bool:
         """Return whether this rank looks after a disk. Without nodes, all ranks share one."""
