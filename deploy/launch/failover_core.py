@@ -150,6 +150,7 @@ class _Start(Generic[W]):
     was_running: bool = False  # the job, at their host's last reply
     has_changed_host: bool = False
     has_lost_host: bool = False  # while its job was running
+    has_yielded: bool = False  # that job has ended for another one of its run
     workers: Sequence[W] = ()
     lost: list[W] = field(default_factory=list)  # those that have exited without their job
 
@@ -193,9 +194,9 @@ class FailoverCore(Generic[W]):
     @property
     def identity(self) -> Identity:
         """The run for the workers. Before one has begun, it is the one that they would begin."""
-        reporter = self._reporter
-        if reporter.report.run:
-            return Identity(reporter.report.run, reporter.is_founder, reporter.report.origins)
+        report = self._reporter.report
+        if report.run:
+            return Identity(report.run, report.is_founder, report.origins)
         return Identity(self._start.first_run, True)
 
     # what the other machines report
@@ -210,8 +211,10 @@ class FailoverCore(Generic[W]):
         is_running = host is not None and host.is_running
         if is_running and not start.has_joined:
             self._process(Event.JOB_RUNS_WITHOUT_WORKERS)
+        if self.phase is Phase.TRAINING and self._end == LauncherState.FINISHED:
+            self._warn_of_finished_side()
         if self._has_missed_first_choice():
-            reporter.is_founder = False
+            reporter.report = reporter.report._replace(is_founder=False)
         if self.phase is Phase.STARTING:  # the host may be lost before it can say so
             start.has_joined |= machine.has_joined
         if start.has_joined and start.seat is not None:
@@ -235,6 +238,7 @@ class FailoverCore(Generic[W]):
         if host is None or start.seat is None or host.reply.owner.launcher != start.seat.owner:
             if self.phase is Phase.TRAINING and host is not None and host.is_running:
                 self._note(failover_text.describe_merge(self._reporter, host))
+                start.has_yielded = True
             start.has_changed_host = True
             start.has_lost_host |= start.was_running
             self._saving_elsewhere_since = math.inf
@@ -246,6 +250,16 @@ class FailoverCore(Generic[W]):
         since = min(self._now, self._saving_elsewhere_since)
         self._saving_elsewhere_since = since if reply.awaits_save else math.inf
         return host
+
+    def _warn_of_finished_side(self) -> None:
+        own = self._reporter.report
+        for other in (reply.owner for reply in self._election.replies):
+            is_elsewhere = other.trained_under not in ("", own.trained_under)
+            if is_elsewhere and other.state == LauncherState.FINISHED:
+                self._reporter.say_once(
+                    f"warning: {other.host} has finished this run during a partition. The job here "
+                    "will end with a second model; to keep only the first, end its launchers"
+                )
 
     def _has_missed_first_choice(self) -> bool:
         """Return whether the run has chosen its checkpoint, and trains, without this machine."""
@@ -421,11 +435,14 @@ class FailoverCore(Generic[W]):
         elif not self._has_waited_for_save(worker):
             self._unexplained += 1
         is_free = self._is_excused(worker) and self._unexplained <= MAX_UNEXPLAINED
-        if (self._end and start.has_joined) or not (is_free or machine.may_restart):
+        has_missed_end = self._end and start.has_joined and not start.has_yielded
+        if has_missed_end or not (is_free or machine.may_restart):
             return Action.FAIL
         cause = worker.describe_failure()
         is_planned = is_free and any(each.has_lost_job for each in start.lost)
-        if is_planned and is_host_gone and start.seat is not None:
+        if is_planned and start.has_yielded:
+            cause = "failover: the job here has ended for the one that is ahead"
+        elif is_planned and is_host_gone and start.seat is not None:
             cause = f"failover: the job has lost its coordinator at {start.seat.address}"
         elif is_planned:
             cause = f"failover: {worker.cause or cause}"

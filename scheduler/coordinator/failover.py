@@ -56,6 +56,8 @@ class LauncherDirectory:
         self._ends: dict[str, str] = {}  # by command
         self._peers: tuple[tuple[str, str], ...] = ()
         self._founders: set[str] = set()  # of a run that has begun here
+        self._first_hosts: set[str] = set()  # the host names of all founders
+        self._has_progressed = False  # some launcher's workers have chosen a checkpoint, or trained
         self._hosted_run = self.run = ""  # the former of the last job that has started here
         self._was_reached = False
         self._losses = 0
@@ -151,6 +153,9 @@ class LauncherDirectory:
         self._opened = now if self._opened is None else self._opened
         self._reports[report.launcher], self._heard[report.launcher] = report, now
         self._was_reached |= report.launcher != self._owner
+        self._has_progressed |= report.progress != NO_PROGRESS or bool(report.origins)
+        if report.is_founder and len(self._first_hosts) < MAX_LAUNCHERS:
+            self._first_hosts.add(report.host)
         if before and report == before._replace(progress=report.progress, lead=report.lead):
             return
         if before and (before.state, before.failures) != (report.state, report.failures):
@@ -216,10 +221,18 @@ class LauncherDirectory:
             self._peers,
             self.run,
             max(origins, key=len, default=()),
-            report.launcher in self._founders,
+            self._is_founder(report),
             max((each.progress for each in followers), default=NO_PROGRESS),
             self._was_reached,
         )
+
+    def _is_founder(self, report: LauncherReport) -> bool:
+        """Return whether a machine was in the first start, perhaps before it was rebooted.
+
+        Its name counts only while scripts load, when no checkpoint has been chosen yet.
+        """
+        is_back = report.host in self._first_hosts and not self._has_progressed
+        return is_back or report.launcher in self._founders
 
     def _list_active(self) -> list[LauncherReport]:
         active = (each for each in self._reports.values() if each.state == LauncherState.ACTIVE)

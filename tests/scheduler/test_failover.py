@@ -264,3 +264,14 @@ def test_a_standby_whose_host_is_silent_reports_the_failover_itself():
         "job 'job' has lost its coordinator at a:7700, and restarts by itself; "
         "machines that are alive: b (saving)"
     )
+
+
+@pytest.mark.parametrize(("step", "is_founder"), [(0, True), (1, False)])
+def test_a_founder_that_reboots_stays_one_until_the_run_has_chosen_its_start(step, is_founder):
+    host, run = Host(), {"has_trained": True, "run": "run", "is_founder": True}
+    host.add("b", 2, **run, progress=(0, step, 0))
+    host.add("a", 0, **run)
+    del host.reports["a"]
+    host.add("again", 0, host="a")
+    host.add("other", 4)
+    assert [host.replies[name].is_founder for name in ("again", "other")] == [is_founder, False]

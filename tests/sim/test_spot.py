@@ -7,9 +7,11 @@ import pytest
 from gradsum.deploy.launch import election
 from gradsum.deploy.launch.election import Election
 from gradsum.deploy.launch.reporter import Reporter
+from gradsum.proto.control import LauncherState
 from gradsum.proto.limits import NO_PLACE
 from gradsum.worker.data_parallel.elastic import lineage
-from tests.sim.spot_disks import Violation
+from tests.sim.spot_cluster import LEASE, Cluster
+from tests.sim.spot_disks import Disk, Violation
 from tests.sim.spot_faults import Scenario
 
 SEEDS, BATCH = 2000, 100
@@ -87,3 +89,35 @@ def test_a_planted_bug_is_found(bug, monkeypatch):
                 print(f"{bug}: seed {seed}")
                 return
     pytest.fail(f"no seed violates {broken!r}")
+
+
+def split_job():
+    """Return a cluster, and its two machines, each with a job. The first is ahead."""
+    cluster = Cluster(0)
+    cluster.sizes, cluster.listed = (2, 1, 0), ("10.0.0.1:7700", "10.0.0.2:7700")
+    first, second = (cluster.boot(cluster.listed[n], n, cluster.listed, Disk()) for n in range(2))
+    first.speed, second.speed = 1, 0.3
+    cluster.run(3 * LEASE)
+    second.side = 1
+    cluster.run(6 * LEASE)
+    assert len(cluster.list_jobs()) == 2
+    return cluster, first, second
+
+
+def test_a_machine_that_has_yielded_does_not_fail_if_the_other_job_finishes_meanwhile():
+    cluster, first, second = split_job()
+    second.side = 0
+    assert cluster.run(LEASE, lambda: second.worker.doing == "saving")
+    second.worker.due, cluster.may_finish = cluster.now + LEASE, True
+    cluster.run(2 * LEASE)
+    assert first.state is second.state is LauncherState.FINISHED and len(cluster.finished) == 1
+
+
+def test_a_job_warns_if_the_other_side_has_finished_before_they_meet():
+    cluster, first, second = split_job()
+    first.coordinator.end_job()
+    first.shut_down(LauncherState.FINISHED)
+    cluster.run(1)
+    first.exit_at, second.side = cluster.now + LEASE, 0
+    cluster.run(LEASE)
+    assert sum("will end with a second model" in line for line in cluster.lines) == 1

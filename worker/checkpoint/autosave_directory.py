@@ -190,7 +190,7 @@ class AutosaveDirectory:
         if self._client.session.rank != min(self._client.session.ranks):
             return
         resume_choice.explain_choice(saves, chosen, policy)
-        if self.tracker.is_restart and not saves:
+        if (self.tracker.is_restart or self.tracker.is_inherited) and not saves:
             _LOG.warning(
                 "the job has restarted, but no machine has a whole checkpoint of its run in %s, so "
                 "it begins at the first step again",

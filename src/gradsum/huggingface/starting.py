@@ -211,6 +211,7 @@ class Start:
         for reason, remedy in self._skipped:
             _LOG.warning("%s: starting from %s%s", reason, where, remedy)
         was_begun = self.tracker.is_restart or (self._is_restart and not self.tracker.stage)
+        was_begun |= self.tracker.is_inherited
         if not best and was_begun and (self._wanted or has_failover()):
             _LOG.warning(
                 "the job restarts at step 0, since no node has a checkpoint of this run in %s. "

@@ -11,7 +11,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import gradsum
-from gradsum.system.run_notes import VARIABLE, RunNotes
+from gradsum.system.run_notes import VARIABLE, Identity, RunNotes
 from gradsum.worker.checkpoint import autosave_files
 from tests.promises.models import flatten, make_mlp
 from tests.samples.v0_6_0 import make_loop
@@ -75,6 +75,14 @@ def test_an_unfinished_save_is_resumed_if_the_others_turn_out_damaged(sample):
         file.write_bytes(bytes(1000) + file.read_bytes()[1000:])
     assert list_steps(sample) == [8, 6, 3]
     assert train(sample)[0] == 8
+
+
+def test_a_replacement_that_is_left_alone_warns_and_resumes_no_other_run(
+    sample, start, tmp_path, caplog
+):
+    RunNotes([str(tmp_path / "notes")]).write_identity(Identity("ours", is_founder=False))
+    assert start(sample)[0] == 0 and list_steps(sample / "_kept-1") == [8, 6, 3]
+    assert "no machine has a whole checkpoint of its run" in caplog.text
 
 
 def test_going_back_does_not_lead_into_another_run(sample, tmp_path, caplog):

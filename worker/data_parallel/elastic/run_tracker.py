@@ -57,6 +57,7 @@ class RunTracker:
         passed_over: The keys of newer ones that the job has chosen not to resume. They are kept.
         source: The one that the job has started from, if this rank was there.
         is_restart: Whether the launchers have started this stage before.
+        is_inherited: Whether only replacements start the script's first stage.
     """
 
     def __init__(self, client: Client, disk: Disk) -> None:
@@ -66,7 +67,7 @@ class RunTracker:
         self.loaded: Checkpoint | None = None
         self.source: Checkpoint | None = None
         self.passed_over: set[str] = set()
-        self.is_restart = self.is_replaced = False
+        self.is_restart = self.is_inherited = self.is_replaced = False
         self._notes = RunNotes.find(os.environ)
         self._key = make_id(sys.argv[:1], self.stage, disk.directory.absolute())
         settings = self._session.settings
@@ -119,6 +120,8 @@ class RunTracker:
         records = filter(None, (_decode_record(each[2]) for each in seen.values()))
         self._record = lineage.choose_record(run, list(records))
         self.is_restart = self._record is not None
+        has_founder = any(Identity(*each[0]).is_founder for each in seen.values())
+        self.is_inherited = not (self.stage or has_founder)
 
     def settle_disks(self, position: Position, fence: int) -> bool:
         """Give new ranks the job's history, and protect what their disks hold. Collective.
