@@ -135,7 +135,22 @@ class Election:
             self.hosts = not any(self._must_yield(own, rival) for rival in rivals)
         elif not rivals:
             self.hosts = is_able and self._is_first(own)
+        elif is_able and self._is_orphan_ahead(own, rivals):
+            self.hosts, self.lead = True, own.reply.owner.progress
         self.host = self._choose_host()
+
+    def _is_orphan_ahead(self, own: Host, rivals: list[Host]) -> bool:
+        """Return whether its host is lost, and the job that it would follow instead is behind."""
+        alive = {reply.owner.launcher for reply in self._replies.values()}
+        if self.host is None or self.host.reply.owner.launcher in alive:
+            return False
+        rating = _rate_progress(own, own.reply.owner.progress)
+        return all(
+            _is_same_run(own, rival)
+            and rival.reply.stage == JobStage.RUNNING
+            and rating < _rate_progress(rival, rival.reply.owner.lead)
+            for rival in rivals
+        )
 
     def _publish_lead(self, own: Host | None, rivals: list[Host]) -> None:
         if own is None:
@@ -143,6 +158,8 @@ class Election:
         rivals = [each for each in rivals if self.hosts and _is_same_run(own, each)]
         if not (self.has_rival and any(each.reply.owner.has_rival for each in rivals)):
             self.lead = own.reply.progress
+            if not own.is_running:  # its coordinator may not know yet that it hosts
+                self.lead = max(self.lead, own.reply.owner.progress)
         self.has_rival = bool(rivals)
 
     def _must_yield(self, own: Host, rival: Host) -> bool:

@@ -14,6 +14,7 @@ from typing import Final
 
 from gradsum.proto.shm import memfd
 from gradsum.settings.node_files import (
+    CREATED,
     ELASTIC,
     EVICTED,
     INTACT,
@@ -31,12 +32,10 @@ EVICTION_GRACE: Final = 3.0
 REPORT_GRACE: Final = 0.1
 """Seconds for the other workers to tell the coordinator that their node has failed."""
 
-_WITNESS: Final = "created"  # a file that is only missing if the directory has been emptied
-
 
 def has_all_markers(folder: Path) -> bool:
     """Return whether a marker that is missing from a node's directory was never left there."""
-    return (folder / _WITNESS).exists() and has_room(folder)
+    return (folder / CREATED).exists() and has_room(folder)
 
 
 class NodeDirectory:
@@ -74,7 +73,7 @@ class NodeDirectory:
         self._evicted_at = None
         with suppress(OSError):  # it is full, or has no named pipes
             self._restore()
-            (self.path / _WITNESS).touch()
+            (self.path / CREATED).touch()
             os.mkfifo(self.path / INTACT, 0o600)
             self._pipe = os.open(self.path / INTACT, os.O_RDWR)
         write_earlier_steps(self.path, steps)

@@ -10,7 +10,7 @@ from transformers import Trainer, TrainingArguments
 
 import gradsum
 from gradsum.huggingface import elastic
-from gradsum.settings.node_files import FAILOVER_VARIABLE
+from gradsum.settings.node_files import CREATED, FAILOVER_VARIABLE
 from gradsum.system.run_notes import RunNotes
 from gradsum.worker.session.global_session import default
 
@@ -76,7 +76,7 @@ class Launcher:
     """Makes the next calls of train() those of a first launch, or of a restart."""
 
     def __init__(self, monkeypatch, tmp_path, failover=True):
-        self._monkeypatch = monkeypatch
+        self._monkeypatch, self._folder = monkeypatch, tmp_path
         self.notes = RunNotes.create([str(tmp_path / "notes")])
         for name, value in self.notes.variables.items():
             monkeypatch.setenv(name, value)
@@ -88,6 +88,9 @@ class Launcher:
     def restart(self):
         self._restarts += 1
         session = default.client.session
-        settings = dataclasses.replace(session.settings, restart_count=self._restarts)
+        (self._folder / CREATED).touch()
+        settings = dataclasses.replace(
+            session.settings, restart_count=self._restarts, node=str(self._folder)
+        )
         self._monkeypatch.setattr(session, "settings", settings)
         default.client.turns["stage of a run"] = 0

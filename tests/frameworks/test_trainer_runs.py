@@ -141,17 +141,17 @@ def test_stock_checkpoints_with_the_same_state_differ_by_their_weights():
 
 
 @pytest.mark.parametrize(
-    ("wanted", "second", "limit", "steps"),
+    ("wanted", "second", "limit"),
     [
-        (None, "next", 1, (0, 8)),
-        (True, "run", None, (0, 8)),
-        (True, "run", 1, (0, 8)),
-        (None, "run", None, (24, 8)),  # the second call has overwritten those of the first
-        (None, "run", 1, (24, 40)),
+        (None, "next", 1),
+        (True, "run", None),
+        (True, "run", 1),
+        (None, "run", None),
+        (None, "run", 1),
     ],
 )
-def test_each_call_continues_its_own_checkpoints(
-    monkeypatch, tmp_path, wanted, second, limit, steps
+def test_each_call_continues_the_newest_of_its_directory(
+    monkeypatch, tmp_path, wanted, second, limit
 ):
     options = {"max_steps": 40, "output_dir": second, "save_total_limit": limit}
     _, first = train(True, output_dir="whole")
@@ -162,9 +162,56 @@ def test_each_call_continues_its_own_checkpoints(
     newest = read_files(f"{second}/checkpoint-32")
     launcher.restart()
     taken, weight = train(True, save_total_limit=limit)
-    assert taken == steps[0] and (weight == first or (wanted and limit))
+    assert taken == 0 and (weight == first) == (second == "next")
     assert list(map(read_files, Path(second).rglob("checkpoint-32"))) == [newest]
-    assert train(wanted, **options) == (steps[1], last)
+    assert train(wanted, **options) == (8, last)
+
+
+@pytest.mark.parametrize("by_path", [False, True])
+def test_a_restarted_script_may_skip_the_calls_that_it_has_finished(monkeypatch, tmp_path, by_path):
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    _, expected = train(True, output_dir="first")
+    train_until(18, True)
+    launcher.restart()
+    assert train(get_last_checkpoint("run") if by_path else True) == (8, expected)
+
+
+@pytest.mark.parametrize(("folder", "wanted"), [("warm", "warm/checkpoint-8"), ("run", True)])
+def test_a_restart_resumes_what_the_script_has_just_saved(monkeypatch, tmp_path, folder, wanted):
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    train(None, True, output_dir=folder, max_steps=8, learning_rate=0.5)
+    train_until(10, wanted)
+    launcher.restart()
+    train(None, True, output_dir=folder, max_steps=8)
+    assert train(wanted)[0] == 16 and "_kept-1" not in list_folders("run")
+
+
+def test_a_script_that_starts_over_finds_its_own_copies_in_place(monkeypatch, tmp_path):
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    train_until(10, None)
+    shutil.copytree("run/checkpoint-8", "run/checkpoint-best")
+    for _ in range(2):
+        launcher.restart()
+        train_until(10, None)
+    assert list_folders("run") == ["checkpoint-8", "checkpoint-best"]
+
+
+def test_a_subclass_sees_the_rotation_of_a_stock_trainer():
+    class Copying(Trainer):
+        def save_model(self, *args, **kwargs):
+            seen.append(self.args.save_total_limit)
+            super().save_model(*args, **kwargs)
+
+        def _save_checkpoint(self, *args, **kwargs):
+            super()._save_checkpoint(*args, **kwargs)
+            seen.append(list_folders("run"))
+            Path(f"run/checkpoint-{self.state.global_step}-ema").mkdir()
+
+    seen, like = [], build(True, max_steps=16, save_total_limit=1)
+    elastic = gradsum.huggingface.elastic(Copying)
+    elastic(like.model, like.args, like.data_collator, like.train_dataset).train()
+    assert seen == [1, ["checkpoint-8"], 1, ["checkpoint-16"]]
+    assert list_folders("run") == ["checkpoint-16", "checkpoint-16-ema"]
 
 
 def test_a_later_checkpoint_of_an_earlier_launch_is_not_the_newest():

@@ -178,11 +178,9 @@ class Machine:
         if self.record:
             reporter.report = reporter.report._replace(progress=(0, len(self.model), 0))
             reporter.add_origins([self.record.origin] if self.record.origin else [])
-        self.has_joined |= (
-            self.worker is not None
-            and self.worker.coordinator is not None
-            and (self.worker.doing == "training" or self.worker.coordinator.sealed)
-        )
+        if job := self.worker and self.worker.coordinator:
+            is_welcome = job.workers.get(self.worker.rank) is self.worker
+            self.has_joined |= job.sealed and is_welcome and self.reaches(job.machine)
         self.core.observe(self.describe(), now)
         host, run = reporter.election.host, cluster.runs.get(reporter.report.run)
         if self.core.phase is Phase.JOINING and host and any(host.reply.progress) and run:

@@ -11,7 +11,7 @@ from gradsum.proto.control import LauncherState
 from gradsum.proto.limits import NO_PLACE
 from gradsum.worker.data_parallel.elastic import lineage
 from tests.sim.spot_cluster import LEASE, Cluster
-from tests.sim.spot_disks import Disk, Violation
+from tests.sim.spot_disks import Disk, Violation, save
 from tests.sim.spot_faults import Scenario
 
 SEEDS, BATCH = 2000, 100
@@ -121,3 +121,18 @@ def test_a_job_warns_if_the_other_side_has_finished_before_they_meet():
     first.exit_at, second.side = cluster.now + LEASE, 0
     cluster.run(LEASE)
     assert sum("will end with a second model" in line for line in cluster.lines) == 1
+
+
+def test_the_side_that_is_ahead_prevails_although_it_loses_its_host_as_the_network_heals():
+    cluster = Cluster(0)
+    cluster.sizes, cluster.listed = (3, 1, 0), tuple(f"10.0.0.{n}:7700" for n in (1, 2, 3))
+    a, b, c = (cluster.boot(cluster.listed[n], n, cluster.listed, Disk()) for n in range(3))
+    a.speed, b.speed, c.speed = 1, 0.1, 1
+    cluster.run(3 * LEASE)
+    b.side = 1
+    cluster.run(10 * LEASE)
+    cluster.remove(a)
+    save(c)
+    ahead, b.side = c.model, 0
+    cluster.run(6 * LEASE)
+    assert b.model == c.model and b.model[: len(ahead)] == ahead and b.disk.kept

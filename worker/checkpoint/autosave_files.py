@@ -71,7 +71,8 @@ def _read_save(path: Path, position: Position = START, kind: Kind = Kind.REGULAR
         for key in reader.keys & {(name, rank_key(rank)) for name in _STATE_NAMES}:
             values = unpack_entry(reader.read(key)[KEY], rank).shared["values"]
             position = int(values["step"]), int(values["epoch"])
-            checkpoint = Checkpoint(str(path), position, stamp, str(header["id"]))
+            written = (directory / (storage.METADATA + suffix)).stat().st_mtime
+            checkpoint = Checkpoint(str(path), position, stamp, str(header["id"]), "", written)
             return Save(checkpoint, Kind(header.get("kind", kind)), True)
     index = b""
     with contextlib.suppress(OSError):

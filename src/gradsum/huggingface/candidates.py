@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from gradsum.huggingface.checkpoints import list_candidates, read_entry
+from gradsum.huggingface.checkpoints import list_candidates
 from gradsum.huggingface.disk import describe_checkpoint, has_state
 from gradsum.huggingface.integrity import is_whole
 from gradsum.settings.node_files import FAILOVER_VARIABLE
@@ -43,33 +43,14 @@ class Candidates:
         paths = list_candidates(self._output_dir, wanted, joins=joins) if wanted else []
         return [path for path in paths if not has_state(path) or self._admits(path)]
 
-    def protect_later_calls(self, last_step: int, *, rotates: bool) -> None:
-        """Have those checkpoints of later calls kept that this one could replace or delete."""
-        for path in list_candidates(self._output_dir, True, joins=False):
-            checkpoint = describe_checkpoint(path)
-            is_later = (self._find_stage(checkpoint) or 0) > self._tracker.stage
-            if is_later and (rotates or checkpoint.position[0] <= last_step):
-                self._tracker.passed_over.add(checkpoint.key)
-
     def _admits(self, path: Path) -> bool:
-        tracker, checkpoint = self._tracker, describe_checkpoint(path)
-        if not tracker.is_restart and path.parent.resolve() != Path(self._output_dir).resolve():
-            return True  # an input of the script, also if only replacements reach this call
-        stage = self._find_stage(checkpoint)
-        if stage is not None and stage > tracker.stage:
-            return self._continues_call(checkpoint)
-        return tracker.may_resume(checkpoint)
+        tracker = self._tracker
+        is_input = path.parent.resolve() != Path(self._output_dir).resolve()
+        if is_input and (tracker.is_founder or not tracker.is_restart):
+            return True  # also if only replacements reach this call
+        return tracker.may_resume(describe_checkpoint(path))
 
     def _find_stage(self, checkpoint: Checkpoint) -> int | None:
         """Return which call has saved a checkpoint, or None if it is of another run."""
         stamp = checkpoint.stamp
         return stamp.stage if stamp and stamp.run == self._tracker.run else None
-
-    def _continues_call(self, later: Checkpoint) -> bool:
-        """Return whether a later call has resumed this one, and deleted its last checkpoint."""
-        stage = self._tracker.stage
-        step = dict((read_entry(later.path) or {}).get("continues", ())).get(stage)
-        if step is None:
-            return False
-        last = Path(self._output_dir, f"checkpoint-{step}")
-        return self._find_stage(describe_checkpoint(last)) != stage or not is_whole(last)

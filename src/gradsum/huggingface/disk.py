@@ -30,14 +30,16 @@ _LOG = logging.getLogger("gradsum.worker")
 def describe_checkpoint(path: str | Path) -> Checkpoint:
     """Return where a checkpoint comes from, however damaged it is."""
     state: dict[str, Any] = {}
+    written = 0.0
     with suppress(OSError):
         state = read_state(path) or {}
+        written = Path(path, STATE_FILE).stat().st_mtime
     entry, step = get_entry(state), state.get("global_step")
     if not isinstance(step, int):
         step = parse_step(Path(path)) or 0
     stamp = decode_stamp(entry.get("stamp"))
     fingerprint = "" if stamp else compute_fingerprint(Path(path))
-    return Checkpoint(str(path), (step, 0), stamp, fingerprint, str(entry.get("run", "")))
+    return Checkpoint(str(path), (step, 0), stamp, fingerprint, str(entry.get("run", "")), written)
 
 
 def has_state(path: Path) -> bool:

@@ -66,7 +66,8 @@ class SavingTrainer(CheckpointHooks):
                 others = {name: value for name, value in kwargs.items() if name != "output_dir"}
                 super().save_model(scratch, *args[1:], **others)
         elif self.__has_turn and self.elastic_run is not None:
-            self.elastic_run.saver.save_weights(partial(super().save_model, *args, **kwargs))
+            with set_temporarily(self.leadership, "may_delete", True):  # as a subclass expects
+                self.elastic_run.saver.save_weights(partial(super().save_model, *args, **kwargs))
         elif self.__has_turn:
             super().save_model(*args, **kwargs)
         elif self.args.save_on_each_node:

@@ -45,7 +45,6 @@ class Progress:
         name: Identifies the training run, also after it has been resumed.
         layout: What must be equal on all nodes, by its name in errors.
         due: What the step of an unplanned checkpoint has left undone, until the job has done it.
-        continues: The number and the step of each earlier call of this run that it has resumed.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -56,7 +55,6 @@ class Progress:
         self.due: list[str] | None = None
         self._has_own_scheduler = trainer.lr_scheduler is not None
         self.data = digest_dataset(trainer.train_dataset)
-        self.continues: list[list[int]] = []
         self._initial: dict[str, Any] | None = None
 
     def compare_data(self, digest: str, where: str) -> None:
@@ -174,7 +172,6 @@ class Progress:
             "size": (self._trainer.elastic_run.workers, self._initial or {}),
             "grouping": self._trainer.elastic_run.batches.describe_grouping(),
             "due": self.due,
-            "continues": self.continues,
             "unsent": self.list_unsent() if self.sums["steps"] else [],
             "own": (self.name, time.time() - self.start, self.sums),
         }
@@ -189,7 +186,7 @@ class Progress:
         vars(self._trainer.state).update(json.loads(state_dict["state"]))
         self._receive_callbacks(state_dict["callbacks"])
         self._trainer.elastic_run.batches.restore_grouping(state_dict["grouping"])
-        self.due, self.continues = state_dict["due"], state_dict["continues"]
+        self.due = state_dict["due"]
         self.name, seconds, sums = state_dict["own"]
         self.start, self.sums = time.time() - seconds, cast(dict[str, float], Counter(sums))
         if state_dict["unsent"] and not self._trainer.args.process_index:

@@ -7,9 +7,12 @@ already saved in place.
 from __future__ import annotations
 
 import shutil
+import time
+import zipfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from transformers.trainer_utils import rotate_checkpoints
 
@@ -18,6 +21,8 @@ from gradsum.huggingface.checkpoints import SPARE, parse_step
 from gradsum.huggingface.integrity import STATE_FILE
 from gradsum.system.durability import sync_tree
 from gradsum.worker.compat.huggingface import StockCheckpointHook, get_run_directory
+
+_RANK_SPREAD: Final = 5.0  # seconds
 
 
 class LateRotation(StockCheckpointHook, FullSizeLoss):
@@ -31,9 +36,24 @@ class LateRotation(StockCheckpointHook, FullSizeLoss):
             save()
         if self.args.should_save:
             directory, best = get_run_directory(self)(trial=None), self.state.best_model_checkpoint
-            self.elastic_run.saver.rotation = partial(
-                rotate_checkpoints, directory, self.args.save_total_limit, best, use_mtime=True
-            )
+            limit = self.args.save_total_limit
+            rotation = partial(rotate_checkpoints, directory, limit, best, use_mtime=True)
+            if limit:
+                written = Path(directory, f"checkpoint-{self.state.global_step}")
+                self.elastic_run.saver.rotate_after(written, rotation)
+
+
+def wait_for_generators(checkpoint: Path, ranks: int) -> bool:
+    """Wait briefly for the file that each rank writes last, and return whether all are there."""
+    deadline = time.monotonic() + _RANK_SPREAD
+    files = [checkpoint / f"rng_state_{rank}.pth" for rank in range(ranks)]
+    if not files[0].exists():  # there is one rank, or none writes such a file
+        return True
+    while not all(map(zipfile.is_zipfile, files)):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.01)
+    return True
 
 
 def copy_spare(checkpoint: Path) -> None:

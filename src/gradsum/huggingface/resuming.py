@@ -37,7 +37,7 @@ def describe_entry(trainer: Any, *, is_planned: bool = True) -> dict[str, Any]:
 def describe_lineage(run: Any) -> dict[str, Any]:
     """Return the part of the entry that tells this run's checkpoints from others."""
     stamp = run.tracker.stamp
-    return {"stamp": stamp and stamp.encode(), "continues": run.progress.continues}
+    return {"stamp": stamp and stamp.encode()}
 
 
 def describe_position(source: Any) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from gradsum.huggingface.candidates import has_failover
 from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
 from gradsum.huggingface.disk import describe_checkpoint
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
-from gradsum.huggingface.replacing import copy_spare, remove_spares
+from gradsum.huggingface.replacing import copy_spare, remove_spares, wait_for_generators
 from gradsum.system.durability import sync_tree
 from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
 from gradsum.worker.calls.client import Client
@@ -59,11 +59,7 @@ class _Books(NamedTuple):
 
 
 class Saver:
-    """The ``Checkpoints`` of one call of ``train()``.
-
-    Attributes:
-        rotation: Deletes what the stock Trainer would have deleted in the current save.
-    """
+    """The ``Checkpoints`` of one call of ``train()``."""
 
     _boundary: Boundary
     _books: _Books
@@ -77,7 +73,7 @@ class Saver:
         self._is_planned = True  # the Trainer has asked for the save that is running
         self._is_alone = False  # and it is a rescue
         self._attempt: str | None = None  # the name of the checkpoint that this node is writing
-        self.rotation: Callable[[], None] | None = None
+        self._rotation: Callable[[], None] | None = None  # that waits for the node's other ranks
         self._writer = 0  # of the last checkpoint
         self._announced = -1  # the step of the last on_save
 
@@ -160,7 +156,7 @@ class Saver:
     ) -> Exception | None:
         """Write a checkpoint on this node, and return the error that has prevented that."""
         trainer, node, error = self._trainer, self._node, None
-        self.rotation = None
+        self._rotation = None
         try:
             with trainer.leadership.write_on(root):
                 trainer.callback_handler.follow_leader()
@@ -194,14 +190,25 @@ class Saver:
                 shutil.rmtree(directory, ignore_errors=True)
         return error
 
+    def rotate_after(self, written: Path, rotation: Callable[[], None]) -> None:
+        """Sync a checkpoint, and delete older ones before a subclass's part of the save goes on."""
+        if self._is_alone:  # a rescue rotates when it has moved in
+            return
+        if not wait_for_generators(written, self._node.size):
+            self._rotation = rotation
+            return
+        sync_tree(written)
+        with suppress(FileNotFoundError):  # another node rotates on this disk
+            rotation()
+
     def _replace_older(self, written: Path) -> OSError | None:
         """Sync a checkpoint that all ranks of the node have written, and only then rotate."""
         try:
             sync_tree(written)
             remove_spares(written.parent, self._trainer.state.global_step)
-            if self.rotation is not None:
+            if self._rotation is not None:
                 with suppress(FileNotFoundError):  # another node rotates on this disk
-                    self.rotation()
+                    self._rotation()
         except OSError as error:
             return error
         return None

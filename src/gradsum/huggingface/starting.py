@@ -161,28 +161,17 @@ class Start:
         """Restore what the Trainer has not loaded of this node's checkpoint."""
         if self.path is not None and self._trainer.state.global_step:
             restore_progress(self._trainer, read_state(self.path) or {}, speaks=self._is_newest)
-            self._note_loaded(self.path)
+            self.tracker.loaded = describe_checkpoint(self.path)
         if self._speaks:
             self._review_unused()
 
     def _review_unused(self) -> None:
         """Treat the checkpoints that are not resumed, before the first sync sets any aside."""
-        best, last_step = self._best, self._trainer.state.max_steps
+        best = self._best
         if not (self._wanted or best):
             self._warn_of_unused()
         elif self._is_restart and self._wanted and best:
             self._warn_of_setback(best)
-        if self._is_restart and (best is None or best.step < last_step):
-            rotates = bool(self._trainer.args.save_total_limit)
-            self._candidates.protect_later_calls(last_step, rotates=rotates)
-
-    def _note_loaded(self, path: str) -> None:
-        loaded = self.tracker.loaded = describe_checkpoint(path)
-        if loaded.stamp is not None and loaded.stamp.run == self.tracker.run:
-            calls = (read_entry(path) or {}).get("continues", [])
-            if loaded.stamp.stage < self.tracker.stage:
-                calls.append([loaded.stamp.stage, loaded.position[0]])
-            self._trainer.elastic_run.progress.continues = calls
 
     def announce(self) -> None:
         """Log where the job starts, now that all nodes have its state.

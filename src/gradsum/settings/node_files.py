@@ -8,6 +8,7 @@ from typing import Final
 from gradsum.system.paths import is_memfd
 from gradsum.system.private_directory import restore
 
+CREATED: Final = "created"  # before the workers start; only missing if the directory was emptied
 STORE: Final = "store"  # where the node's process group meets
 ELASTIC: Final = "elastic"  # the workers are a node of an elastic job
 EVICTED: Final = "evicted"  # the job continues without them

@@ -11,6 +11,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import gradsum
+from gradsum.settings.node_files import CREATED
 from gradsum.system.run_notes import VARIABLE, Identity, RunNotes
 from gradsum.worker.checkpoint import autosave_files
 from tests.promises.models import flatten, make_mlp
@@ -137,6 +138,23 @@ def test_a_restart_resumes_the_checkpoint_without_a_stamp_that_it_began_from(tmp
     gradsum.shutdown()
     assert [start(tmp_path, steps)[0] for steps in (5, 6, 10)] == [5, 5, 6]
     assert not list(tmp_path.glob("_kept-*"))
+
+
+@pytest.mark.parametrize(("age", "first"), [(-10, 5), (10, 0)])
+def test_a_restart_resumes_a_save_without_a_stamp_if_its_script_has_just_made_it(
+    tmp_path, start, age, first
+):
+    start(saved := tmp_path / "saved", 3)
+    shutil.rmtree(saved)
+    gradsum.init()
+    state = make_loop.build_state(0)
+    state.step = 5
+    gradsum.save_checkpoint(saved, state.model, state.optimizer, state=state)
+    gradsum.shutdown()
+    (node := tmp_path / "node-1").mkdir()
+    (node / CREATED).touch()
+    os.utime(node / CREATED, 2 * ((saved / ".metadata").stat().st_mtime + age,))
+    assert start(saved)[0] == first
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

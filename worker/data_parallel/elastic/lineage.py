@@ -70,6 +70,7 @@ class Checkpoint(NamedTuple):
         stamp: None if another program or a release before 0.6.0 has saved it.
         fingerprint: Identifies the content of one without a stamp.
         family: A name that all checkpoints of one training have, if the front end stores one.
+        written: When its last file was written, in Unix time.
     """
 
     path: str
@@ -77,6 +78,7 @@ class Checkpoint(NamedTuple):
     stamp: Stamp | None
     fingerprint: str = ""
     family: str = ""
+    written: float = 0.0
 
     @property
     def key(self) -> str:
@@ -91,7 +93,7 @@ class Record(NamedTuple):
     Attributes:
         stamp: That of the checkpoints that the job saves now.
         origin: The key of the checkpoint from which the stage has begun, or "".
-        known: The keys of the checkpoints that were present then.
+        known: The keys of the checkpoints that were present then, or that a restart has left.
         missing: The ranks without which it has begun at step 0, and which have not come since.
     """
 

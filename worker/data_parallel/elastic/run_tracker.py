@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import os
 import socket
 import sys
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from gradsum.errors import UsageError
+from gradsum.settings.node_files import CREATED, FAILOVER_VARIABLE
 from gradsum.settings.runs import make_id
 from gradsum.strict import fail_if_strict
 from gradsum.system.durability import sync_directory
@@ -76,6 +78,10 @@ class RunTracker:
         self._identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
         self._record = self._read_record()
         self._is_settled = False
+        self._restarted_at = math.inf  # on a machine whose disk an earlier start has looked after
+        if self._record is not None and settings.node:
+            with contextlib.suppress(OSError):
+                self._restarted_at = Path(settings.node, CREATED).stat().st_mtime
 
     @property
     def stamp(self) -> Stamp | None:
@@ -87,8 +93,20 @@ class RunTracker:
         """The run's ID. A rank that joins may not know it before its first ``sync``."""
         return self._identity.run
 
+    @property
+    def is_founder(self) -> bool:
+        """Whether this machine has taken part in the run's first start."""
+        return self._identity.is_founder
+
+    def _is_written_by_script(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the restarted script has made a checkpoint itself, before this stage."""
+        is_known = self._record is not None and checkpoint.key in self._record.known
+        return not (checkpoint.stamp or is_known) and checkpoint.written > self._restarted_at
+
     def may_resume(self, checkpoint: Checkpoint) -> bool:
         """Return whether this start of the job may load a checkpoint of this disk."""
+        if self._is_written_by_script(checkpoint):
+            return True
         return lineage.may_resume(checkpoint, self._identity, self._record)
 
     def is_in_past(self, checkpoint: Checkpoint) -> bool:
@@ -104,6 +122,8 @@ class RunTracker:
             return False
         if checkpoint.key in self.passed_over:
             return True
+        if self._is_written_by_script(checkpoint):
+            return False
         return self._record is not None and lineage.must_set_aside(checkpoint, self._record)
 
     def begin_stage(self) -> None:
@@ -187,10 +207,24 @@ class RunTracker:
             # None has the job's position if the script has set its counters after loading.
             is_current = self.loaded.position == position
             offer["fit"] = [is_current, not self.is_replaced, *self.loaded.position]
-        if self._record is None and self._identity.is_founder:
-            keys = [each.key for each in found if each.key not in self.passed_over]
+        if self._session.rank not in self._session.roster.joined:
+            keys = [each.key for each in found if self._may_rotate(each, position)]
             offer["known"] = keys[: lineage.MAX_KNOWN]
         return offer
+
+    def _may_rotate(self, checkpoint: Checkpoint, position: Position) -> bool:
+        """Return whether a job that starts leaves a checkpoint in place, even outside its past.
+
+        A script may go back in its own run. With ``--failover``, a checkpoint that is behind the
+        job may instead be that of the other side of a split.
+        """
+        if checkpoint.key in self.passed_over:
+            return False
+        if self._record is None and self.is_founder:
+            return True
+        if checkpoint.stamp is None or checkpoint.stamp.run != self.run:
+            return False
+        return checkpoint.position > position or FAILOVER_VARIABLE not in os.environ
 
     def _adopt_offers(self, offers: list[dict[str, Any]], position: Position) -> None:
         """Take the record of the running job, or begin a segment if all ranks are new."""
@@ -205,9 +239,13 @@ class RunTracker:
             self.source = decode_checkpoint(max(loaded, key=lambda offer: offer["fit"])["source"])
         history = lineage.extend_history(self.source, offers[0]["name"], position)
         stamp = Stamp(offers[0]["run"], self.stage, history)
-        if self._record is not None:
-            return self._record._replace(stamp=stamp)
-        known = tuple(dict.fromkeys(key for offer in offers for key in offer["known"]))
+        keys = [key for offer in offers for key in offer["known"]]
+        if (record := self._record) is not None:
+            if self.source is not None and self.source.stamp is None:  # the script has rewritten it
+                record = record._replace(origin=self.source.key)
+            known = tuple(dict.fromkeys((*keys, *record.known)))
+            return record._replace(stamp=stamp, known=known[: lineage.MAX_KNOWN])
+        known = tuple(dict.fromkeys(keys))
         missing: tuple[int, ...] = ()
         if position == lineage.START and not self.stage:
             missing = tuple(range(self._session.settings.world_size or 0))
