@@ -520,7 +520,6 @@ class LauncherReport(NamedTuple):
     has_rival: bool = False  # it hosts, and hears another host
     failover: str = ""  # where the job ran last, while it waits for its restart
     token: str = ""  # random, and in no reply, so that nobody else can report in its name
-    is_founder: bool = False  # its machine has taken part in the first start of its run
 
     @property
     def first_run(self) -> str:
@@ -561,7 +560,7 @@ class LauncherReply(NamedTuple):
     peers: tuple[tuple[str, str], ...] = ()  # the launchers that would host first, with ``address``
     run: str = ""  # the one that this coordinator runs or would continue
     origins: tuple[str, ...] = ()  # of that run
-    is_founder: bool = False  # the asking launcher's machine has taken part in its first start
+    is_founder: bool = False  # the asking launcher has taken part in its first start, here
     progress: tuple[int, int, int] = (0, 0, 0)  # the most of the launchers that follow this one
     was_reached: bool = False  # a launcher other than its own has reported to it
 

@@ -196,7 +196,7 @@ class FailoverCore(Generic[W]):
         """The run for the workers. Before one has begun, it is the one that they would begin."""
         report = self._reporter.report
         if report.run:
-            return Identity(report.run, report.is_founder, report.origins)
+            return Identity(report.run, self._reporter.is_founder, report.origins)
         return Identity(self._start.first_run, True)
 
     # what the other machines report
@@ -214,7 +214,7 @@ class FailoverCore(Generic[W]):
         if self.phase is Phase.TRAINING and self._end == LauncherState.FINISHED:
             self._warn_of_finished_side()
         if self._has_missed_first_choice():
-            reporter.report = reporter.report._replace(is_founder=False)
+            reporter.is_founder = False
         if self.phase is Phase.STARTING:  # the host may be lost before it can say so
             start.has_joined |= machine.has_joined
         if start.has_joined and start.seat is not None:

@@ -37,6 +37,7 @@ class Reporter:
     Attributes:
         report: What is sent. ``FailoverCore`` updates the fields that describe the workers.
         refusals: Why listed machines take no part in this job, by address.
+        is_founder: Whether this machine has taken part in the first start of its run.
         has_outlived_list: Whether the job goes on without any listed machine.
     """
 
@@ -51,7 +52,7 @@ class Reporter:
         self.report = report
         self.refusals: dict[str, Refusal] = {}
         self.coordinator: OwnCoordinator | None = None
-        self.has_outlived_list = False
+        self.is_founder = self.has_outlived_list = False
         self.contacts = Contacts(listed, settings.lease)
         self.election = Election(
             report.launcher, len(listed), settings.lease, settings.suspect, now
@@ -183,13 +184,11 @@ class Reporter:
         for reply in replies:
             if reply.run == self.report.run:
                 self.add_origins(reply.origins)
-                if reply.is_founder and not self.report.has_trained:  # a new host may not know
-                    self.report = self.report._replace(is_founder=True)
 
     def set_run(self, run: str, *, is_founder: bool) -> None:
         """Let this machine belong to a run, or to none."""
         if run != self.report.run:
-            self.report = self.report._replace(run=run, origins=(), is_founder=is_founder)
+            self.report, self.is_founder = self.report._replace(run=run, origins=()), is_founder
 
     def add_origins(self, origins: Sequence[str]) -> None:
         """Pass on the keys of the checkpoints from which the run has begun."""

@@ -56,9 +56,8 @@ class LauncherDirectory:
         self._ends: dict[str, str] = {}  # by command
         self._peers: tuple[tuple[str, str], ...] = ()
         self._founders: set[str] = set()  # of a run that has begun here
-        self._first_hosts: set[str] = set()  # the host names of all founders
-        self._has_progressed = False  # some launcher's workers have chosen a checkpoint, or trained
         self._hosted_run = self.run = ""  # the former of the last job that has started here
+        self._planned_run = ""  # it counts only if that start succeeds
         self._was_reached = False
         self._losses = 0
         self._opened: float | None = None
@@ -129,16 +128,14 @@ class LauncherDirectory:
             names.append(f"and {len(active) - len(names)} more")
         return f"{text}; machines that are alive: {', '.join(names)}"
 
-    def begin_job(self, starters: list[Member]) -> bool:
-        """Fix the run of a job that starts. Return False while a launcher has yet to learn it."""
+    def plan_job(self, starters: list[Member]) -> bool:
+        """Note the run of a job that is about to start, unless a launcher has yet to learn it."""
         names = {worker.hello.launcher for worker in starters}
-        for report in map(self._reports.get, names):
-            is_founder = report is not None and report.launcher in self._founders
-            if report is not None and report.run != self.run and (report.run or not is_founder):
-                return False
+        if any(self._reports[name].run != self.run for name in names & self._reports.keys()):
+            return False
+        self._planned_run = self.run
         if not self.run and self.owner is not None:
-            self.run, self._founders = self.owner.first_run, names
-        self._hosted_run = self.run
+            self._planned_run, self._founders = self.owner.first_run, names
         return True
 
     def record(self, report: LauncherReport, now: float) -> None:
@@ -153,9 +150,6 @@ class LauncherDirectory:
         self._opened = now if self._opened is None else self._opened
         self._reports[report.launcher], self._heard[report.launcher] = report, now
         self._was_reached |= report.launcher != self._owner
-        self._has_progressed |= report.progress != NO_PROGRESS or bool(report.origins)
-        if report.is_founder and len(self._first_hosts) < MAX_LAUNCHERS:
-            self._first_hosts.add(report.host)
         if before and report == before._replace(progress=report.progress, lead=report.lead):
             return
         if before and (before.state, before.failures) != (report.state, report.failures):
@@ -186,6 +180,8 @@ class LauncherDirectory:
     def record_job(self) -> None:
         """Note who takes part in the running job, and whether it was stopped."""
         members = self._members
+        if members.sealed and self._planned_run:
+            self._hosted_run = self.run = self._planned_run
         for worker in members.workers.values() if members.sealed else ():
             if worker.state in PARTICIPATING:
                 name, restart = worker.hello.launcher, worker.hello.restart
@@ -221,18 +217,10 @@ class LauncherDirectory:
             self._peers,
             self.run,
             max(origins, key=len, default=()),
-            self._is_founder(report),
+            self.run == self.owner.first_run and report.launcher in self._founders,
             max((each.progress for each in followers), default=NO_PROGRESS),
             self._was_reached,
         )
-
-    def _is_founder(self, report: LauncherReport) -> bool:
-        """Return whether a machine was in the first start, perhaps before it was rebooted.
-
-        Its name counts only while scripts load, when no checkpoint has been chosen yet.
-        """
-        is_back = report.host in self._first_hosts and not self._has_progressed
-        return is_back or report.launcher in self._founders
 
     def _list_active(self) -> list[LauncherReport]:
         active = (each for each in self._reports.values() if each.state == LauncherState.ACTIVE)
@@ -243,7 +231,7 @@ class LauncherDirectory:
 
     def _review_reports(self) -> None:
         if self.is_standby:
-            self._hosted_run, self._founders = "", set()
+            self._hosted_run, self._planned_run, self._founders = "", "", set()
         self.run = self._choose_run()
         able = [each for each in self._reports.values() if each.address]
         able.sort(key=lambda each: (not each.hosts, each.place, each.launcher))
@@ -323,7 +311,7 @@ class FailoverRendezvous(Rendezvous):
     def choose_starters(self, now: float) -> list[Member]:
         """Return the workers with which the job starts now, in rank order, or none."""
         starters = self._list_starters(now)
-        return starters if starters and self.launchers.begin_job(starters) else []
+        return starters if starters and self.launchers.plan_job(starters) else []
 
     def _list_starters(self, now: float) -> list[Member]:
         launchers, members, config = self.launchers, self._members, self._config

@@ -19,6 +19,7 @@ class SavedPart:
 
 report("start")
 gradsum.torch.init_node_group()
+reach("load")
 torch.manual_seed(0)
 data = torch.randn(240, 8)
 layer = torch.nn.Linear(8, 2)

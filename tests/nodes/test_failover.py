@@ -6,6 +6,8 @@ SPOT_LOSSES (40), SPOT_SEED and SPOT_LEASE change the long tests.
 import os
 import random
 import re
+import shutil
+import signal
 import sys
 import time
 from pathlib import Path
@@ -231,6 +233,37 @@ def test_a_split_heals_and_the_job_then_outlives_its_whole_list(tmp_path):
         assert len(job.finish()) == 2
         for wrong in "Traceback", "gradsum coordinator", "--journal", "has gaps":
             assert wrong not in job.launchers["d"].err
+
+
+@long
+def test_only_the_machines_of_a_first_launch_bring_its_checkpoint(tmp_path):
+    def launch_all():
+        for machine in LISTED:
+            job.lose(machine)
+        since = time.monotonic()
+        (tmp_path / "load").touch()
+        for rank, machine in enumerate(LISTED):
+            job.boot(machine, rank)
+        job.wait_until(lambda: len(job.read("load", since)) == 3)
+        return since
+
+    with run_spot_job(tmp_path, "loop", "--min-workers=3", "--strict") as job:
+        job.wait_until(lambda: job.read("step")[-1]["step"] > 11)
+        job.signal_machine("a", signal.SIGSTOP)
+        saved = shutil.copytree(tmp_path / "a/output", tmp_path / "saved")
+        since = launch_all()
+        shutil.copytree(saved, tmp_path / "c/output")
+        (tmp_path / "load").unlink()
+        assert job.wait_until(lambda: job.read("step", since))[0]["step"] > 10
+
+        since = launch_all()
+        job.boot("a", job.lose("a"))  # with a disk that may be its own, or a stale one
+        shutil.copytree(saved, tmp_path / "a/output")
+        (tmp_path / "load").unlink()
+        assert all(each.wait(LIMIT) for each in job.launchers.values()), job.describe()
+        assert "has begun at step 0 without" in job.launchers["a"].err
+        assert set(os.listdir(tmp_path / "a/output")) == set(os.listdir(saved))
+        assert not job.read("step", since)
 
 
 def list_steps_under(job, host):

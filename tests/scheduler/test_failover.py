@@ -239,8 +239,10 @@ def test_only_the_launchers_of_the_first_start_are_founders():
     for name, rank in ("b", 2), ("a", 0), ("c", 4):
         host.add(name, rank)
         host.start_workers(name)
-    assert host.replies["b"].run == ""
     host.run(LEASE)
+    assert host.has_started and host.replies["b"].run == ""  # the start may yet fail
+    host.core.members.sealed = True
+    host.run(1)
     host.add("late", None)
     assert {reply.run for reply in host.replies.values()} == {host.reports["b"].first_run}
     assert [reply.is_founder for reply in host.replies.values()] == [True, True, True, False]
@@ -264,14 +266,3 @@ def test_a_standby_whose_host_is_silent_reports_the_failover_itself():
         "job 'job' has lost its coordinator at a:7700, and restarts by itself; "
         "machines that are alive: b (saving)"
     )
-
-
-@pytest.mark.parametrize(("step", "is_founder"), [(0, True), (1, False)])
-def test_a_founder_that_reboots_stays_one_until_the_run_has_chosen_its_start(step, is_founder):
-    host, run = Host(), {"has_trained": True, "run": "run", "is_founder": True}
-    host.add("b", 2, **run, progress=(0, step, 0))
-    host.add("a", 0, **run)
-    del host.reports["a"]
-    host.add("again", 0, host="a")
-    host.add("other", 4)
-    assert [host.replies[name].is_founder for name in ("again", "other")] == [is_founder, False]

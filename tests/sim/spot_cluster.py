@@ -101,6 +101,7 @@ class Coordinator:
             starters = self.rendezvous.choose_starters(now) if self.workers else []
             if starters and all(self.machine.reaches(each.machine) for each in starters):
                 self.sealed, self.due = True, now + cluster.rng.choice((1, 2, 6))  # it loads
+                self.launchers.record_job()
                 machines = [each.machine for each in starters]
                 trained = next((each.run for each in machines if each.run), None)
                 self.run = cluster.runs.setdefault(self.launchers.run, trained or Run(machines))
@@ -181,6 +182,7 @@ class Machine:
         if job := self.worker and self.worker.coordinator:
             is_welcome = job.workers.get(self.worker.rank) is self.worker
             self.has_joined |= job.sealed and is_welcome and self.reaches(job.machine)
+            self.has_joined |= self.worker.has_state  # it leaves its marker before that
         self.core.observe(self.describe(), now)
         host, run = reporter.election.host, cluster.runs.get(reporter.report.run)
         if self.core.phase is Phase.JOINING and host and any(host.reply.progress) and run:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import socket
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,6 +48,7 @@ class Autosave(Resource):
         self._saved: Position = (0, 0)
         self._fence: int | None = None
         self._ranks: tuple[int, ...] = ()  # at that fence
+        self._hosts: dict[int, str] = {}  # by rank
         self._has_postponed = False
         self._is_save_lost = False  # no node that remains has the last checkpoint
         self._can_rescue = False  # a boundary has been recorded since the last rescue
@@ -208,6 +210,9 @@ class Autosave(Resource):
                 self._save(position)
             if self._session.elastic:  # the leader may yet be lost while it exports the model
                 self.rescue(self._saved)
+        host = self._hosts.get(min(self._session.ranks))
+        if host and self._session.elastic and not self._session.local_rank:
+            _LOG.info("the loop has finished; its state is in %s on %s", self._directory, host)
         if self._drain is not None:
             self._drain.end_loop(is_complete=True)
 
@@ -241,9 +246,10 @@ class Autosave(Resource):
         """Give new ranks the job's schedule, check the directory, and return if all are new."""
         session, tag = self._session, f"autosave at fence {self._fence}"
         own = is_new, self._every, position if is_new else self._saved, uuid.uuid4().hex
-        seen = session.gather(tag, own)
+        seen = session.gather(tag, (*own, socket.gethostname()))
+        self._hosts = {rank: each[-1] for rank, each in seen.items()}
         root = min(seen, key=lambda rank: (seen[rank][0], rank))
-        _, self._every, (step, epoch), name = seen[root]
+        _, self._every, (step, epoch), name, _ = seen[root]
         self._saved, probe = (step, epoch), self._directory / f".probe-{name}"
 
         def create_probe() -> bool:

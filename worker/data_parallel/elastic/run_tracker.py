@@ -259,13 +259,19 @@ class RunTracker:
         return list(filter(self.must_keep, found))
 
     def _check_late_machine(self, foreign: list[Checkpoint], position: Position) -> None:
-        if not foreign or self._record is None or self._session.rank not in self._record.missing:
+        record, session = self._record, self._session
+        if not foreign or record is None:
+            return
+        # A machine that was rebooted while the scripts loaded is back for the first choice.
+        is_first_choice = not (self.is_restart or self.is_inherited or self.stage or record.origin)
+        is_back = is_first_choice and not (self.is_founder or session.rank in session.roster.joined)
+        if not (is_back or session.rank in record.missing):
             return
         newest = max(foreign, key=lambda each: each.position)
         if newest.position > position:
             fail_if_strict(
-                f"the job has begun at step 0 without {socket.gethostname()}, which did not come "
-                f"within start_timeout. It is at step {position[0]}, but that machine has step "
+                f"the job has begun at step 0 without {socket.gethostname()}, which was late or "
+                f"lost at the start. It is at step {position[0]}, but that machine has step "
                 f"{newest.position[0]} in {newest.path}. To resume from there, run the commands "
                 "of all machines again"
             )
