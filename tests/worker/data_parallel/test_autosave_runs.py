@@ -86,6 +86,18 @@ def test_a_replacement_that_is_left_alone_warns_and_resumes_no_other_run(
     assert "no machine has a whole checkpoint of its run" in caplog.text
 
 
+def test_checkpoints_that_cannot_be_moved_are_named_and_not_resumed(
+    sample, start, tmp_path, caplog, monkeypatch
+):
+    def refuse(*_):
+        raise OSError(errno.ENOTSUP, "no renames")
+
+    monkeypatch.setattr(autosave_files, "move_saves", refuse)
+    RunNotes([str(tmp_path / "notes")]).write_identity(Identity("ours", is_founder=False))
+    assert start(sample) == train(tmp_path / "whole")
+    assert f"copy them out of {sample}" in caplog.text
+
+
 def test_going_back_does_not_lead_into_another_run(sample, tmp_path, caplog):
     train(other := tmp_path / "other", 7, seed=1)
     (sample / UNFINISHED).rename(other / UNFINISHED)

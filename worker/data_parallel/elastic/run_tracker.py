@@ -20,7 +20,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from gradsum.errors import UsageError
 from gradsum.settings.node_files import CREATED, FAILOVER_VARIABLE
 from gradsum.settings.runs import make_id
 from gradsum.strict import fail_if_strict
@@ -296,10 +295,10 @@ class RunTracker:
             sync_directory(folder)
             sync_directory(folder.parent)
         except OSError as error:
-            text = f"{found}, which cannot be moved out of reach of the job's saves: {error}"
-            if os.access(self._disk.directory, os.W_OK):
-                hint = f"move them out of {self._disk.directory}, and start this machine again"
-                raise UsageError(text, hint=hint) from None
+            text = (
+                f"{found}, which cannot be moved ({error}), so the job's saves may replace them. "
+                f"To keep them, copy them out of {self._disk.directory.absolute()} now"
+            )
         else:
             text = (
                 f"{found}; the job is at step {position[0]}. They are kept in "
