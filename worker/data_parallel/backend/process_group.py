@@ -77,7 +77,7 @@ from gradsum.worker.data_parallel.backend.sharded_calls import (
     require_same_collectives,
 )
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
-from gradsum.worker.data_parallel.backend.timeouts import Timeouts, read_timeout
+from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.data_parallel.backend.work import (
     ChainedWork,
     HandledWork,
@@ -141,7 +141,8 @@ def _call(
 
 def _make_method(route: str, name: str) -> Callable[..., Any]:
     def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
-        self._follow_timeout()
+        for timeout in self._timeouts.values():
+            timeout.follow_backend()
         backward_calls.note_call()
         shards, arguments = self.shards, args or list(kwargs.values())
         if shards is None or name not in shards.methods:
@@ -194,11 +195,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.is_replacement = False
         self._leave = leave
         self._store = store
-        self._timeout = timeout
         self._sums = sums
         self._pending = PendingSums()
-        self._limit = timeout.total_seconds()
-        self._timeouts: Timeouts | None = None
         self._monitor: StallMonitor | None = None
         self._report_plaintext: Callable[[str, Any], None] = lambda name, arguments: None
         self.job_start: JobStart | None = None
@@ -215,7 +213,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._gloo: Any = ProcessGroup(*list_group_arguments(store, rank, size))
         self._links = GlooLinks(store, rank, size, timeout, check_job, has_nccl=self.has_nccl)
         gloo = self._links.backend
-        self._gloo_options = gloo.options
+        self._timeouts = {"cpu": BackendTimeout(gloo, timeout)}
+        if nccl is not None:
+            self._timeouts["cuda"] = BackendTimeout(nccl, timeout)
         for backend in (gloo,) if nccl is None else (gloo, nccl):
             start_sequence_numbers(backend)
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
@@ -226,7 +226,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     ) -> None:
         """Give futures ``limit`` seconds, and report stalled calls and unencrypted gradients."""
         session = client.session
-        self._timeouts, self._limit = client.features.find(Timeouts), limit
+        if timeouts := client.features.find(Timeouts):
+            for timeout in self._timeouts.values():
+                timeout.join_session(timeouts, limit)
         if seats is not None and self._sums is not None:
             self._models = ModelCalls(client, self._sums, self._store, seats)
             watch_forwards(self, self._models.begin_forward)
@@ -241,15 +243,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def set_timeout(self, timeout: timedelta) -> None:
         """Change the timeout of later calls."""
         self._plain.set_timeout(timeout)
-        self._timeout = timeout
-        if self._timeouts is not None:
-            self._limit = self._timeouts.apply_timeout(timeout)
+        for each in self._timeouts.values():
+            each.set_timeout(timeout)
 
-    def _follow_timeout(self) -> None:
-        """Adopt a longer timeout that ``_set_pg_timeout`` has given to the backends alone."""
-        timeout = read_timeout(self._gloo_options)
-        if timeout > self._timeout and self._timeouts is not None:
-            self._timeout, self._limit = timeout, self._timeouts.apply_timeout(timeout)
+    def _find_timeout(self, tensors: Any) -> BackendTimeout:
+        return self._timeouts["cpu" if self._uses_gloo(tensors) else "cuda"]
 
     def getBackendName(self) -> str:
         return NAME
@@ -377,12 +375,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if self.route is not None and is_diverted(self.route, tensors, average):
             return start_adapted_sum(self._plain, self.has_nccl, tensors, average)
-        self._follow_timeout()
-        limit = self._limit
-        if timeout is None or timeout <= timedelta(0):
-            timeout = self._timeout
-        elif self._timeouts is not None:
-            limit = self._timeouts.apply_timeout(timeout)
+        timeout, limit = self._find_timeout(tensors).choose_limits(timeout)
+        if isinstance(sums, MachineAllReduce):
+            sums.timeout = limit
         if self._monitor is not None:
             self._monitor.require_agreement()
         series = None
@@ -425,7 +420,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Start an all-gather or reduce-scatter on the exchange."""
         if call.op:
             self._inspect_gradients([tensor for pair in call.pairs for tensor in pair.full])
-        timeout = self._timeout
+        timeout = self._find_timeout([pair.full for pair in call.pairs]).timeout
         if call.timeout is not None and call.timeout > timedelta(0):
             timeout = call.timeout
         return shards.start_call(call, timeout.total_seconds(), is_batched=self._coalescing)

@@ -29,6 +29,9 @@ from gradsum.worker.tensors.host_buffers import Staging
 class MachineAllReduce(AllReduce):
     """An all-reduce that sums within each machine first. Call ``connect`` before using it."""
 
+    timeout: float | None = None
+    """Replaces ``stall_timeout`` for later calls."""
+
     def connect(self, ranks: MachineRanks, store: Store) -> None:
         """Set the group's ranks by machine, and a rendezvous store that is private to the group."""
         self._ranks = ranks
@@ -58,6 +61,7 @@ class MachineAllReduce(AllReduce):
         sums = self.open_device(tensor.device)
         if sums is None:
             return super()._start(tensor, spec, average, staging)
+        sums.timeout = self.timeout
         started = begin_sum(sums, self._client, tensor, spec, staging=staging, average=average)
         sums.collect()
         return started

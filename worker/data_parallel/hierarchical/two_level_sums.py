@@ -141,6 +141,8 @@ class TwoLevelSums(Component):
     def __init__(self, client: Client, machine: Collectives) -> None:
         self.waits = machine.ordered
         """Whether ``collect`` blocks until the sums have arrived."""
+        self.timeout: float | None = None
+        """Replaces ``stall_timeout`` for later sums."""
         self._client = client
         self._machine = machine
         self._policy = Policy(ranks=machine.ranks.column)
@@ -236,6 +238,7 @@ class TwoLevelSums(Component):
             with torch.inference_mode():
                 flat.mul_(2.0**-exponent)
         pending = SumInFlight(session, name, flat, length, entry, average, priority, exponent)
+        pending.timeout = self.timeout
         if entry is not None:
             pool_of(self._client, entry.spec).track(entry.spec, pending)
         pending.reduction = self._machine.reduce(flat)
@@ -301,13 +304,15 @@ class TwoLevelSums(Component):
             priority=pending.priority,
             through=lambda sink: ShardSink(sink, self._machine.size, pending.exponent),
         )
+        if pending.timeout is not None:
+            started.handle.set_timeout(pending.timeout)
         started.handle.add_done_callback(lambda: self._arrived(pending, started.handle))
 
     def _arrived(self, pending: SumInFlight, handle: Handle) -> None:
         try:
             handle.wait(0.0)
         except StallTimeout as error:  # on a GPU the push waits for the machine's sum
-            limit = self._client.session.settings.stall_timeout
+            limit = pending.timeout or self._client.session.settings.stall_timeout
             self.fail(error if pending.is_reduced() else pending.timeout_error(limit))
         except GradsumError as error:
             self.fail(error)
@@ -441,6 +446,8 @@ class SumInFlight:
         self.average = average
         self.priority = priority
         self.exponent = exponent
+        self.timeout: float | None = None
+        """Replaces ``stall_timeout``."""
         self.target: torch.Tensor | None = None
         """The tensor to copy the result to; None if it stays in ``flat``."""
         self.reduction: torch.distributed.Work | None = None
@@ -522,7 +529,7 @@ class SumInFlight:
         return Outcome(True, self._session.size)
 
     def _wait_for(self, wait: Callable[[float], bool], timeout: float | None) -> None:
-        stall_timeout = self._session.settings.stall_timeout
+        stall_timeout = self.timeout or self._session.settings.stall_timeout
         limit = stall_timeout + _GRACE if timeout is None else timeout
         deadline = time.monotonic() + limit
         while not wait(max(0.0, min(_POLL_INTERVAL, deadline - time.monotonic()))):
