@@ -133,6 +133,12 @@ def create_lazy_gloo_options(interfaces: list[str], timeout: timedelta) -> Any:
     return options
 
 
+@report_missing_names("torch")
+def set_default_timeout(backend: Any, timeout: timedelta) -> None:
+    """Change the timeout of a Gloo backend's later calls."""
+    backend._set_default_timeout(timeout)
+
+
 def create_nccl_options(timeout: timedelta, given: Any = None) -> Any:
     """Return options of NCCL with this timeout: ``given`` if it is such options, or new ones."""
     kind: Any = dist.ProcessGroupNCCL.Options

@@ -14,7 +14,12 @@ from typing import Any, Final
 import torch.distributed as dist
 
 from gradsum.system import open_files
-from gradsum.worker.compat.c10d import HashStore, Store, create_lazy_gloo_options
+from gradsum.worker.compat.c10d import (
+    HashStore,
+    Store,
+    create_lazy_gloo_options,
+    set_default_timeout,
+)
 from gradsum.worker.exchange.peers import CHECK_INTERVAL
 
 MOST_EAGER: Final = 16
@@ -74,6 +79,11 @@ def connect_lazily(store: Store, rank: int, size: int, timeout: timedelta) -> An
                 private.set(f"{context}/{peer}", bytes.fromhex(address))  # type: ignore[arg-type]
         backend.barrier().wait()
     return backend
+
+
+def set_timeout(backend: Any, seconds: float) -> None:
+    """Change the timeout of a backend's later collectives."""
+    set_default_timeout(backend, timedelta(seconds=seconds))
 
 
 def _gather(store: Store, rank: int, size: int, line: str, timeout: timedelta) -> list[str]:
