@@ -72,8 +72,7 @@ class Selection(NamedTuple):
         return is_listed != self.text.startswith("^")
 
 
-def read_selections(env: Mapping[str, str]) -> list[Selection]:
-    """Return the user's selections by precedence: NCCL's variable, Gloo's, and NCCL's files."""
+def _read_nccl_files(env: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     own = env.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
     stored: dict[str, tuple[str, str]] = {}  # value and file, by variable
     for file in Path(own), NCCL_FILE:
@@ -81,6 +80,18 @@ def read_selections(env: Mapping[str, str]) -> list[Selection]:
             for line in file.read_text(errors="replace").splitlines():
                 name, _, value = line.partition("=")
                 stored.setdefault(name, (value.strip(), str(file)))
+    return stored
+
+
+def read_nccl_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Return NCCL's variables from the environment, and else from its configuration files."""
+    stored = {name: value for name, (value, _) in _read_nccl_files(env).items()}
+    return {name: value for name, value in {**stored, **env}.items() if name.startswith("NCCL_")}
+
+
+def read_selections(env: Mapping[str, str]) -> list[Selection]:
+    """Return the user's selections by precedence: NCCL's variable, Gloo's, and NCCL's files."""
+    stored = _read_nccl_files(env)
     family = env.get("NCCL_SOCKET_FAMILY") or stored.get("NCCL_SOCKET_FAMILY", ("", ""))[0]
     found = [Selection(NCCL, env.get(NCCL, ""), "", family), Selection(GLOO, env.get(GLOO, ""))]
     if NCCL in stored and NCCL not in env:
