@@ -146,6 +146,7 @@ class _Start(Generic[W]):
     first_run: str = ""  # the ID that the host gives a run that begins with this start
     restart: int = 0  # the count with which they began
     time: float = 0.0
+    host: str = ""  # its address in messages
     has_joined: bool = False  # they have been in a running job
     was_running: bool = False  # the job, at their host's last reply
     has_changed_host: bool = False
@@ -223,6 +224,7 @@ class FailoverCore(Generic[W]):
                 reporter.set_run(start.first_run, is_founder=True)
             if reporter.report.trained_under != start.seat.owner:
                 under = start.seat.owner
+                self._last_host = start.host  # which may be lost before it reports the start
                 reporter.report = reporter.report._replace(has_trained=True, trained_under=under)
         reporter.report = reporter.report._replace(
             is_behind=machine.has_workers and start.has_joined and not is_running,
@@ -307,7 +309,8 @@ class FailoverCore(Generic[W]):
 
     def begin_start(self, seat: Seat, host: Host, restart: int) -> None:
         """Note that all workers are started now, with this restart count."""
-        self._start = _Start(seat, host.reply.owner.first_run, restart, self._now)
+        name = self._reporter.name_host(host)
+        self._start = _Start(seat, host.reply.owner.first_run, restart, self._now, name)
         self._process(Event.WORKERS_STARTED)
 
     def repeat_start(self, restart: int) -> None:
