@@ -11,8 +11,9 @@ from gradsum.errors import ConfigError
 from gradsum.settings.values import port_numbers
 
 DEFAULT_PORT: Final = 7700  # of the coordinator
+_SPAN: Final = "[0-9]{1,9}(-[0-9]{1,9})?"
 _ADVERTISED: Final = re.compile(
-    r"(?P<host>\[[^][]+\]|[^][:]+)(:(?P<first>[0-9]{1,9})(-(?P<last>[0-9]{1,9}))?)?"
+    rf"(?P<host>\[[^][]+\]|[^][:,]+)(:(?P<ports>{_SPAN}(, ?{_SPAN})*))?"
 )
 
 
@@ -60,51 +61,69 @@ def parse_addresses(text: str, what: str = "address") -> tuple[Address, ...]:
 
 
 class Advertised(NamedTuple):
-    """How others reach a process: its host, if not the bound one, and what its ports differ by."""
+    """How others reach a process: its host, if not the bound one, and any ports that are mapped."""
 
     host: str | None = None
-    port_offset: int = 0
+    ports: tuple[tuple[int, int], ...] = ()  # each inner port with its outer one
 
     def translate(self, bound: Address) -> Address:
         """Return the address at which others reach a bound one."""
-        return Address(self.host or bound.host, bound.port + self.port_offset)
+        return Address(self.host or bound.host, dict(self.ports).get(bound.port, bound.port))
+
+    def find_inner_port(self, port: int) -> int | None:
+        """Return the port to which an outer one leads, or None if it is not among the mapped."""
+        if not self.ports:
+            return port
+        return next((inner for inner, outer in self.ports if outer == port), None)
 
 
 def parse_advertised(text: str | None, port_range: str | None) -> Advertised:
-    """Parse the setting ``advertise``: HOST, HOST:FIRST-LAST or HOST:FIRST.
+    """Parse the setting ``advertise``: HOST, HOST:FIRST, or HOST with a list of ports and ranges.
 
     The ports are those that are mapped to ``port_range``, in order. An IPv6 address has ports only
     after brackets. Raise ConfigError if the text is malformed, or its ports do not fit the range.
     """
-    if text is None or not (text.startswith("[") or text.count(":") == 1):
+    if text is None or not (text.startswith("[") or text.count(":") == 1 or "," in text):
         return Advertised(text)
     match = _ADVERTISED.fullmatch(text)
     if match is None:
         raise ConfigError(
-            f"--advertise {text} is not HOST, HOST:FIRST-LAST or HOST:FIRST",
-            hint="for example gateway:17710-17725, or [fd00::1]:17710-17725",
+            f"--advertise {text} is not HOST, HOST:FIRST-LAST, HOST:FIRST or HOST:PORT,PORT,...",
+            hint="for example gateway:17710-17725, gateway:41877,41052 or [fd00::1]:17710-17725",
         )
     host = match["host"].strip("[]")
-    if match["first"] is None:
+    if match["ports"] is None:
         return Advertised(host)
     if port_range is None:
         raise ConfigError(
             f"--advertise {text} names mapped ports, but not the ports that they lead to",
             hint="add them as --port-range FIRST-LAST; each process needs two",
         )
-    own, first = port_numbers(port_range), int(match["first"])
-    last = first + len(own) - 1
-    if first < 1 or last > 65_535:
-        raise ConfigError(
-            f"--advertise {text} maps --port-range {port_range} to ports {first}-{last}",
-            hint="ports are numbered from 1 to 65535",
-        )
-    if int(match["last"] or last) != last:
+    own = port_numbers(port_range)
+    ends = [entry.split("-") for entry in match["ports"].split(",")]
+    spans = [range(int(each[0]), int(each[-1]) + 1) for each in ends]
+    first = spans[0].start
+    if match["ports"].isdigit():
+        spans = [range(first, first + len(own))]
+    for span in spans:
+        if span.start < 1 or span.stop > 65_536:
+            raise ConfigError(
+                f"--advertise {text} maps --port-range {port_range} to ports "
+                f"{span.start}-{span.stop - 1}",
+                hint="ports are numbered from 1 to 65535",
+            )
+    if sum(map(len, spans)) != len(own) or not all(spans):
         raise ConfigError(
             f"--advertise {text} does not name {len(own)} ports, as --port-range {port_range} does",
-            hint=f"map each port of the range to one port, such as {first}-{last}",
+            hint=f"map each port of the range to one port, such as {first}-{first + len(own) - 1}",
         )
-    return Advertised(host, first - own[0])
+    outer = [port for span in spans for port in span]
+    if len(set(outer)) < len(outer):
+        raise ConfigError(
+            f"--advertise {text} names a port twice",
+            hint=f"list the outer port of each port of --port-range {port_range}, in order",
+        )
+    return Advertised(host, tuple(zip(own, outer, strict=True)))
 
 
 def is_loopback(host: str) -> bool:

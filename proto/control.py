@@ -571,6 +571,23 @@ class Moved(NamedTuple):
     address: str
 
 
+class Meet(NamedTuple):
+    """A launcher's value for a gather among launchers, repeated until there is an outcome."""
+
+    req: int
+    name: str
+    rank: int
+    size: int
+    value: str  # JSON, or "" to call the gather off
+
+
+class Met(NamedTuple):
+    """The reply to Meet."""
+
+    req: int
+    values: tuple[str, ...] | None  # by rank; None: some are missing; (): it was called off
+
+
 class _ControlCodec(KeyListCodec):
     """Also checks the ranges of the fields that decide membership."""
 
@@ -634,5 +651,7 @@ CONTROL = _ControlCodec(
         LauncherReport,
         LauncherReply,
         Moved,
+        Meet,
+        Met,
     )
 )

@@ -7,10 +7,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-import psutil
-
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import is_loopback, parse_addresses
+from gradsum.proto.transport.interfaces import GLOO, find_interface, lead_gloo
 from gradsum.settings.table import Settings
 
 LOOPBACK: Final = "127.0.0.1"
@@ -44,14 +43,6 @@ def leave_loopback(address: str, peer: str = ANY_REMOTE) -> str:
     return (find_source(peer) or address) if is_loopback(address) else address
 
 
-def find_interface(address: str) -> str | None:
-    """Return the name of this machine's interface that has an IP address, if there is one."""
-    interfaces = psutil.net_if_addrs().items()
-    return next(
-        (name for name, each in interfaces if any(a.address == address for a in each)), None
-    )
-
-
 def is_own(address: str | None) -> bool:
     """Return whether an IP address belongs to this machine."""
     return address is not None and (is_loopback(address) or find_interface(address) is not None)
@@ -63,12 +54,15 @@ def read_bind(settings: Settings) -> str | None:
 
 
 def choose_gloo_interface(address: str, env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variable that leads Gloo to ``address``, if it would listen on loopback."""
-    if "GLOO_SOCKET_IFNAME" in env or is_loopback(address):
+    """Return the variables that lead Gloo to ``address``, if it would listen on loopback.
+
+    Workers with gradsum's backend also leave another address, after they have tested the new one.
+    """
+    if GLOO in env or is_loopback(address):
         return {}
     named, interface = look_up(socket.gethostname()) or LOOPBACK, find_interface(address)
     is_right = is_own(named) and not is_loopback(named)
-    return {} if is_right or interface is None else {"GLOO_SOCKET_IFNAME": interface}
+    return {} if is_right or interface is None else lead_gloo(interface)
 
 
 def require_protection(settings: Settings, address: str) -> None:
@@ -78,6 +72,17 @@ def require_protection(settings: Settings, address: str) -> None:
     for role in "worker", "server":
         keys_of(settings, role)
     _require_keys(settings, address, "the service")
+
+
+def find_key_error(settings: Settings) -> str:
+    """Return why this machine's keys do not let it run a coordinator, or ""."""
+    from gradsum.proto.transport.keys import keys_of
+
+    try:
+        keys_of(settings, "coordinator")
+    except ConfigError as error:
+        return error.message
+    return ""
 
 
 def choose_site_address(settings: Settings) -> str:

@@ -50,6 +50,7 @@ from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.planning import make_relay_variables
+from gradsum.deploy.launch.serve import agree_on_network
 from gradsum.deploy.launch.service import (
     COORDINATOR,
     RELAY,
@@ -131,9 +132,18 @@ class Launcher:
             return False
         address = service.read_address()
         if address is not None:
+            note = self._console.note
+            service.plan = agree_on_network(self._launch, service.plan, address, note, self._pause)
+            if self._failed or self._monitor.signals:
+                return False
             service.start_members(address, self._id)
         self._start_workers(address)
         return True
+
+    def _pause(self) -> bool:
+        """Wait a moment, and return False if a child has failed or a signal has arrived."""
+        self._tick()
+        return not (self._failed or self._monitor.signals)
 
     def _start_workers(self, address: str | None, **variables: str) -> None:
         base = worker_environment.clean(self._launch.env) | self._common(address) | variables
@@ -162,7 +172,7 @@ class Launcher:
         )
         # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
         common["TORCHELASTIC_RUN_ID"] = launch.job
-        common |= launch.job_variables
+        common |= launch.job_variables | self._service.plan.variables
         common["GRADSUM_LAUNCHER"] = self._id
         common["GRADSUM_NODE"] = self._node.renew()
         common |= self._node.open_notes()

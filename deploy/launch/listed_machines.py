@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from gradsum.deploy.launch import addresses
+from gradsum.deploy.launch import addresses, outer_address
 from gradsum.errors import ConfigError
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, is_unspecified, parse_address
 from gradsum.proto.limits import MAX_LISTED, MAX_LISTED_TEXT
+from gradsum.settings.table import Settings
 
 _EXAMPLE: Final = "for example --failover 10.0.0.1,10.0.0.2,10.0.0.3:7701"
 
@@ -59,15 +60,18 @@ class Listing(NamedTuple):
         machines: The addresses at which it reaches the listed machines.
         own: The indices at which its launcher may listen, the best first.
         bind: Its own address on the route to the others.
+        outer: The IP addresses and ports of its entries that lead here through NAT, by index.
     """
 
     machines: tuple[Address, ...]
     own: tuple[int, ...]
     bind: str
+    outer: dict[int, Address]
 
 
-def locate(listed: Sequence[Address], bind: str | None, node_rank: int | None) -> Listing:
-    """Find this machine in the list. ``bind`` is the user's choice, and --join has no rank."""
+def locate(listed: Sequence[Address], settings: Settings, node_rank: int | None) -> Listing:
+    """Find this machine in the list. A launcher with --join has no rank."""
+    bind = addresses.read_bind(settings)
     machines, found = list(listed), [addresses.look_up(host) for host, _ in listed]
     for index, address in enumerate(found):
         if address and is_loopback(address) and not is_loopback(listed[index].host):
@@ -77,9 +81,34 @@ def locate(listed: Sequence[Address], bind: str | None, node_rank: int | None) -
     own = {index: address for index, address in enumerate(found) if address is not None}
     own = {index: address for index, address in own.items() if addresses.is_own(address)}
     chosen = choose_own(own, bind and addresses.look_up(bind), node_rank)
+    mapped: dict[int, Address] = {}
+    if not own:
+        inner = _find_mapped_entries(listed, found, settings)
+        own = {index: address.host for index, address in inner.items()}
+        chosen = choose_own(own, None, node_rank)[:1]
+        for index in chosen:
+            mapped[index] = Address(found[index] or "", listed[index].port)
+            machines[index] = inner[index]
     routes = map(addresses.find_source, filter(None, (*(own[i] for i in chosen), *found)))
     source = bind or next(filter(None, routes), None) or addresses.find_source(addresses.ANY_REMOTE)
-    return Listing(tuple(machines), chosen, source or addresses.LOOPBACK)
+    return Listing(tuple(machines), chosen, source or addresses.LOOPBACK, mapped)
+
+
+def _find_mapped_entries(
+    listed: Sequence[Address], found: Sequence[str | None], settings: Settings
+) -> dict[int, Address]:
+    """Return the inner address of each entry with the advertised host that leads here."""
+    advertised = outer_address.read_advertised(settings)
+    if advertised.host is None:
+        return {}
+    indices = [index for index, address in enumerate(found) if address == advertised.host]
+    declared = [index for index in indices if advertised.find_inner_port(listed[index].port)]
+    entries = {}
+    for index in declared or indices:
+        outer = Address(advertised.host, listed[index].port)
+        if inner := outer_address.find_inner(settings, outer):
+            entries[index] = inner
+    return entries
 
 
 def choose_own(own: dict[int, str], bind: str | None, node_rank: int | None) -> tuple[int, ...]:

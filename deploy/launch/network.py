@@ -2,30 +2,29 @@
 
 Each machine offers its selected interfaces, and probes the offers of all. An interface that one
 machine cannot reach is used on none. If that leaves a machine without any, all keep their default
-address, which leads to the coordinator.
+address, which leads to the coordinator. ``gradsum run`` and ``launch --serve`` both decide here,
+and their workers start from this choice for Gloo and the exchange.
 """
 
 from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, Final, NamedTuple
+from dataclasses import replace
+from typing import Any, NamedTuple
 
-from gradsum.deploy.launch import addresses
-from gradsum.proto.address import Address, is_loopback, parse_addresses
-from gradsum.proto.transport import interfaces
+from gradsum.deploy.launch import addresses, planning
+from gradsum.deploy.launch.service import ServicePlan
+from gradsum.proto.address import Address, is_loopback, parse_addresses, parse_advertised
+from gradsum.proto.transport import interfaces, own_ports
 from gradsum.proto.transport.beacon import Beacon, probe
 from gradsum.proto.transport.interfaces import VIRTUAL, Interface
+from gradsum.proto.transport.reach import PROBE_TIMEOUT, Gather
 from gradsum.settings.table import Settings
 from gradsum.settings.values import port_numbers
-
-PROBE_TIMEOUT: Final = 4.0  # seconds; enough for two lost packets
-
-Gather = Callable[[str, Any], list[Any]]
-"""Takes a name and this machine's value, and returns the values of all machines through JSON."""
 
 
 class Offer(NamedTuple):
@@ -45,11 +44,36 @@ class Choice(NamedTuple):
     addresses: tuple[str, ...]  # never empty
     selection: str = ""  # in words, if it is followed
     warnings: tuple[str, ...] = ()
+    outer: str | None = None  # an address that was found to lead to the first one through NAT
+    is_closed: bool = False  # other machines cannot connect to this one
 
     def describe(self) -> list[str]:
         """Return the lines for the user."""
         warnings = [f"warning: {text}" for text in self.warnings]
-        return warnings + interfaces.describe(self.addresses, self.selection)
+        if self.is_closed:
+            return warnings
+        where, *others = interfaces.describe(self.addresses, self.selection)
+        if self.outer:
+            where += f", which other machines reach as {self.outer}"
+        return [*warnings, where, *others]
+
+    def apply(
+        self, plan: ServicePlan, workers: int, settings: Settings, *, is_given: bool = False
+    ) -> ServicePlan:
+        """Return ``plan`` with its daemons on this network, and the variables for the workers.
+
+        ``is_given`` says that the user has named the address, other than by ``bind``.
+        """
+        variables = dict(plan.variables)
+        if self.selection or is_given:
+            variables[interfaces.CHOSEN] = ",".join(self.addresses)
+        if advertise := self.outer or settings.advertise:
+            host = parse_advertised(advertise, settings.port_range).host or ""
+            inner, outer = addresses.look_up(self.addresses[0]), addresses.look_up(host)
+            if inner and outer and not addresses.is_own(outer):
+                variables |= own_ports.declare_mapping(inner, outer, advertise, settings.port_range)
+        plan = planning.plan_machine(plan, workers, self.addresses)
+        return replace(plan, advertise=self.outer, variables=variables)
 
 
 def read_selections(settings: Settings, env: Mapping[str, str]) -> list[interfaces.Selection]:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.launch import addresses, network, planning
+from gradsum.deploy.launch import addresses, network, outer_address, planning
 from gradsum.deploy.launch.listed_machines import Listing, locate
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import ServicePlan, fetch_status
+from gradsum.deploy.launch.service import ServicePlan, fetch_status, is_coordinator_up
 from gradsum.deploy.launch.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
 from gradsum.proto.transport import interfaces
+from gradsum.proto.transport.own_ports import RESERVED
 from gradsum.repeated_warning import Reminder
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
@@ -47,7 +50,11 @@ def plan_service(
         found = chosen or addresses.leave_loopback(found)
         named = str(Address(found, port))
     addresses.require_protection(settings, chosen or addresses.find_source(found or host) or host)
-    if is_on_node_0 := layout.launcher == 0 and not launch.join and addresses.is_own(found):
+    is_on_node_0 = layout.launcher == 0 and not launch.join
+    if is_on_node_0 and not addresses.is_own(found):
+        inner = outer_address.claim_coordinator(settings, named)
+        is_on_node_0, named = inner is not None, str(inner or named)
+    if is_on_node_0:
         plan = planning.add_coordinator(plan, settings, launch.list_sizes(1))
     else:
         _wait_for_coordinator(named, settings, note)
@@ -72,11 +79,13 @@ def plan_failover(
     if not launch.join:
         launch.list_sizes(1)  # checks them
     rank = None if launch.join else launch.layout.launcher
-    listing = locate(launch.failover, addresses.read_bind(settings), rank)
+    listing = locate(launch.failover, settings, rank)
     addresses.require_protection(settings, listing.bind)
     if listing.own:
         keys_of(settings, "coordinator")
     plan = replace(plan, coordinator=str(listing.machines[0]))
+    for index in listing.outer:  # the servers may start before this machine's coordinator
+        plan = replace(plan, variables={RESERVED: str(listing.machines[index].port)})
     launch = replace(launch, env={**launch.env, FAILOVER_VARIABLE: "1"})
     # Machines that were started separately must be able to begin the job together.
     return *_plan_members(replace(launch, run=""), settings, plan, listing.bind, note), listing
@@ -95,11 +104,50 @@ def _plan_members(
         launch = launch.without_site()
         plan = replace(plan, site=None, relays=plan.relays if launch.relayed else 0)
     choice = _choose_addresses(settings, selections, bind, is_local)
-    if choice.addresses != (bind,) or not is_loopback(bind):
+    is_worth_a_line = choice.addresses != (bind,) or not is_loopback(bind)
+    if is_worth_a_line and not _can_meet(launch, bind):
         for line in choice.describe():
             note(line)
     workers = layout.workers * layout.host_launchers
-    return launch, planning.plan_machine(plan, workers, choice.addresses)
+    return launch, choice.apply(plan, workers, settings)
+
+
+def _can_meet(launch: Launch, bind: str) -> bool:
+    """Return whether the job has several machines, all of which are there at its start."""
+    is_fixed = not (launch.min_workers or launch.join)
+    return is_fixed and launch.layout.launchers > 1 and not is_loopback(bind)
+
+
+def agree_on_network(
+    launch: Launch,
+    plan: ServicePlan,
+    coordinator: str,
+    note: Callable[[str], None],
+    pause: Callable[[], bool],
+) -> ServicePlan:
+    """Return ``plan`` on the selected interfaces, if the launchers meet and find that they work.
+
+    ``pause`` waits a moment, and returns whether the launcher goes on.
+    """
+    settings, bind = launch.serve, plan.bind
+    if settings is None or bind is None or not _can_meet(launch, bind):
+        return plan
+    from gradsum.deploy.launch.meeting import Meeting, MeetingFailed  # it needs ZeroMQ
+
+    selections = network.read_selections(settings, launch.env)
+    choice = _choose_addresses(settings, selections, bind, False)
+    meeting = Meeting(launch, settings, coordinator, pause)
+    if choice.warnings:  # another network is selected
+        with suppress(MeetingFailed):
+            found = network.choose(settings, selections, bind, meeting.gather)
+            # A separate coordinator may expect this number of servers, and no more.
+            choice = found._replace(addresses=found.addresses[: plan.servers])
+    else:
+        meeting.decline()
+    for line in choice.describe():
+        note(line)
+    workers = launch.layout.workers * launch.layout.host_launchers
+    return replace(choice.apply(plan, workers, settings), servers=plan.servers, relays=plan.relays)
 
 
 def _choose_addresses(
@@ -107,7 +155,7 @@ def _choose_addresses(
 ) -> network.Choice:
     """Follow the selection of NCCL or Gloo if all members are on this machine, and else name it.
 
-    These launchers have no rendezvous in which they could test each other's interfaces.
+    A machine that joins later, or that misses ``agree_on_network``, may not be on that network.
     """
     if is_local:
         return network.choose(settings, selections, bind)
@@ -122,22 +170,16 @@ def _choose_addresses(
 
 
 def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], None]) -> None:
-    from gradsum.deploy.commands.status import query_coordinator
-    from gradsum.proto.control import ListTableServers, TableServers
-    from gradsum.proto.transport.client import KeysRefused
-    from gradsum.proto.transport.keys import keys_of
-
-    start, reminder, keys = time.monotonic(), Reminder(), keys_of(settings, "worker")
-    hint = "start node 0 on the machine with that address, or run gradsum coordinator there"
+    start, reminder = time.monotonic(), Reminder()
+    hint = (
+        "start node 0 on the machine with that address, or run gradsum coordinator there; open "
+        f"that port to {socket.gethostname()}, and behind NAT give node 0 that host as --advertise"
+    )
     while (waited := time.monotonic() - start) < settings.start_timeout:
         if waited > settings.stall_warning and reminder.due(0, waited):
             note(f"waiting for the coordinator at {named}; {hint}")
-        try:  # every coordinator answers this to a worker's key
-            query_coordinator(named, ListTableServers(1), TableServers, settings.suspect, keys)
+        if is_coordinator_up(settings, named, settings.suspect):
             return
-        except KeysRefused:
-            raise
-        except Unreachable:
-            time.sleep(RETRY_INTERVAL)
+        time.sleep(RETRY_INTERVAL)
     text = f"no coordinator answers at {named} after {waited:.0f} s (start_timeout)"
     raise Unreachable(text, peer=named, hint=hint)

@@ -22,7 +22,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -63,6 +63,9 @@ class ServicePlan:
     verbose: bool = False
     daemon: tuple[str, ...] = DAEMON
     site: str | None = None  # if set, the relay shards listen where the servers do
+    advertise: str | None = None  # of the servers, if the launcher has found it
+    variables: dict[str, str] = field(default_factory=dict)  # about the network, also for workers
+    coordinator_hosts: tuple[str, ...] = ()  # on which the coordinator listens too
 
 
 def count_processes(workers: int) -> int:
@@ -87,6 +90,23 @@ def fetch_status(settings: Settings, address: str) -> dict[str, Any] | None:
         return ask(address, settings.suspect, keys_of(settings, "worker"))
     except Unreachable:
         return None
+
+
+def is_coordinator_up(settings: Settings, address: str, timeout: float) -> bool:
+    """Return whether a coordinator answers. Raise KeysRefused if it has other keys."""
+    from gradsum.deploy.commands.status import query_coordinator
+    from gradsum.proto.control import ListTableServers, TableServers
+    from gradsum.proto.transport.client import KeysRefused
+    from gradsum.proto.transport.keys import keys_of
+
+    keys = keys_of(settings, "worker")
+    try:  # every coordinator answers this to a worker's key
+        query_coordinator(address, ListTableServers(1), TableServers, timeout, keys)
+    except KeysRefused:
+        raise
+    except Unreachable:
+        return False
+    return True
 
 
 class Service:
@@ -123,7 +143,8 @@ class Service:
         if plan.coordinator_options:
             where = ("--bind", str(plan.coordinator), "--port-file", str(self._folder / ADDRESS))
             journal = ("--journal", self._create_journal()) if plan.is_shared else ()
-            words = (COORDINATOR, *where, *plan.coordinator_options, *journal)
+            others = [f"--also-bind={host}" for host in plan.coordinator_hosts]
+            words = (COORDINATOR, *where, *others, *plan.coordinator_options, *journal)
             self._start(COORDINATOR, "the coordinator", *words, GRADSUM_LAUNCHER=launcher)
 
     def _create_journal(self) -> str:
@@ -137,11 +158,12 @@ class Service:
         """Start the servers, table servers and relay shards, for the coordinator at ``address``."""
         plan, where = self.plan, ("--coordinator", address)
         binds = [("--bind", host) if host else () for host in plan.spread or [plan.bind]]
+        outer = ("--advertise", plan.advertise) if plan.advertise else ()
         for i in range(plan.servers):
-            options = (*where, *binds[i % len(binds)])
+            options = (*where, *outer, *binds[i % len(binds)])
             self._start(f"s{i}", f"server {i}", "server", *options, "--shards", "1", *NO_HTTP)
         for i in range(plan.table_servers):
-            options = (*where, *binds[i % len(binds)])
+            options = (*where, *outer, *binds[i % len(binds)])
             self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options)
         for i in range(plan.relays):
             label, name = RELAY, "the relay of this machine"
@@ -168,7 +190,7 @@ class Service:
     def _start(self, label: str, name: str, *words: str, **variables: str) -> None:
         is_quiet = not self.plan.verbose and "GRADSUM_LOG_LEVEL" not in self._env
         command = (*self.plan.daemon, *words, *(("--log-level", "WARNING") if is_quiet else ()))
-        self._spawn(command, {**self._env, **variables}, label, name)
+        self._spawn(command, {**self._env, **self.plan.variables, **variables}, label, name)
 
     def _spawn(self, words: tuple[str, ...], env: Mapping[str, str], label: str, name: str) -> None:
         start = partial(start_process, holds_sigterm=True)

@@ -11,14 +11,13 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.launch import addresses
+from gradsum.deploy.launch import addresses, outer_address, planning
 from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.listed_machines import Listing
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.reporter import OwnCoordinator, Reporter
 from gradsum.deploy.launch.service import COORDINATOR, NO_HTTP, Service
-from gradsum.errors import ConfigError
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.control import LauncherReport, LauncherState
 from gradsum.proto.transport.announcer import Announcer
@@ -69,12 +68,16 @@ class Standby:
         )
         listed = list(map(str, listing.machines))
         self.reporter = Reporter(report, listed, settings, note, time.monotonic())
-        self.obstacle = _find_key_error(settings)
+        self.obstacle = addresses.find_key_error(settings)
         keys = keys_of(settings, "worker")
         self._links = StandbyLinks(keys, min(settings.lease, DISCOVERY) / 2)
         self._bind = addresses.look_up(listing.bind) or listing.bind
         self._announcer = Announcer(self._bind, launch.job, launch.failover, keys)
         self._port = listing.machines[layout.launcher % len(listed)].port  # if it is not listed
+        self._advertised = outer_address.read_advertised(settings)
+        if self._advertised.ports:  # no other port is known to be mapped
+            listeners = planning.count_listeners(service.plan)
+            self._port = outer_address.find_spare_port(settings, listeners) or self._port
         self._settings, self._listing = settings, listing
         self._service, self._monitor = service, monitor
         self._options: tuple[str, ...] = ()
@@ -108,7 +111,7 @@ class Standby:
                 reporter.learn_address(str(address), now)
         if reporter.has_outlived_list and own is not None and now >= self._announcement_due:
             self._announcement_due = now + self._settings.lease / 2
-            self._announcer.announce(parse_address(own.address).port)
+            self._announcer.announce(parse_address(own.inner).port)
 
     def _keep_coordinator(self, now: float) -> None:
         """Start this machine's coordinator if none runs, and end one that has the wrong sizes."""
@@ -133,7 +136,11 @@ class Standby:
             return
         address = self._choose_unlisted_address() if entry is None else machines[entry]
         numeric = Address(addresses.look_up(address.host) or address.host, address.port)
-        self.reporter.coordinator = OwnCoordinator(str(numeric), entry, sizes)
+        if entry is None:
+            outer = self._advertised.translate(numeric)
+        else:
+            outer = self._listing.outer.get(entry, numeric)
+        self.reporter.coordinator = OwnCoordinator(str(outer), entry, sizes, str(numeric))
         workers, least, most = map(str, sizes)
         options = ["--stand-by", "--workers", workers, "--servers", "1", "--min-workers", least]
         options += ["--max-workers", most] if int(most) else []
@@ -169,11 +176,3 @@ class Standby:
         """Stop reporting."""
         self._announcer.close()
         self._links.close()
-
-
-def _find_key_error(settings: Settings) -> str:
-    try:
-        keys_of(settings, "coordinator")
-    except ConfigError as error:
-        return error.message
-    return ""

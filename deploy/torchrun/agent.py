@@ -22,6 +22,7 @@ from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Round
 from gradsum.deploy.torchrun.restarts import announce_restarts
 from gradsum.errors import ConfigError, GradsumError
+from gradsum.system.native_sockets import keep_store_alive
 
 NOTE_AFTER: Final = 10.0  # seconds of a rendezvous after which the user is told what it waits for
 
@@ -39,8 +40,8 @@ class Listener(Protocol):
     def require_no_wrong_result(self) -> None:
         """Raise StrictError if the workers must not start again."""
 
-    def begin_round(self, meeting: Round) -> None:
-        """Prepare the start of the workers."""
+    def begin_round(self, meeting: Round, *, has_store: bool) -> None:
+        """Prepare the start of the workers. The endpoint leads to the machine with the store."""
 
 
 def _import_torchrun() -> Any:
@@ -142,10 +143,12 @@ class _Rounds:
             found = next_rendezvous()
             if found.bootstrap_store_info is not None:
                 os.environ[STORE_PORT_VARIABLE] = str(found.bootstrap_store_info.master_port)
+                keep_store_alive(found.bootstrap_store_info.master_port)
             self._watch = watch = EndWatch(found.store, found.rank)
             meeting = Round(found.store, found.rank, found.world_size, watch.require_others)
-            self._listener.begin_round(meeting)
-            have_store = meeting.gather("store", watch.has_store())
+            has_store = watch.has_store()
+            self._listener.begin_round(meeting, has_store=has_store)
+            have_store = meeting.gather("store", has_store)
         self._is_meeting = False
         if found.world_size > 1:
             watch.start(meeting.machines, have_store, Path(os.environ[NODE_VARIABLE]))
@@ -167,7 +170,9 @@ class _Rounds:
             return watch.describe_lost_store()
         errors = import_module("torch.distributed.elastic.multiprocessing.errors")
         if isinstance(error, errors.ChildFailedError) and (earlier := watch.find_earlier_end()):
-            self._note(str(earlier))
+            self._note(earlier.message)
+            if earlier.hint:
+                self._note(f"hint: {earlier.hint}")
         if isinstance(error, (errors.ChildFailedError, GradsumError)) and len(self._nodes) == 1:
             watch.announce("has failed")
         elif not self._is_meeting and not may_admit_machines(self._nodes, self._restarts):

@@ -106,6 +106,10 @@ class Round:
         self._store.set(f"gradsum/{name}/{self.rank}", json.dumps(value))
         return list(self.broadcast(name, 0, lambda: self._read_all(name, f"sent its {name}")))
 
+    def name_node(self, rank: int) -> str:
+        """Return a machine's name in messages."""
+        return f"node {rank} ({self.machines[rank].host})"
+
     def has_gathered(self, name: str) -> bool:
         """Return whether an earlier round has left the result of ``gather`` in the store."""
         return bool(self._store.check([f"gradsum/{name}"]))

@@ -1,7 +1,8 @@
 """``gradsum run``: starts a service that fits each rendezvous of torchrun.
 
-The coordinator runs on the endpoint's machine, or on node 0 if that machine has no workers. The
-daemons stay across torchrun's restarts, unless the size of the job changes.
+The coordinator runs on the endpoint's machine, or on node 0 if that machine has no workers. It
+moves if the others cannot connect to it there. The daemons stay across torchrun's restarts, unless
+the size of the job changes.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from gradsum.deploy.commands.local_jobs import PREFIX
 from gradsum.deploy.launch import (
     addresses,
     network,
+    outer_address,
     planning,
     unmodified_scripts,
     worker_environment,
@@ -34,7 +36,7 @@ from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_st
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
-from gradsum.deploy.torchrun import agent, job_name, sites
+from gradsum.deploy.torchrun import agent, job_name, routes, sites
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
@@ -51,6 +53,8 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shard_limits import require_ports
 from gradsum.proto.transport.interfaces import CHOSEN
 from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.own_ports import MAPPING
+from gradsum.proto.transport.ports import can_listen
 from gradsum.settings.runs import FALLBACK_VARIABLE, RUN_VARIABLE, make_id
 from gradsum.settings.table import Settings
 from gradsum.system.service_notify import VARIABLE
@@ -115,6 +119,9 @@ class _LocalMachine:
         self._keeper: Keeper | None = None
         self._coordinator = ""
         self._port = DEFAULT_PORT
+        self._inner: Address | None = None  # to which --coordinator leads through NAT
+        self._attempt = 0  # that has placed the coordinator for the latest machines
+        self._obstacle = ""  # why some machine does not reach it
         self._id = uuid.uuid4().hex
         self._choice: network.Choice | None = None
         self._launchers: set[str] = set()  # of the round that has made that choice
@@ -131,6 +138,10 @@ class _LocalMachine:
         settings = self._settings
         self._nodes, self._endpoint = nodes, endpoint
         self._job = job_name.read_name(os.environ)
+        self._store_host, self._outer = endpoint, None
+        if local_address and (found := addresses.look_up(local_address)):
+            if not can_listen(found, 0):  # torchrun only announces it, so it may be behind NAT
+                local_address, self._outer = None, found
         self._selections = [] if local_address else network.read_selections(settings, os.environ)
         self._bind = addresses.read_bind(settings) or local_address
         if settings.coordinator:
@@ -155,9 +166,19 @@ class _LocalMachine:
         }
         sizes = self._workers, count_processes(self._workers)
         host = socket.gethostname()
-        return Machine(
-            host, address, addresses.is_own(endpoint), *sizes, terms, self._id, settings.site
-        )
+        is_endpoint = addresses.is_own(endpoint) or self._inner is not None
+        return Machine(host, address, is_endpoint, *sizes, terms, self._id, settings.site)
+
+    def _find_outer_addresses(self, has_store: bool) -> None:
+        """Find out whether the endpoint and ``--coordinator`` lead to this machine through NAT."""
+        store = addresses.look_up(self._store_host) if has_store and self._store_host else None
+        if store and not addresses.is_own(store):
+            self._outer = self._outer or store
+        if self._settings.coordinator and self._keeper is None:
+            self._inner = outer_address.claim_coordinator(
+                self._settings, self._settings.coordinator
+            )
+            self._port = self._port if self._inner is None else self._inner.port
 
     def require_no_wrong_result(self) -> None:
         """Raise StrictError if the setting ``strict`` has ended the last round's workers."""
@@ -165,8 +186,9 @@ class _LocalMachine:
             text = f"{StrictError.PREFIX}see the output of the workers, which do not start again"
             raise StrictError(text, hint=StrictError.HINT)
 
-    def begin_round(self, meeting: Round) -> None:
+    def begin_round(self, meeting: Round, *, has_store: bool) -> None:
         """Agree on the service with the other machines, and start this one's part."""
+        self._find_outer_addresses(has_store)
         settings, own = self._settings, self._describe()
         timeout = max(settings.start_timeout, meeting.store_timeout)  # no less than torchrun's
         if settings.origin("connect_timeout") != "default":
@@ -182,24 +204,24 @@ class _LocalMachine:
         )
         plan = ServicePlan(relays=int(relays), verbose=self._verbose, site=site)
         is_new = self._launchers != {each.launcher for each in machines}
-        chosen = self._choose_addresses(meeting, bind)
-        os.environ[CHOSEN] = ",".join(chosen)
-        plan = planning.plan_machine(plan, own.workers, chosen)
+        choice = self._choose_network(meeting, bind)
+        plan = choice.apply(plan, own.workers, settings, is_given=self._bind is not None)
+        host = next((rank for rank, each in enumerate(machines) if each.is_endpoint), None)
+        external = settings.coordinator if host is None else None  # it runs on another machine
+        if choice.is_closed and not external:  # which may wait for a number of servers
+            plan = replace(plan, servers=0)
         require_ports(settings.port_range, planning.count_listeners(plan))
         if site:
             self._check_site(meeting, plan, is_new)
         servers = sum(meeting.gather("servers", plan.servers))
         workers = sum(each.workers for each in machines)
         options = ("--workers", str(workers), "--servers", str(servers))
-        host = next((rank for rank, each in enumerate(machines) if each.is_endpoint), None)
-        if host is None and settings.coordinator:  # it is running on another machine
-            address = settings.coordinator
+        hosting = planning.add_coordinator(plan, settings, options)
+        places = routes.list_places(meeting, settings, hosting, host, has_store=has_store)
+        if external:
+            address = external
         else:
-            host = host or 0
-            hosting = planning.add_coordinator(plan, settings, options)
-            address = meeting.broadcast(
-                "coordinator", host, lambda: self._host(hosting, bind, timeout)
-            )
+            host, address = self._place_coordinator(meeting, hosting, places, bind, timeout)
         first = sum(each.workers for each in machines[: meeting.rank])
         others = {*range(first), *range(first + own.workers, workers)}
         self._other_ranks = set() if host is None else others  # None: it serves other jobs too
@@ -207,8 +229,10 @@ class _LocalMachine:
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
         self._coordinator = address
+        for name in CHOSEN, MAPPING:  # of an earlier round
+            os.environ.pop(name, None)
         os.environ.update(
-            addresses.choose_gloo_interface(bind, os.environ),
+            plan.variables | addresses.choose_gloo_interface(bind, os.environ),
             GRADSUM_COORDINATOR=address,
             GRADSUM_NODE=self._node.renew(),
             **self._node.run_notes.variables,
@@ -250,38 +274,78 @@ class _LocalMachine:
             env.update(variables)
         self._env.pop(RUN_VARIABLE, None)  # a relay serves its machine's workers in any run
 
-    def _choose_addresses(self, meeting: Round, default: str) -> tuple[str, ...]:
+    def _choose_network(self, meeting: Round, default: str) -> network.Choice:
         """Return the addresses of this machine's servers, and print them if they are new."""
         launchers = {each.launcher for each in meeting.machines}
         if self._choice and (launchers == self._launchers or meeting.has_gathered("probes")):
-            return self._choice.addresses
-        if self._keeper and self._selections and self._settings.port_range:
+            return self._choice
+        if self._keeper and self._settings.port_range:
             self._keeper.close()  # the probes need its ports
         choice = network.choose(self._settings, self._selections, default, meeting.gather)
+        choice = routes.check_servers(meeting, self._settings, choice, self._outer)
         is_alone = len(launchers) == 1 and is_loopback(default) and choice.addresses == (default,)
         if choice != self._choice and not is_alone:
             for line in choice.describe():
                 _note(line)
-        self._choice, self._launchers = choice, launchers
-        return choice.addresses
+        self._choice, self._launchers, self._attempt = choice, launchers, 0
+        return choice
 
-    def _host(self, plan: ServicePlan, host: str, timeout: float) -> str:
-        """Run the coordinator too, and return its address. By default, any port will do."""
+    def _place_coordinator(
+        self,
+        meeting: Round,
+        plan: ServicePlan,
+        places: Sequence[routes.Place],
+        bind: str,
+        timeout: float,
+    ) -> tuple[int, str]:
+        """Start the coordinator at the first place that all machines reach, or else at the last.
+
+        Return its node, and its address for this machine.
+        """
+        while True:
+            (host, port), name = places[self._attempt], f"coordinator {self._attempt}"
+            start = partial(self._host, plan, bind, port, timeout)
+            inner, offered = meeting.broadcast(name, host, start)
+            is_host = host == meeting.rank
+            found = inner if is_host else routes.find_coordinator(self._settings, offered)
+            reached = meeting.gather(f"{name} reached", found)
+            if all(reached) or self._attempt == len(places) - 1:
+                break
+            self._attempt += 1
+            if is_host and self._keeper is not None:
+                self._keeper.close()
+        self._obstacle = ""
+        if not all(reached):  # a firewall may yet open, or the script may need no service
+            self._obstacle = routes.describe_unreached(meeting, reached.index(None), host, offered)
+            _note(f"warning: {self._obstacle}")
+        elif is_host and inner != self._coordinator and not is_loopback(bind):
+            public = reached[host - 1]  # as another machine has reached it
+            protection = "--keys DIR" if self._settings.keys else "--insecure"
+            command = f"gradsum server --coordinator {public} --bind ADDRESS {protection}"
+            _note(f"spare machines can join with {command}")
+        return host, found or inner
+
+    def _host(
+        self, plan: ServicePlan, host: str, port: int | None, timeout: float
+    ) -> tuple[str, list[str]]:
+        """Run the coordinator too. Return its address, and those that other machines should try.
+
+        It also listens on the servers' network. By default, any port will do.
+        """
         settings = self._settings
         keys_of(settings, "coordinator")
+        host = host if self._inner is None else self._inner.host
+        others = () if is_loopback(host) or host in plan.spread else plan.spread[:1]
+        where = str(Address(host, port or self._port))
         try:
-            keeper = self._keep(replace(plan, coordinator=str(Address(host, self._port))))
+            keeper = self._keep(replace(plan, coordinator=where, coordinator_hosts=others))
             address = keeper.wait_for_address(timeout)
         except AddressUnavailable:
-            if settings.coordinator or not self._port:
+            if settings.coordinator or not (port or self._port):
                 raise
-            self._port = 0
-            return self._host(plan, host, timeout)
-        if address != self._coordinator and not is_loopback(host):
-            protection = "--keys DIR" if settings.keys else "--insecure"
-            command = f"gradsum server --coordinator {address} --bind ADDRESS {protection}"
-            _note(f"spare machines can join with {command}")
-        return address
+            self._port = self._port if port else 0
+            return self._host(plan, host, None, timeout)
+        return address, routes.list_routes(settings, keeper.plan, address, self._outer)
 
     def _keep(self, plan: ServicePlan) -> Keeper:
         """Return a keeper that runs ``plan``, after stopping one that runs another."""
@@ -326,6 +390,8 @@ class _LocalMachine:
             self._keeper.close()
         self._keeper.check()
         summary = describe_run(self._node.path, status)
+        if self._obstacle and not has_finished:
+            summary = [*summary, self._obstacle]
         if not isinstance(sys.exception(), GradsumError | None):
             # Python prints torchrun's report at exit, and it belongs next to the worker's error.
             atexit.register(_note, *summary)

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-from gradsum.deploy.launch.network import PROBE_TIMEOUT
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.proto.transport.beacon import Beacon, probe
+from gradsum.proto.transport.reach import PROBE_TIMEOUT
 from gradsum.settings.table import Settings
 from gradsum.settings.values import port_numbers
 
@@ -42,7 +42,7 @@ def require_reachable(meeting: Round, settings: Settings, hosts: Sequence[str]) 
                 listening.append((host, beacon.listen(host, ports)))
             except OSError as error:
                 why = os.strerror(error.errno or 0)
-                failure = f"{_name(meeting, meeting.rank)} cannot listen on {host} ({why})"
+                failure = f"{meeting.name_node(meeting.rank)} cannot listen on {host} ({why})"
         offers = meeting.gather(_OFFERS, (beacon.token, listening))
         failures = meeting.gather(_FAILURES, failure or _probe_site(meeting, offers))
 
@@ -59,10 +59,6 @@ def require_reachable(meeting: Round, settings: Settings, hosts: Sequence[str]) 
     meeting.broadcast("site verdict", 0, decide)  # which keeps the store until all have read it
 
 
-def _name(meeting: Round, rank: int) -> str:
-    return f"node {rank} ({meeting.machines[rank].host})"
-
-
 def _probe_site(meeting: Round, offers: Sequence[tuple[str, list[tuple[str, int]]]]) -> str | None:
     """Return which other machine of its site this one cannot reach, or None."""
     site = meeting.machines[meeting.rank].site
@@ -71,7 +67,7 @@ def _probe_site(meeting: Round, offers: Sequence[tuple[str, list[tuple[str, int]
         token, listening = offers[rank]
         for address in (Address(*each) for each in listening):
             if why := probe(address, token, PROBE_TIMEOUT):
-                own, other = _name(meeting, meeting.rank), _name(meeting, rank)
+                own, other = meeting.name_node(meeting.rank), meeting.name_node(rank)
                 return f"{own} cannot reach {other} at {address} ({why})"
         return None
 

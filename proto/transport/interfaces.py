@@ -17,7 +17,8 @@ from gradsum.proto.address import is_loopback
 NCCL: Final = "NCCL_SOCKET_IFNAME"
 GLOO: Final = "GLOO_SOCKET_IFNAME"
 CHOSEN: Final = "_GRADSUM_ADDRESSES"
-"""Lists the addresses of this machine that a launcher has chosen, and that all machines reach."""
+"""Lists the addresses of this machine's servers, if the user has chosen their network."""
+_LED_GLOO: Final = "_GRADSUM_GLOO_INTERFACE"  # repeats Gloo's variable if gradsum has set it
 NCCL_FILE: Final = Path("/etc/nccl.conf")
 RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 MAX_INTERFACES: Final = 16  # as in NCCL
@@ -93,10 +94,43 @@ def read_selections(env: Mapping[str, str]) -> list[Selection]:
     """Return the user's selections by precedence: NCCL's variable, Gloo's, and NCCL's files."""
     stored = _read_nccl_files(env)
     family = env.get("NCCL_SOCKET_FAMILY") or stored.get("NCCL_SOCKET_FAMILY", ("", ""))[0]
-    found = [Selection(NCCL, env.get(NCCL, ""), "", family), Selection(GLOO, env.get(GLOO, ""))]
+    found = [Selection(NCCL, env.get(NCCL, ""), "", family)]
+    found.append(Selection(GLOO, read_gloo_variable(env)))
     if NCCL in stored and NCCL not in env:
         found.append(Selection(NCCL, *stored[NCCL], family))
     return [selection for selection in found if selection.text]
+
+
+def read_gloo_variable(env: Mapping[str, str]) -> str:
+    """Return Gloo's variable if the user has set it, and else ""."""
+    return "" if env.get(GLOO) == env.get(_LED_GLOO) else env.get(GLOO, "")
+
+
+def lead_gloo(interface: str) -> dict[str, str]:
+    """Return the variables that make Gloo listen on an interface, as gradsum's own choice."""
+    return {GLOO: interface, _LED_GLOO: interface}
+
+
+def find_gloo_address(env: Mapping[str, str]) -> str:
+    """Return where Gloo listens: on its variable's first interface, or else on the host name."""
+    if name := env.get(GLOO, "").partition(",")[0]:
+        found = [each.address for each in list_interfaces("") if each.name == name]
+    else:
+        try:
+            entries = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError):
+            entries = []
+        found = [str(entry[4][0]) for entry in entries]
+    own = (address for address in found if is_loopback(address) or find_interface(address))
+    return next(own, "127.0.0.1")
+
+
+def find_interface(address: str) -> str | None:
+    """Return the name of this machine's interface that has an IP address, if there is one."""
+    interfaces = psutil.net_if_addrs().items()
+    return next(
+        (name for name, each in interfaces if any(a.address == address for a in each)), None
+    )
 
 
 def list_interfaces(preferred: str, family: str = "") -> list[Interface]:
@@ -164,7 +198,7 @@ def list_addresses(env: Mapping[str, str], bind: str | None, default: str) -> li
     _, found, _ = select(read_selections(env), default)
     real = drop_slow([each for each in found if not each.name.startswith(VIRTUAL)])
     addresses = [each.address for each in real or found]
-    # Nothing was probed, so only one is used, and preferably the one that is known to work.
+    # No launcher has probed them, so only one is used, preferably the one that is known to work.
     return [default] if default in addresses or not addresses else addresses[:1]
 
 

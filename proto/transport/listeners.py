@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Final
@@ -13,6 +14,7 @@ from gradsum.errors import ConfigError
 from gradsum.proto.address import Address, AddressUnavailable, parse_advertised
 from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import Keys
+from gradsum.proto.transport.own_ports import RESERVED
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import BATCH, Poller
 from gradsum.proto.transport.port_guard import TIMEOUT, PortGuard
@@ -97,7 +99,8 @@ class Listeners:
         settings = self._settings
         if settings.port_range is None:
             return self._bind(context, limit, 0)
-        ports = port_numbers(settings.port_range)[offset::2]
+        reserved = int(os.environ.get(RESERVED, 0))
+        ports = [port for port in port_numbers(settings.port_range) if port != reserved][offset::2]
         for port in (*ports, *ports):  # two processes that race for a port may both fail
             try:
                 return self._bind(context, limit, port)

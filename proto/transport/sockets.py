@@ -204,10 +204,7 @@ def bind_router(
         bound = socket.getsockopt(zmq.LAST_ENDPOINT)
     except zmq.ZMQError as error:
         socket.close(0)
-        raise bind_error_class(error.errno)(
-            f"cannot listen on {Address(host, port)}: {os.strerror(error.errno or 0)}",
-            hint="the port is in use, or the address does not belong to this machine",
-        ) from None
+        raise _explain_bind_error(Address(host, port), error) from None
     if not tickets and is_loopback(literal) and not is_loopback(host):  # once for each server
         _LOG.warning(
             "%s resolves to the loopback address %s, which other machines cannot reach; pass "
@@ -216,6 +213,23 @@ def bind_router(
             literal,
         )
     return socket, Address(literal, int(bytes(bound).rstrip(b"\0").rpartition(b":")[2]))
+
+
+def bind_also(router: Socket, address: Address, *, safe: bool) -> None:
+    """Let a socket of ``bind_router`` listen on a further numeric address, by the same rules."""
+    check_bind_address(address.host, address.host, safe=safe)
+    try:
+        router.setsockopt(zmq.IPV6, int(":" in address.host))
+        router.bind(address.endpoint)
+    except zmq.ZMQError as error:
+        raise _explain_bind_error(address, error) from None
+
+
+def _explain_bind_error(address: Address, error: zmq.ZMQError) -> Exception:
+    return bind_error_class(error.errno)(
+        f"cannot listen on {address}: {os.strerror(error.errno or 0)}",
+        hint="the port is in use, or the address does not belong to this machine",
+    )
 
 
 def new_dealer(

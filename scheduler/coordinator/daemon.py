@@ -29,15 +29,21 @@ import zmq
 
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.log import RateLimited
-from gradsum.proto.address import is_loopback
-from gradsum.proto.control import CONTROL, Dump, HeartbeatReply, LauncherReport, StatusReply
+from gradsum.proto.address import Address, is_loopback
+from gradsum.proto.control import CONTROL, Dump, HeartbeatReply, LauncherReport, Meet, StatusReply
 from gradsum.proto.http.server import open_for
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.liveness import is_greeting
 from gradsum.proto.transport.port_guard import PortGuard
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, bind_router, new_context, read_descriptor
+from gradsum.proto.transport.sockets import (
+    CONTROL_LIMIT,
+    bind_also,
+    bind_router,
+    new_context,
+    read_descriptor,
+)
 from gradsum.scheduler.coordinator import recorder, table_directory
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
@@ -54,6 +60,7 @@ from gradsum.scheduler.coordinator.journaled_core import (
     read_coordinator_id,
     require_same_size,
 )
+from gradsum.scheduler.coordinator.meetings import Meetings
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.admission import decode, require_role
@@ -109,6 +116,7 @@ def run(
     shares: Sequence[tuple[str, float]] = (),
     outlives_job: bool = False,
     stands_by: bool = False,
+    other_hosts: Sequence[str] = (),
 ) -> int:
     """Run the coordinator until it receives a signal.
 
@@ -128,6 +136,7 @@ def run(
         shares: Bandwidth weights by job name pattern.
         outlives_job: On SIGTERM, wait for the end of a running job.
         stands_by: Run a job only while the launcher that has started this process says so.
+        other_hosts: Further numeric addresses to listen on, with the same port.
 
     Returns:
         The exit code: 0, 1 for a failed or interrupted job, or 130 for SIGINT.
@@ -164,6 +173,8 @@ def run(
         daemon = CoordinatorDaemon(
             sockets, settings, host, port, config, once, tune_file, file, service, stands_by
         )
+        for other in other_hosts:
+            daemon.listen_also(other, insecure=settings.insecure)
         return _run_loop(lambda: daemon.serve(port_file, outlives_job))
 
 
@@ -271,6 +282,7 @@ class CoordinatorDaemon:
             holder = f"pid {os.getpid()} on {socket.gethostname()}, listening on {self._address}"
             self._step = JournaledCore(self._core, journal, holder, time.monotonic()).step
         self._tables = table_directory.TableDirectory(settings.lease)
+        self._meetings = Meetings(is_elastic=config.elastic)
         self._recorder = FlightRecorder("coordinator", settings.flight)
         core = self._core
         view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
@@ -283,6 +295,12 @@ class CoordinatorDaemon:
         self._timer: asyncio.TimerHandle | None = None
         self._status_line = StatusLine(view.headline)
         self._exit_code: asyncio.Future[int] | None = None
+
+    def listen_also(self, host: str, *, insecure: bool) -> None:
+        """Listen on the same port of another address."""
+        address = Address(host, self._address.port)
+        bind_also(self._router, address, safe=insecure or self._authenticator is not None)
+        self._guard.addresses.add(address)
 
     @staticmethod
     def _one_job(
@@ -442,6 +460,8 @@ class CoordinatorDaemon:
 
     def _route(self, event: Event) -> list[Action]:
         """Pass an event to the core, the directory of table servers or both."""
+        if isinstance(event, Received) and isinstance(event.message, Meet):
+            return [Send(event.peer, self._meetings.answer(event.message, time.monotonic()))]
         if isinstance(event, Received):
             tables = isinstance(event.message, table_directory.MESSAGES)
             return self._step_core(self._tables.step if tables else self._step, event)

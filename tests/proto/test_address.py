@@ -117,6 +117,8 @@ def test_the_address_that_a_name_stands_for_decides_who_may_listen() -> None:
         ("fd00::1:7710", "[fd00::1:7710]:7711"),
         ("[fd00::1]", "[fd00::1]:7711"),
         ("gateway:17710-17713", "gateway:17711"),
+        ("gateway:41877,41052,9,80", "gateway:41052"),
+        ("[fd00::1]:9, 500-502", "[fd00::1]:500"),
         ("gateway:443", "gateway:444"),
         ("[fd00::1]:65532-65535", "[fd00::1]:65533"),
     ],
@@ -132,6 +134,11 @@ def test_advertised_ports_follow_the_port_range(text: str | None, reached: str) 
         ("gateway:17710-17711", "7710-7713", "does not name 4 ports"),
         ("gateway:17713-17710", "7710-7713", "such as 17713-17716"),
         ("gateway:65533", "7710-7713", "to ports 65533-65536"),
+        ("gateway:5,9", "7710-7713", "does not name 4 ports"),
+        ("gateway:5,9,4-5", "7710-7713", "names a port twice"),
+        ("gateway:1-4,9-7", "7710-7713", "does not name 4 ports"),
+        ("gateway:1,2,3,70000", "7710-7713", "from 1 to 65535"),
+        ("gateway:5,gateway:9", "7710-7711", "is not HOST"),
         ("gateway:0", "7710-7713", "to ports 0-3"),
         *(
             (text, "7710-7713", "is not HOST")

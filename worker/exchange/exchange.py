@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import threading
 from collections.abc import Iterable, Iterator
 
-from gradsum.errors import GradsumError, Unreachable, UsageError
-from gradsum.proto.address import parse_addresses
-from gradsum.proto.transport import interfaces
-from gradsum.proto.transport.sockets import resolve
-from gradsum.settings.table import Settings
+from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange.backends import Backends
 from gradsum.worker.exchange.group import Group
+from gradsum.worker.exchange.network import choose_exchange_address
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
 from gradsum.worker.features.components import Resource
 from gradsum.worker.interfaces import Session
@@ -33,31 +29,6 @@ def open_exchange(client: Client) -> Exchange:
             return exchange
         exchange.close()
     return client.features.keep(Exchange(session))
-
-
-def find_local_host(coordinator: str | None) -> str:
-    """Return this machine's address on the route to the coordinator, or loopback without one."""
-    if coordinator is None:
-        return "127.0.0.1"
-    for address in parse_addresses(coordinator):
-        for family in (socket.AF_INET, socket.AF_INET6):
-            try:
-                with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                    probe.connect(address)  # selects a route, but sends nothing
-                    return str(probe.getsockname()[0])
-            except OSError:
-                continue
-    raise Unreachable(f"no route to the coordinator at {coordinator}", hint="run gradsum doctor")
-
-
-def _choose_host(settings: Settings) -> str:
-    """Return the address to listen on. Shards take the network that NCCL or Gloo would take."""
-    default = find_local_host(settings.coordinator)
-    if not settings.carries_shards:
-        return default
-    bind = None if settings.origin("bind") == "default" else settings.bind
-    addresses = interfaces.list_addresses(os.environ, bind, default)
-    return resolve(addresses[settings.local_rank % len(addresses)])
 
 
 class Exchange(Resource):
@@ -82,8 +53,8 @@ class Exchange(Resource):
         self._links: tuple[Peers, Backends] | None = None
         if len(self.ranks) == 1:
             return
-        host = _choose_host(session.settings)
-        peers = Peers(session, host, self.labels)
+        host, outer = choose_exchange_address(session)
+        peers = Peers(session, host, self.labels, outer)
         self._links = peers, Backends(peers, host)
         self._monitor = threading.Thread(
             target=self._watch, args=self._links, name="gradsum-exchange", daemon=True

@@ -72,19 +72,24 @@ class Mailbox:
         host: The numeric address to listen on.
         settings: The worker's settings.
         deliver: Called by ``read`` with the sender, the header and the payloads of each message.
+        outer: The numeric address that leads to ``host`` through 1:1 NAT.
 
     Attributes:
         disconnected: The time at which the connection to a rank was found to have failed.
     """
 
     def __init__(
-        self, host: str, settings: Settings, deliver: Callable[[int, Any, list[Any]], None]
+        self,
+        host: str,
+        settings: Settings,
+        deliver: Callable[[int, Any, list[Any]], None],
+        outer: str | None = None,
     ) -> None:
         self.disconnected: dict[int, float] = {}
-        self._deliver = deliver
+        self._deliver, self._host = deliver, host
         terms, self._key = read_terms(settings), X25519PrivateKey.generate()
         # The coordinator decides whether addresses other than loopback may be used without keys.
-        own = replace(settings, bind=host, insecure=True, advertise=None, port_range=None)
+        own = replace(settings, bind=host, insecure=True, advertise=outer, port_range=None)
         is_patient = settings.carries_shards  # like the connections of Gloo and NCCL
         self._listeners = listeners = Listeners(own, None, None, outlasts_outages=is_patient)
         public = self._key.public_key().public_bytes_raw()
@@ -133,6 +138,8 @@ class Mailbox:
 
     def dial(self, rank: int, address: Address) -> None:
         """Start the handshake with a rank that has admitted this one."""
+        if address.host == self.address.host:  # a neighbor needs no gateway
+            address = Address(self._host, address.port)
         with self._send_lock:
             connections = DataConnections(self._dialer, f"rank {rank}")
             connections.open(address, self._permits.pop(rank), self.identity.terms)

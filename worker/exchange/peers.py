@@ -67,13 +67,16 @@ class Peers:
         session: The job, which fails if a call here does.
         host: The numeric address to listen on.
         labels: Descriptions of ranks for error messages.
+        outer: The numeric address that leads to ``host`` through 1:1 NAT.
     """
 
-    def __init__(self, session: Session, host: str, labels: dict[int, str]) -> None:
+    def __init__(
+        self, session: Session, host: str, labels: dict[int, str], outer: str | None = None
+    ) -> None:
         self.session = session
         self.rank = session.rank
         self.others = [rank for rank in session.ranks if rank != self.rank]
-        self.mailbox = Mailbox(host, session.settings, self._deliver)
+        self.mailbox = Mailbox(host, session.settings, self._deliver, outer)
         self.has_keys = False
         """Whether any rank has keys, so that no tensor may travel over Gloo."""
         self.published: dict[str, bytes] = {}
@@ -116,7 +119,8 @@ class Peers:
                         f"rank {self.rank} at {mailbox.address} and {other} at "
                         f"{addresses[missing[0]]} could not connect within {timeout:g} s",
                         peer=other,
-                        hint="allow TCP connections between workers on all ports, without NAT",
+                        hint="allow TCP connections between workers on all ports; behind 1:1 NAT, "
+                        "pass --advertise, and behind mapped ports, select a tunnel",
                     )
         except ProtocolError as error:
             self._fail_connection(error)

@@ -160,6 +160,7 @@ def _coordinator(args: argparse.Namespace) -> int:
         tuple(args.share or ()),
         args.outlive_job,
         args.stand_by,
+        args.also_bind,
     )
 
 

@@ -1,0 +1,31 @@
+"""Prints its sums and its connections. The argument is "nccl", or "service" for no Gloo."""
+
+import json
+import os
+import sys
+
+import psutil
+import torch
+import torch.distributed as dist
+
+import gradsum
+
+rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+total = torch.full([1 << 18], rank + 1.0)
+if sys.argv[1] == "service":
+    gradsum.init()
+    total = gradsum.push_pull(total, name="total", average=False)
+    barrier = gradsum.barrier
+else:
+    dist.init_process_group("nccl")
+    shards = torch.empty(size, len(total))
+    dist.all_gather_into_tensor(shards.view(-1), total)
+    dist.all_reduce(total)
+    assert torch.equal(shards.sum(0), total)
+    barrier = dist.barrier
+sockets = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
+store = int(os.environ["MASTER_PORT"])
+peers = {each.raddr.ip for each in sockets if store not in (each.raddr.port, each.laddr.port)}
+barrier()
+with open(f"result-{rank}", "w") as file:
+    json.dump({"sums": total.unique().tolist(), "peers": sorted(peers)}, file)
