@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -17,6 +18,32 @@ def get_comm_hooks(ddp: Any) -> list[tuple[Any, Any]]:
     """Return DDP's own list of its communication hooks, each with its state."""
     hooks: list[tuple[Any, Any]] = getattr(ddp, "_comm_hooks", [])
     return hooks
+
+
+def _is_16_bit_hook(hook: Any) -> bool:
+    """Return whether a hook consists only of torch's casts to 16 bits and its all-reduce."""
+    # imported when it is used: torch can be built without torch.distributed
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks as hooks
+
+    wrappers = hooks.fp16_compress_wrapper, hooks.bf16_compress_wrapper
+    code = getattr(hook, "__code__", None)
+    if any(code is wrap(hooks.allreduce_hook).__code__ for wrap in wrappers):
+        inner = inspect.getclosurevars(hook).nonlocals.get("hook")
+        return inner is hooks.allreduce_hook or _is_16_bit_hook(inner)
+    return hook is hooks.fp16_compress_hook or hook is hooks.bf16_compress_hook
+
+
+def has_16_bit_hook(ddp: Any) -> bool:
+    """Return whether the model's communication hook is one of torch's 16-bit hooks."""
+    return any(_is_16_bit_hook(hook) for hook, _ in get_comm_hooks(ddp)[-1:])
+
+
+def find_hook_group(ddp: Any) -> Any:
+    """Return the process group of the model's 16-bit hook, or else the model's own."""
+    if not has_16_bit_hook(ddp):
+        return ddp.process_group
+    _, group = get_comm_hooks(ddp)[-1]
+    return torch.distributed.group.WORLD if group is None else group
 
 
 def get_ignored_names(model: object) -> set[str]:
@@ -57,15 +84,15 @@ def is_inside_join(ddp: Any) -> bool:
 
 
 @report_missing_names("torch")
-def read_bucket_bytes(ddp: Any) -> int:
-    """Return the bytes that the reducer itself all-reduces in a pass: 0 if it has a hook.
+def read_reducer(ddp: Any) -> tuple[int, str]:
+    """Return the bytes of all buckets, or 0 for the Python reducer, and the name of any hook.
 
     This takes the reducer's lock, which it holds while it starts a bucket.
     """
     if ddp.logger is None or getattr(ddp, "_use_python_reducer", False):
-        return 0
+        return 0, ""
     logged = ddp._get_ddp_logging_data()
-    return 0 if logged.get("comm_hook") else int(logged["total_parameter_size_bytes"])
+    return int(logged["total_parameter_size_bytes"]), logged.get("comm_hook", "")
 
 
 @report_missing_names("torch")

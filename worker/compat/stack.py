@@ -24,9 +24,26 @@ class Variable(NamedTuple):
     name: str
 
 
+class Conversion(NamedTuple):
+    """What FSDP2 does to the result of an all-reduce before it stores the gradients.
+
+    Attributes:
+        dtype: The dtype to which it casts after the division, if any.
+        has_hook: Whether it first calls the hook of ``set_all_reduce_hook``.
+    """
+
+    divisor: float = 1
+    dtype: Any = None
+    has_hook: bool = False
+
+
+NO_CONVERSION: Final = Conversion()
+
 C10D: Final = "torch.distributed.distributed_c10d"
 OPERATORS: Final = "torch._ops"
 POWERSGD: Final = "torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook"
+DEFAULT_HOOKS: Final = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
+FSDP1: Final = "torch.distributed.fsdp._runtime_utils"
 CLIPPING: Final = "torch.nn.utils.clip_grad"
 DCP: Final = "torch.distributed.checkpoint"
 _FSDP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
@@ -197,15 +214,20 @@ def find_fsdp_group() -> Any:
     return group if hasattr(group, "fsdp_params") else None
 
 
-def is_fsdp_result_read() -> bool:
-    """Return whether FSDP2 may divide or cast the running all-reduce's result, or call a hook."""
+def find_fsdp_conversion() -> Conversion | None:
+    """Return what FSDP2 will do to the running all-reduce's result, or None if that is unknown."""
     for frame in islice(_walk(), 2 * _DEPTH):
         if frame.f_code.co_name == "foreach_reduce":
             values = frame.f_locals
-            divides = values.get("postdivide_factor", 0) not in (None, 1)
-            casts = values.get("orig_dtype") not in (None, values.get("reduce_dtype"))
-            return divides or casts or values.get("all_reduce_hook") is not None
-    return True
+            if "postdivide_factor" not in values:
+                return None
+            dtype = values.get("orig_dtype")
+            return Conversion(
+                values["postdivide_factor"] or 1,
+                None if dtype == values.get("reduce_dtype") else dtype,
+                values.get("all_reduce_hook") is not None,
+            )
+    return None
 
 
 def find_current_frame(thread: int) -> FrameType | None:
@@ -216,6 +238,11 @@ def find_current_frame(thread: int) -> FrameType | None:
 def is_called_by_autograd() -> bool:
     """Return whether C++ code of a backward pass, such as DDP's reducer, has called the backend."""
     return calling_module() in ("", "torch.autograd", "torch.autograd.graph")
+
+
+def find_collective_caller() -> str:
+    """Return the name of the module that has called the running function of torch.distributed."""
+    return calling_module(_WRAPPERS_AND_C10D)
 
 
 def is_called_by_powersgd() -> bool:

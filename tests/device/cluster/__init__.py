@@ -29,6 +29,8 @@ _TORCHRUN = "--master-addr 127.0.0.1 --master-port {port}"
 LAUNCHERS = {
     "run": f"run {_TORCHRUN} -m",
     "group": f"run --local group {_TORCHRUN} -m",
+    "relay": f"run --local relay {_TORCHRUN} -m",
+    "fixed": f"run --deterministic {_TORCHRUN} -m",
     "gather": f"run --collectives gather {_TORCHRUN} -m",
     "all": f"run --collectives all {_TORCHRUN} -m",
     "attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",

@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch import nn
 
 from gradsum.errors import PeerLost, UsageError
+from gradsum.worker.compat.stack import NO_CONVERSION, find_fsdp_conversion
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from tests.support.backward_hooks import HOOKS, tensor_hook
 
@@ -26,17 +27,18 @@ def mesh():
 class Model:
     """Three sharded layers after their first pass. A sum arrives only when it is awaited."""
 
-    def __init__(self, mesh):
-        from torch.distributed.fsdp import fully_shard
+    def __init__(self, mesh, dtype=None):
+        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
         torch.manual_seed(0)
         self.layers = nn.Sequential(*(nn.Linear(3, 3) for _ in range(3)))
         plain, self.inputs = copy.deepcopy(self.layers), torch.randn(2, 3, requires_grad=True)
         plain(self.inputs).sum().backward()
-        self.wanted = plain[2].weight.grad + OTHERS
-        self.events, self.error, self._deferred = [], None, DeferredShards("the remedy")
+        self.wanted = (plain[2].weight.grad.to(dtype) + OTHERS).float()
+        self.events, self.error, self.reasons, self._dtype = [], None, [], dtype
+        self._deferred = DeferredShards("the remedy", explain=self.reasons.append)
         for index, layer in enumerate(self.layers):
-            fully_shard(layer, mesh=mesh)
+            fully_shard(layer, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=dtype))
             layer.set_all_reduce_hook(lambda buffer, index=index: self._begin(index, buffer))
         fully_shard(self.layers, mesh=mesh)
         self.last = self.layers[2].weight
@@ -47,10 +49,13 @@ class Model:
             self.events.append(f"wait {index}")
             if self.error is not None:
                 raise self.error
-            buffer.data.add_(OTHERS)
+            alias.add_(OTHERS)
 
+        alias, conversion = buffer.data, NO_CONVERSION
+        if self._dtype is not None:
+            conversion = find_fsdp_conversion()._replace(has_hook=False)
         self.events.append(f"begin {index}")
-        self._deferred.add_sum(self.layers[index], buffer, finish)
+        self._deferred.add_sum(self.layers[index], buffer, finish, conversion)
 
     def run_pass(self, penalty=0.0):
         self.layers.zero_grad()
@@ -58,9 +63,9 @@ class Model:
         (self.layers(self.inputs).sum() + penalty).backward()
 
 
-@pytest.fixture
-def model(mesh):
-    return Model(mesh)
+@pytest.fixture(params=[None, torch.bfloat16], ids=["plain", "cast"])
+def model(mesh, request):
+    return Model(mesh, request.param)
 
 
 @pytest.mark.parametrize("register", HOOKS)
@@ -147,7 +152,29 @@ def test_a_failed_sum_fails_the_read_and_the_pass(model):
     assert model.error is None and model.events.count("wait 2") == 1
 
 
-def test_a_division_that_fsdp_adds_later_is_refused(model):
+def test_only_a_pass_that_blocks_says_why(model):
+    model.run_pass()
+    assert model.events[:3] == ["begin 2", "begin 1", "begin 0"] and not model.reasons
+    model.layers(model.inputs).sum().backward()
+    torch.testing.assert_close(model.last.grad.to_local(), 2 * model.wanted)
+    assert "existing gradients" in model.reasons[-1] and len(set(model.reasons)) == 1
+    tensor_hook(model.layers[0], lambda: model.last.grad.sum())
+    model.run_pass()
+    assert "uses a gradient" in model.reasons[-1]
+    model.last.register_post_accumulate_grad_hook(lambda weight: None)
+    model.run_pass()
+    assert "register_post_accumulate_grad_hook" in model.reasons[-1]
+
+
+def test_an_unforeseen_change_before_the_cast_is_refused(mesh):
+    model = Model(mesh, torch.bfloat16)
+    model.layers[2].set_all_reduce_hook(lambda buffer: (model._begin(2, buffer), buffer.mul_(2)))
+    with pytest.raises(UsageError, match="the remedy"):
+        model.run_pass()
+
+
+def test_a_division_that_fsdp_adds_later_is_refused(mesh):
+    model = Model(mesh)
     model.layers[2].set_force_sum_reduction_for_comms(True)
     model.layers[2].set_gradient_divide_factor(4.0)
     with pytest.raises(UsageError, match="the remedy"):

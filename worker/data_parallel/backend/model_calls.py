@@ -3,6 +3,9 @@
 These are known to have one order on all ranks, and it is known when their results are read. So they
 may pass through bounded host memory, be summed on the GPUs first, and complete at the end of the
 backward pass. Any other call keeps the path of its job, and waits where its caller does.
+
+Torch's 16-bit hooks count as the reducer. Another hook may wait for its sum at once, so its calls
+of torch's default hooks get only the bounded memory.
 """
 
 from __future__ import annotations
@@ -10,9 +13,12 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from enum import Enum, auto
+from functools import cached_property, partial
+from typing import Any, Final, NamedTuple
 
 import torch
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.chunked_sums import ChunkedSums, Series
@@ -22,20 +28,39 @@ from gradsum.worker.compat.autograd import call_after_backward, get_running_node
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.ddp import (
     delays_buckets,
+    has_16_bit_hook,
     is_inside_join,
-    read_bucket_bytes,
+    read_reducer,
 )
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.stack import (
+    DEFAULT_HOOKS,
+    FSDP1,
+    POWERSGD,
     calling_module,
+    find_collective_caller,
+    find_fsdp_conversion,
     find_fsdp_group,
     is_called_by_autograd,
-    is_fsdp_result_read,
+    read_all_variables,
 )
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, judge_order
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
+from gradsum.worker.data_parallel.slow_paths import explain_blocking, explain_relay_on
+from gradsum.worker.steps.parallel_models import ParallelModels
+
+_LARGE_ELEMENTS: Final = 1 << 18
+"""Smaller all-reduces in a backward pass, such as SyncBatchNorm's, are not taken for gradients."""
+
+
+class Hook(Enum):
+    """The kinds of DDP's communication hooks."""
+
+    NONE = auto()
+    HALF = auto()  # one of torch's, which only casts to 16 bits
+    OTHER = auto()
 
 
 @dataclass(eq=False)
@@ -46,6 +71,9 @@ class _Reducer:
     parameters: frozenset[int]
     total: int = 0  # bytes; 0 if the model keeps the path of its job
     left: int = 0
+    has_hook: bool = False
+    hook: Hook = Hook.OTHER  # behind any calls from torch's default hooks
+    obstacle: str = ""  # why the GPUs do not sum its buckets
     is_delayed: bool = False  # all buckets follow the pass, and DDP waits at once
     is_countable: bool = True  # ``left`` reaches 0 at the last bucket
     is_new: bool = True  # it has started no bucket yet
@@ -59,12 +87,14 @@ class Caller(NamedTuple):
         is_last: Whether no bucket may follow the end of the running backward pass.
         waits: Whether DDP waits for the result before the callbacks of the backward pass run.
         is_new: Whether this is the first bucket of a DDP model.
+        hook: The communication hook that has made the call.
     """
 
     shards: Any = None
     is_last: bool = False
     waits: bool = False
     is_new: bool = False
+    hook: Hook = Hook.NONE
 
 
 class ModelCalls:
@@ -79,7 +109,17 @@ class ModelCalls:
         self._series: dict[bool, GpuSums | ChunkedSums] = {}  # by whether it serves FSDP2
         self._order = Order.FIXED
         self._uncollected: list[Series] = []
-        self._shards = DeferredShards("choose FSDP's settings before the first backward pass")
+        self._shards = DeferredShards(
+            "choose FSDP's settings before the first backward pass",
+            explain=partial(explain_blocking, client),
+        )
+        machines = [seat.machine for seat in seats.values()]
+        shares_machines = len(set(machines)) < len(machines)
+        self._may_take_relay = shares_machines and not isinstance(sums, MachineAllReduce)
+
+    @cached_property
+    def _hooked_series(self) -> ChunkedSums:
+        return ChunkedSums(self._client)
 
     def begin_forward(self, ddp: Any) -> None:
         """Record the buckets that a DDP model will sum after this forward pass."""
@@ -93,14 +133,22 @@ class ModelCalls:
             if getattr(ddp, "skip_all_reduce_unused_params", False):
                 reducer.is_countable = False
             self._order = max(self._order, judge_order(ddp))
-        was_routed = reducer.total > 0
-        # A rank that has joined makes its calls from elsewhere.
-        reducer.total = reducer.left = 0 if is_inside_join(ddp) else read_bucket_bytes(ddp)
-        if was_routed and not reducer.total:
-            require_relays(self._client)
-        reducer.is_delayed = delays_buckets(ddp)
-        if reducer.total and isinstance(series := self._series.get(False), GpuSums):
+        was_routed = reducer.total > 0 and not reducer.obstacle
+        _update_reducer(reducer, ddp)
+        if reducer.obstacle:
+            if was_routed:
+                require_relays(self._client)
+            if self._may_take_relay:
+                explain_model(self._client, reducer.obstacle, ddp)
+        elif isinstance(series := self._series.get(False), GpuSums):
             series.expect_pass(ddp)
+
+    def is_called_by_16_bit_hook(self) -> bool:
+        """Return whether the running all-reduce is a bucket from a 16-bit hook."""
+        if find_collective_caller() != DEFAULT_HOOKS or (bucket := _find_bucket()) is None:
+            return False
+        reducer = self._find_reducer(bucket)
+        return reducer is not None and reducer.hook is Hook.HALF
 
     def find_caller(self, tensor: torch.Tensor) -> Caller | None:
         """Return the model that is all-reducing ``tensor``, if any. Call it once for each call."""
@@ -108,28 +156,64 @@ class ModelCalls:
             return None
         if (shards := find_fsdp_group()) is not None:
             return Caller(shards)
-        is_gradient = tensor.is_floating_point() or tensor.is_complex()
-        if not is_gradient or not is_called_by_autograd():
+        if not tensor.is_floating_point() and not tensor.is_complex():
             return None
-        node, reducers = get_running_node(), [r for r in self._reducers.values() if r.total]
-        if node is None:
-            return Caller(None, True, True) if any(r.is_delayed for r in reducers) else None
-        parameter = id(getattr(node, "variable", None))
-        reducer = next((each for each in reducers if parameter in each.parameters), None)
-        if reducer is None:
+        bucket = None
+        if not is_called_by_autograd():
+            module = find_collective_caller()
+            if module != DEFAULT_HOOKS or (bucket := _find_bucket()) is None:
+                self._explain_call(module, tensor)
+                return None
+        if (reducer := self._find_reducer(bucket)) is None:
             return None
-        reducer.left -= tensor.numel() * tensor.element_size()
-        is_last = reducer.left <= 0 or not reducer.is_countable
-        if is_last:
-            reducer.left = reducer.total
+        hook = Hook.NONE if bucket is None else reducer.hook
+        if hook is Hook.OTHER:
+            return Caller(hook=hook)
+        if get_running_node() is None:
+            return Caller(None, True, True, hook=hook)
+        if bucket is None:
+            is_last = _count_bucket(reducer, tensor) or not calling_module()  # no pass encloses it
+        else:
+            is_last = bucket.is_last() or not reducer.is_countable
         is_new, reducer.is_new = reducer.is_new, False
-        return Caller(None, is_last or not calling_module(), is_new=is_new)  # no pass encloses it
+        return Caller(None, is_last, is_new=is_new, hook=hook)
+
+    def _find_reducer(self, bucket: GradBucket | None) -> _Reducer | None:
+        """Return the reducer of a hook's bucket, or else the one that is calling from C++."""
+        reducers = [each for each in self._reducers.values() if each.total]
+        if bucket is not None:
+            parameter = id(next(iter(bucket.parameters()), None))
+            owners = [each for each in reducers if parameter in each.parameters]
+            owners = [each for each in owners if each.has_hook] or owners
+            # Of several wrappers with hooks around one model, any may be calling.
+            owners = [each for each in owners if each.hook is Hook.OTHER] or owners
+            return next(iter(owners), None)
+        reducers = [each for each in reducers if not each.has_hook]
+        if (node := get_running_node()) is None:
+            return next((each for each in reducers if each.is_delayed), None)
+        parameter = id(getattr(node, "variable", None))
+        return next((each for each in reducers if parameter in each.parameters), None)
+
+    def _explain_call(self, module: str, tensor: torch.Tensor) -> None:
+        """Say why an all-reduce of gradients from another module is slower."""
+        if module == FSDP1:
+            reason = "FSDP1 (FullyShardedDataParallel) reads each at once; use fully_shard()"
+            explain_blocking(self._client, reason)
+        elif module == POWERSGD:
+            explain_blocking(self._client, "PowerSGD's hook chains its all-reduces")
+        elif self._may_take_relay and tensor.numel() >= _LARGE_ELEMENTS:
+            if not any(each.obstacle for each in self._reducers.values()):
+                reason = "their all-reduces come neither from DDP's buckets nor from FSDP2"
+                explain_relay_on(self._client, tensor.device, reason)
 
     def find_series(self, caller: Caller, tensor: torch.Tensor, timeout: float) -> Series | None:
         """Return the series of a model's call, or None for a plain sum."""
         is_sharded = caller.shards is not None
         series: GpuSums | ChunkedSums | None
-        if isinstance(self._sums, MachineAllReduce):
+        if caller.hook is Hook.OTHER:
+            is_staged = tensor.is_cuda and not isinstance(self._sums, MachineAllReduce)
+            series = self._hooked_series if is_staged else None
+        elif isinstance(self._sums, MachineAllReduce):
             found = None if is_sharded else self._sums.open_device(tensor.device)
             series = found if isinstance(found, GpuSums) else None
         else:
@@ -154,6 +238,7 @@ class ModelCalls:
             return None
         if isinstance(series, GpuSums):
             series.timeout = timeout
+            series.widens = caller.hook is Hook.HALF
             self._uncollected.append(series)
         return series
 
@@ -175,4 +260,42 @@ class ModelCalls:
         self, caller: Caller, tensor: torch.Tensor, wait: Callable[[], object]
     ) -> None:
         """Call ``wait`` for a sum of FSDP2, after the backward pass if nothing reads it before."""
-        self._shards.add_sum(caller.shards, tensor, wait, is_fsdp_result_read())
+        self._shards.add_sum(caller.shards, tensor, wait, find_fsdp_conversion())
+
+
+def explain_model(client: Client, reason: str, ddp: Any) -> None:
+    """Say why a DDP model takes the relay, unless ``attach`` sums its gradients."""
+    attached = client.features.find(ParallelModels)
+    if attached is None or ddp not in attached.models:
+        explain_relay_on(client, torch.device(ddp.device_type), reason)
+
+
+def _update_reducer(reducer: _Reducer, ddp: Any) -> None:
+    """Read how the next backward pass will sum. A copy of a model lists hooks that it lacks."""
+    total, hook = read_reducer(ddp)
+    reducer.has_hook = bool(hook)
+    reducer.hook = Hook.HALF if has_16_bit_hook(ddp) else Hook.OTHER
+    reducer.obstacle = ""
+    if is_inside_join(ddp):  # a rank that has joined makes its calls from elsewhere
+        total, reducer.obstacle = 0, "the model uses DDP's join()"
+    elif not total:
+        reducer.obstacle = "DDP uses its Python reducer, or delays all of its all-reduces"
+    elif reducer.has_hook and reducer.hook is Hook.OTHER:
+        reducer.obstacle = f"the communication hook {hook} is not one of torch's 16-bit hooks"
+    reducer.total = reducer.left = total
+    reducer.is_delayed = delays_buckets(ddp)
+
+
+def _count_bucket(reducer: _Reducer, tensor: torch.Tensor) -> bool:
+    """Return whether a bucket may be the last of its pass."""
+    reducer.left -= tensor.numel() * tensor.element_size()
+    is_last = reducer.left <= 0 or not reducer.is_countable
+    if is_last:
+        reducer.left = reducer.total
+    return is_last
+
+
+def _find_bucket() -> GradBucket | None:
+    """Return the bucket that one of torch's default hooks is summing on this thread."""
+    values = read_all_variables(DEFAULT_HOOKS)
+    return next((value for value in values if isinstance(value, GradBucket)), None)

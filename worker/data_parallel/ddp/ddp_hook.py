@@ -51,6 +51,7 @@ from gradsum.worker.data_parallel.hierarchical.choice import (
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
+from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.conflicts import (
     NODES,
     SKIPPED_BUCKETS,
@@ -100,11 +101,14 @@ class BucketSums:
         self._is_auto = False
         if is_plain and self._machine is None and self._has_nccl and client.session.size > 1:
             seats, is_dense = exchange_seats(client, device), not sparse_gradients
-            series = choose_series(client, self._group, (), seats, device, may_reduce=is_dense)
+            series = choose_series(client, self._group, (), seats, device, is_dense=is_dense)
             self._machine = series
             if isinstance(series, GpuSums):
                 self._is_auto, series.order = True, judge_order(model)
                 watch_forwards(model, self._expect_pass)
+        elif self._machine is None:
+            reason = "their process group has no NCCL" if is_plain else "they are compressed"
+            explain_relay_on(client, device, reason)
         self._coded = (
             CodedBuckets(client, model, compressor, self._machine, self._group, self._names)
             if compressor.coding
@@ -139,6 +143,7 @@ class BucketSums:
         if self._is_auto and model is not None and is_inside_join(model):
             self._machine, self._is_auto = None, False  # on all ranks, before their first sum in it
             require_relays(self._client)
+            explain_relay_on(self._client, given.device, "the model uses DDP's join()")
         sums, finish = self._begin_sums(bucket, given.to_dense())
         if bucket.is_last() and not self._can_defer(model):
             self._collect()

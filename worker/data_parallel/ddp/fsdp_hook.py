@@ -28,6 +28,7 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard, is_fsdp_module, list_shards
 from gradsum.worker.compat.modules import plain_name
+from gradsum.worker.compat.stack import NO_CONVERSION, find_fsdp_conversion
 from gradsum.worker.data_parallel.ddp import node_models
 from gradsum.worker.data_parallel.ddp.accumulated_shards import AccumulatedShards
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
@@ -38,6 +39,7 @@ from gradsum.worker.data_parallel.hierarchical.choice import (
     exchange_seats,
 )
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
+from gradsum.worker.data_parallel.slow_paths import explain_blocking
 from gradsum.worker.features.conflicts import FSDP, require_compatible
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.events import observe_scalers
@@ -204,7 +206,8 @@ class ShardSums:
         self._drift = GroupChecks(client, f"fsdp{client.turn('fsdp drift')}")
         self._first: Any = None
         remedy = "call gradsum.torch.attach(model) again after you change FSDP's settings"
-        self._deferred = DeferredShards(remedy, outcomes.end_pass if outcomes else lambda: None)
+        end_pass = outcomes.end_pass if outcomes else lambda: None
+        self._deferred = DeferredShards(remedy, end_pass, partial(explain_blocking, client))
 
     def attach(
         self,
@@ -236,8 +239,9 @@ class ShardSums:
             if self._outcomes is not None:
                 self._outcomes.add_gradient(gradient)
             if gradient.numel():
-                started = sums.begin(gradient, average=True, staging=staging, series=series)
-                self._deferred.add_sum(module, gradient, partial(self._finish, started))
+                started = sums.begin(gradient.data, average=True, staging=staging, series=series)
+                conversion = (find_fsdp_conversion() or NO_CONVERSION)._replace(has_hook=False)
+                self._deferred.add_sum(module, gradient, partial(self._finish, started), conversion)
 
         module.set_all_reduce_hook(hook)
 

@@ -46,6 +46,7 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     begin_sum,
     register_sums,
 )
+from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.outcomes import OutcomeCheck
 from gradsum.worker.tensors.compression import Compressor
@@ -103,6 +104,8 @@ class NodeSums:
             self._machine = choose_node_series(
                 client, node, group, device, is_sharded=False, is_dense=not sparse_gradients
             )
+        elif self._machine is None:
+            explain_relay_on(client, device, "they are compressed")
         if isinstance(self._machine, GpuSums):
             self._machine.order = judge_order(model)
             watch_forwards(model, self._machine.expect_pass)

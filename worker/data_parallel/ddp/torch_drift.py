@@ -18,7 +18,7 @@ import torch
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import is_in_backward
-from gradsum.worker.compat.ddp import get_comm_hooks
+from gradsum.worker.compat.ddp import find_hook_group, get_comm_hooks
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import list_shards
 from gradsum.worker.steps.drift import DriftCheck, is_enabled
@@ -126,7 +126,7 @@ def _is_capturing(ddp: Any) -> bool:
 @untraced
 def _before_forward(original: Callable[..., Any], ddp: Any) -> Any:
     if torch.is_grad_enabled():
-        for owner in ddp.process_group, ddp:
+        for owner in find_hook_group(ddp), ddp:
             if (listener := _listeners.get(owner)) is not None:
                 listener(ddp)
         checks = _followed.get(ddp) or _followed.get(ddp.process_group)

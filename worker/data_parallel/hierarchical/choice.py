@@ -11,10 +11,9 @@ import json
 import logging
 import secrets
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import torch
-import torch.distributed as dist
 
 from gradsum.errors import MismatchError
 from gradsum.proto.shm.segment import machine
@@ -34,6 +33,9 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     TwoLevelSums,
     sums_of,
 )
+from gradsum.worker.data_parallel.hierarchical.unseen_groups import has_nccl as has_nccl
+from gradsum.worker.data_parallel.hierarchical.unseen_groups import is_seen
+from gradsum.worker.data_parallel.slow_paths import explain_relay, explain_relay_on
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.tensors.accelerators import has_streams, identify_gpu
 
@@ -44,6 +46,9 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
+
+_SPARSE: Final = "the model has sparse_gradients"
+_LOCAL_REPLICAS: Final = "replicas of FSDP2 share a machine; shard over all of its GPUs"
 
 
 class Seat(NamedTuple):
@@ -64,17 +69,6 @@ class Seat(NamedTuple):
 
 class Seats(dict[int, Seat]):
     """The seat of each rank, in ascending order."""
-
-
-def has_nccl(group: dist.ProcessGroup | None) -> bool:
-    """Return whether a process group, by default the world, runs CUDA tensors on NCCL."""
-    group = group or dist.group.WORLD
-    if getattr(group, "has_nccl", False):
-        return True
-    try:
-        return "nccl" in str(dist.get_backend_config(group))
-    except (TypeError, ValueError):  # a group that was built by hand is not in torch's registry
-        return False
 
 
 def choose_group_series(
@@ -111,15 +105,10 @@ def judge_order(model: DistributedDataParallel) -> Order:
     """
     if not (model.find_unused_parameters or model.static_graph):
         return Order.FIXED
-    # imported when it is used: torch can be built without torch.distributed
-    from gradsum.worker.compat.c10d import list_process_groups
-
-    groups = list_process_groups()
-    if all(hasattr(group, "has_nccl") for group in groups):  # gradsum's backend sees their calls
+    if is_seen(model.process_group):
         return Order.FIXED_IF_ALONE
     is_synced = any("Sync" in kind.__name__ for m in model.modules() for kind in type(m).__mro__)
-    has_neighbors = is_synced or sum(map(has_nccl, groups)) > 1
-    return Order.VARYING if has_neighbors else Order.FIXED_IF_ALONE
+    return Order.VARYING if is_synced else Order.FIXED_IF_ALONE
 
 
 def choose_series(
@@ -131,28 +120,53 @@ def choose_series(
     store: Store | None = None,
     *,
     may_reduce: bool = True,
+    is_dense: bool = True,
 ) -> GpuSums | ChunkedSums:
     """Return the series of ``ranks``, or with () of the whole job.
 
     ``store`` is used for NCCL's rendezvous; it defaults to torch's default store. Without
-    ``may_reduce``, tensors are always sent whole.
+    ``may_reduce``, as for FSDP2, or unless the model ``is_dense``, tensors are sent whole.
     """
     session = client.session
     seats = Seats((rank, seats[rank]) for rank in ranks or seats)
     machines = arrange_seats(seats, session.rank)
     if machines is None:
+        is_crowded = len({seat.machine for seat in seats.values()}) < len(seats)
+        if is_crowded and device.type == "cuda":
+            explain_relay(client, _describe_settings(client) or _describe_seats(seats))
         return ChunkedSums(client)
     first, size = seats[machines.column[0]], len(machines.here)
     index, count = machines.here.index(session.rank), size
     if size < first.local_size and first.local_rank < first.local_size:  # other groups beside it
         index, count = first.local_rank, first.local_size
-    if count == 1 or (size > 1 and not may_reduce):
+    if count == 1:
+        return ChunkedSums(client)
+    if size > 1 and not (may_reduce and is_dense):
+        explain_relay(client, _LOCAL_REPLICAS if is_dense else _SPARSE)
         return ChunkedSums(client)
     route = make_shard_route(index, count)
     if size == 1:
         request_direct_route(client)
         return ChunkedSums(client, route)
     return _sum_on_gpus(client, name, machines, Policy(ranks=ranks), device, route, store)
+
+
+def _describe_settings(client: Client) -> str:
+    """Return the setting for which this rank keeps the path of its job, or ""."""
+    session = client.session
+    if session.deterministic:
+        return "the job is deterministic"
+    return "" if is_auto(session.settings) else f"the setting local is {session.settings.local}"
+
+
+def _describe_seats(seats: Seats) -> str:
+    """Return why ``arrange_seats`` has failed."""
+    for rank, seat in seats.items():
+        if not seat.gpu:
+            return f"rank {rank} has no GPU, or its setting local is not auto"
+    if len({(seat.machine, seat.gpu) for seat in seats.values()}) < len(seats):
+        return "workers share a GPU"
+    return "the machines have different numbers of GPUs in the model's process group"
 
 
 def arrange_seats(seats: Seats, rank: int) -> MachineRanks | None:
@@ -197,7 +211,7 @@ def _digest(text: str) -> int:
 def _find_gpu(client: Client, device: torch.device | None) -> str:
     """Return the ID of this rank's GPU, or "" if the rank must keep the path of its job."""
     session = client.session
-    if not is_auto(session.settings) or session.deterministic:
+    if _describe_settings(client):
         return ""
     return f"of rank {session.rank}" if device is None else identify_gpu(device)
 
@@ -233,7 +247,10 @@ def choose_node_series(
     """
     if client.session.alone or not _agree(client, f"{name} is on devices", has_streams(device)):
         return None
-    if node.size == 1 or not is_dense:
+    if node.size == 1:
+        return ChunkedSums(client)
+    if not is_dense:
+        explain_relay_on(client, device, _SPARSE)
         return ChunkedSums(client)
     gpu = _find_gpu(client, device) if has_nccl(None) else ""
     store = _open_node_store(name)
@@ -241,6 +258,9 @@ def choose_node_series(
     gpus = [store.get(str(rank)).decode() for rank in range(node.size)]
     is_able = all(gpus) and len(set(gpus)) == node.size
     if not _agree(client, f"{name} goes past the relays", is_able):
+        if not is_sharded:
+            lack = "a node lacks NCCL, a GPU for each worker, or GRADSUM_LOCAL=auto"
+            explain_relay_on(client, device, _describe_settings(client) or lack)
         return ChunkedSums(client)
     route = make_shard_route(node.local_rank, node.size)
     if is_sharded:

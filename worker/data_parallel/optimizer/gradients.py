@@ -47,6 +47,7 @@ from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder
 from gradsum.worker.data_parallel.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
 from gradsum.worker.data_parallel.optimizer.sparse_pushes import SparsePushes
 from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
+from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.components import STEPS, Component
 from gradsum.worker.features.conflicts import SPARSE, SPLIT, refuse
 from gradsum.worker.features.ignored_settings import COPIED_GRADIENTS
@@ -114,6 +115,8 @@ class Gradients(Component):
             self._pushes = BucketPushes(self._session, *shared, sums)
         else:
             self._pushes = Pushes(self._session, *shared)
+        if by_machine and not isinstance(self._pushes, BucketPushes):
+            explain_relay_on(client, device, "gradsum's own optimizer and DDP need local=group")
         is_staged = device.type != "cpu" or isinstance(self._pushes, BucketPushes)
         if is_staged or compressor.name != "none":
             client.features.announce(COPIED_GRADIENTS)
