@@ -6,10 +6,13 @@ from itertools import count
 import pytest
 
 from gradsum.cli import entry_point
+from gradsum.config import load
 from gradsum.deploy.launch.contacts import MAX_LEARNED, Contacts
 from gradsum.deploy.launch.election import Election
+from gradsum.deploy.launch.failover_core import FailoverCore, Machine
 from gradsum.deploy.launch.listed_machines import choose_own, parse_list
-from gradsum.proto.control import LauncherReply, LauncherReport
+from gradsum.deploy.launch.reporter import Reporter
+from gradsum.proto.control import LauncherReply, LauncherReport, LauncherState
 
 LEASE, SUSPECT, TICK = 4.0, 1.0, 0.5
 
@@ -216,3 +219,18 @@ ELASTIC = "--serve --min-workers 1"
 def test_what_cannot_be_combined_is_refused_by_name(words, named, capsys):
     assert entry_point.main(["launch", *words.split(), "--", "true"]) == 2
     assert named in capsys.readouterr().err
+
+
+def test_a_failover_is_named_if_the_host_is_lost_before_it_has_reported_the_start():
+    listed, settings = ("10.0.0.1:7700", "10.0.0.2:7700"), load({}, {})
+    own = LauncherReport("second", "b", "j", "command", listed, (2, 1, 0), 1, 1)
+    host = own._replace(launcher="first", rank=0, place=0, hosts=True)
+    reporter = Reporter(own, listed, settings, print, 0.0)
+    core = FailoverCore(reporter, settings, print, 0.0, joins=False)
+    idle = Machine(LauncherState.ACTIVE, False, False, False, 0, False)
+    reporter.receive(0, LauncherReply(host, "waiting", 1, None, 0, False, False, None, ""), 0.0)
+    core.observe(idle, 0.0)
+    core.begin_start(core.find_seat(), reporter.election.host, 0)
+    for second in range(1, 2 * int(settings.lease)):
+        core.observe(idle._replace(has_workers=True, is_node=True, has_joined=True), second)
+    assert reporter.report.failover == listed[0]

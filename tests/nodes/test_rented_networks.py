@@ -181,31 +181,31 @@ def wait_for_output(launcher, text):
 
 @pytest.mark.parametrize("kind", ["1:1", pytest.param("one gateway", marks=long)])
 def test_a_job_behind_nat_outlives_its_listed_machines(tmp_path, kind):
-    def launch(node, rank):
-        place = f"--failover {listed} --nnodes 2 --node-rank {rank} --min-workers 1 --job j"
+    def launch(node, rank, listed):
+        place = f"--failover {listed} --nnodes 2 --node-rank {rank} --min-workers 2 --job j"
         command = f"launch --serve {place} {options[node]} -- python {BARRIERS}"
         return net.start(node, command, **QUICK)
 
     is_shared = kind != "1:1"
-    sites, link = ((0, 0, 0), "closed") if is_shared else ((0, 1, 2), "nat")
+    sites, link = ((0,) * 4, "closed") if is_shared else ((0, 1, 2, 3), "nat")
     with rent(tmp_path, sites, link, hairpin=is_shared) as net:
         if is_shared:  # one coordinator's port is among the advertised ones, and one is not
-            options = [map_ports(net, i, 17, public(0)) for i in range(3)]
+            options = [map_ports(net, i, 17, public(0)) for i in range(4)]
             net.map_ports(0, {41310: 7700}, public(0))
             listed, last = f"{public(0)}:41310,{public(0)}:21878", f"{public(0)}:8679"
         else:
-            options = [f"--advertise {public(i)}" for i in range(3)]
+            options = [f"--advertise {public(i)}" for i in range(4)]
             listed, last = f"{public(0)}:7700,{public(1)}:7700", f"{public(2)}:7700"
         first, second = listed.split(",")
-        launch(0, 0)
-        survivor = launch(1, 1)
+        launch(0, 0, listed)
+        survivor = launch(1, 1, listed)
         wait_for_output(survivor, f"running 0 with 2 of 2 at {first}")
         net.kill(0)
-        wait_for_output(survivor, "running 1 with 1 of 2")
-        replacement = launch(2, 0)
+        replacement = launch(2, 0, listed)
         wait_for_output(replacement, f"of 2 at {second}")
         survivor.wait_for_log(last, LIMIT)  # in the list to use
         net.kill(1)
-        wait_for_output(replacement, f"with 1 of 2 at {net.private(2)}")
+        newcomer = launch(3, 1, last)
+        wait_for_output(newcomer, "with 2 of 2")
         (tmp_path / "finish").touch()
-        assert replacement.wait() == 0, replacement.tail
+        assert (replacement.wait(), newcomer.wait()) == (0, 0), replacement.tail + newcomer.tail
