@@ -125,8 +125,8 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
  *
  * Return the size of the result, or 0 if it would exceed `most`. `out` has room for `most` and
  * CONDENSE_SLACK, and `directory` for directory_room(nbytes). */
-KERNEL size_t condense_payload(char *out, size_t most, char *directory, const char *from,
-                               size_t nbytes, int width, uint32_t divisor) {
+ROUNDING size_t condense_payload(char *out, size_t most, char *directory, const char *from,
+                                 size_t nbytes, int width, uint32_t divisor) {
     if (width == 4) return condense_rows(out, most, directory, from, nbytes, 4, divisor);
     if (width == 2) return condense_rows(out, most, directory, from, nbytes, 2, 1);
     return condense_rows(out, most, directory, from, nbytes, 0, 1);
@@ -275,7 +275,7 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, int width) {
 }
 
 /* Expand a payload into a target, which has room for it. SUM requires can_add_condensed. */
-KERNEL void expand_payload(const Layout *layout, Target target) {
+ROUNDING void expand_payload(const Layout *layout, Target target) {
     Expansion state = {.target = target, .runs = layout->runs};
     if (target.operation == QUOTIENT) state.scale = scale_for(target.divisor);
     if (layout->width == 4) expand_blocks(&state, layout, 4);

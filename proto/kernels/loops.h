@@ -136,8 +136,8 @@ INLINE bool add_typed(char *out, Type out_type, const char *a, Type a_type, cons
     return true;
 }
 
-KERNEL bool add_elements(char *out, Type out_type, const char *a, Type a_type, const char *b,
-                         Type b_type, size_t count, size_t divisor, bool streaming) {
+ROUNDING bool add_elements(char *out, Type out_type, const char *a, Type a_type, const char *b,
+                           Type b_type, size_t count, size_t divisor, bool streaming) {
     if (b_type == FLOAT16 && divisor > MAX_FLOAT16_DIVISOR) return false;
     bool added = false;
 #define CASE(OUT, A, B)                                \
@@ -181,8 +181,8 @@ INLINE void divide_typed(char *out, const char *from, Type type, size_t count, S
     divide_cached(out, from, type, count, scale);
 }
 
-KERNEL void divide_elements(char *out, const char *from, Type type, size_t count, size_t divisor,
-                            bool streaming) {
+ROUNDING void divide_elements(char *out, const char *from, Type type, size_t count, size_t divisor,
+                              bool streaming) {
     Scale scale = scale_for(divisor);
     if (type == FLOAT32) divide_typed(out, from, FLOAT32, count, scale, streaming);
     if (type == BFLOAT16) divide_typed(out, from, BFLOAT16, count, scale, streaming);

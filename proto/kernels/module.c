@@ -99,12 +99,11 @@ static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
         require_room(&out, 0, out.len, &b)) {
         PyThreadState *state = release_gil(b.nbytes);
         bool added = true;
-        if (condensed)
-            expand_payload(&condensed->layout,
-                           (Target){.operation = SUM, .out = out.buf, .addend = a.buffer.buf});
+        Target target = {.operation = SUM, .out = out.buf, .addend = a.buffer.buf};
+        if (condensed) TO_NEAREST(expand_payload(&condensed->layout, target));
         else
-            added = add_elements(out.buf, out_type, a.buffer.buf, a_type, b.buffer.buf, b_type,
-                                 count, divisor, should_stream(&out));
+            TO_NEAREST(added = add_elements(out.buf, out_type, a.buffer.buf, a_type, b.buffer.buf,
+                                            b_type, count, divisor, should_stream(&out)));
         acquire_gil(state);
         result = PyBool_FromLong(added);
     }
@@ -155,13 +154,12 @@ static void run_write(const Write *write) {
     const Operand *source = &write->source;
     char *to = (char *)write->out.buf + write->offset;
     bool streaming = should_stream(&write->out);
-    if (source->condensed)
-        expand_payload(&source->condensed->layout,
-                       (Target){.operation = write->divides ? QUOTIENT : COPY, .out = to,
-                                .type = write->type, .divisor = write->divisor});
+    Target target = {.operation = write->divides ? QUOTIENT : COPY, .out = to, .type = write->type,
+                     .divisor = write->divisor};
+    if (source->condensed) TO_NEAREST(expand_payload(&source->condensed->layout, target));
     else if (write->divides)
-        divide_elements(to, source->buffer.buf, write->type, source->nbytes / SIZE(write->type),
-                        write->divisor, streaming);
+        TO_NEAREST(divide_elements(to, source->buffer.buf, write->type,
+                                   source->nbytes / SIZE(write->type), write->divisor, streaming));
     else copy_bytes(to, source->buffer.buf, source->nbytes, streaming);
 }
 

@@ -30,10 +30,10 @@ static const char *run_condenser(Condenser *self) {
     size_t nbytes = self->source.len;
     if (!self->size) {
         char *directory = malloc(directory_room(nbytes));
-        size_t size = directory ? condense_payload(self->out, self->most, directory,
-                                                   self->source.buf, nbytes, self->width,
-                                                   self->divisor)
-                                : 0;
+        size_t size = 0;
+        if (directory)
+            TO_NEAREST(size = condense_payload(self->out, self->most, directory, self->source.buf,
+                                               nbytes, self->width, self->divisor));
         self->size = size ? size : nbytes;
         free(directory);
     }
@@ -110,7 +110,8 @@ typedef struct {
 static int condensed_get_buffer(Condensed *self, Py_buffer *view, int flags) {
     if (!self->expanded) {
         if (!(self->expanded = malloc(self->layout.nbytes + 1))) return PyErr_NoMemory(), -1;
-        expand_payload(&self->layout, (Target){.operation = COPY, .out = self->expanded});
+        Target target = {.operation = COPY, .out = self->expanded};
+        TO_NEAREST(expand_payload(&self->layout, target));
         if (!self->readers) PyBuffer_Release(&self->body);
     }
     return PyBuffer_FillInfo(view, (PyObject *)self, self->expanded, self->layout.nbytes, 0, flags);

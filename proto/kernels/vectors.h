@@ -26,6 +26,31 @@
 
 #define INLINE KERNEL inline __attribute__((always_inline))
 
+/* Both ends of a link must compute the same bits, whatever rounding mode a library has given their
+ * threads. So a ROUNDING kernel is called within TO_NEAREST. It is never inlined, since compilers
+ * move arithmetic across a change of the mode. */
+#define ROUNDING KERNEL __attribute__((noinline))
+#if defined(__x86_64__)
+typedef uint32_t Mode;
+#define ROUNDING_BITS 0x6000
+#define READ_MODE(mode) __asm__ volatile("stmxcsr %0" : "=m"(mode))
+#define WRITE_MODE(mode) __asm__ volatile("ldmxcsr %0" : : "m"(mode) : "memory")
+#else
+typedef uint64_t Mode;
+#define ROUNDING_BITS 0xC00000
+#define READ_MODE(mode) __asm__ volatile("mrs %0, fpcr" : "=r"(mode))
+#define WRITE_MODE(mode) __asm__ volatile("msr fpcr, %0" : : "r"(mode) : "memory")
+#endif
+#define TO_NEAREST(call)                            \
+    do {                                            \
+        Mode own;                                   \
+        READ_MODE(own);                             \
+        Mode nearest = own & ~(Mode)ROUNDING_BITS;  \
+        if (own != nearest) WRITE_MODE(nearest);    \
+        call;                                       \
+        if (own != nearest) WRITE_MODE(own);        \
+    } while (0)
+
 typedef float Floats __attribute__((vector_size(VECTOR)));
 typedef uint32_t Bits __attribute__((vector_size(VECTOR)));
 typedef int32_t Signed __attribute__((vector_size(VECTOR)));
