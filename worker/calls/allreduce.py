@@ -85,7 +85,9 @@ class AllReduce:
         self.name = group
         self.ranks = ranks
         self._policy = Policy(ranks=ranks)
-        self._calls: dict[tuple[torch.dtype, int], int] = {}
+        self._calls: dict[tuple[torch.dtype, int, str], int] = {}
+        self.separates_devices = False
+        """Whether CPU tensors have an order of their own, as with Gloo beside NCCL."""
         self._names = 0
         self._ignores_compression = client.session.settings.compression != "none"
 
@@ -93,7 +95,7 @@ class AllReduce:
         """Return whether the service can sum this tensor. The answer is the same on all ranks."""
         if tensor.dtype not in SUMMABLE or tensor.layout != torch.strided or not tensor.numel():
             return False
-        calls = self._calls.get((tensor.dtype, tensor.numel()), 0)
+        calls = self._calls.get(self._find_kind(tensor), 0)
         return calls >= MAX_IN_FLIGHT or self._names < MAX_NAMES
 
     def has_failed(self) -> bool:
@@ -167,11 +169,15 @@ class AllReduce:
         pool.track(spec, started.handle)
         return started
 
+    def _find_kind(self, tensor: torch.Tensor) -> tuple[torch.dtype, int, str]:
+        place = "cpu " if self.separates_devices and tensor.is_cpu else ""
+        return tensor.dtype, tensor.numel(), place
+
     def _spec(self, tensor: torch.Tensor) -> TensorSpec:
-        kind = (tensor.dtype, tensor.numel())
+        dtype, count, place = kind = self._find_kind(tensor)
         calls = self._calls[kind] = self._calls.get(kind, 0) + 1
         self._names += calls <= MAX_IN_FLIGHT
-        name = f"{self.name}/{dtype_name(tensor.dtype)}x{tensor.numel()}.{calls % MAX_IN_FLIGHT}"
+        name = f"{self.name}/{place}{dtype_name(dtype)}x{count}.{calls % MAX_IN_FLIGHT}"
         spec = spec_of(name, require_dense(tensor, name), self._policy)
         return spec._replace(shape=(tensor.numel(),))
 

@@ -85,13 +85,17 @@ class Client:
 
     def close(self) -> None:
         """Apply all delayed optimizer steps, then leave the job."""
+        last: list[Resource] = []
         try:
             self.apply_delayed_steps()
             self.session.check()
             for component in self.components:
                 component.prepare_to_leave(self.session.settings.shutdown_timeout)
             for resource in self.features.select(Resource):
-                resource.close()
+                if resource.closes_last:
+                    last.append(resource)
+                else:
+                    resource.close()
         except GradsumError:  # the failure has been reported already
             self._abort_resources()
         except SystemExit:  # the job has released this rank, as after a drain
@@ -99,6 +103,8 @@ class Client:
             self.session.close()
             raise
         self.session.close()
+        for resource in last:
+            resource.close()
 
     def _abort_resources(self) -> None:
         for resource in self.features.select(Resource):

@@ -54,6 +54,10 @@ class GroupRequest:
         self.is_for_compiler = given.get("pg_tag") == "pt2_compile_pg"
         """Whether Dynamo creates the group for itself. It requires a single device type."""
 
+    def set_default_device(self, device: torch.device) -> None:
+        """Set the call's ``device_id``, unless it has one."""
+        self.arguments["device_id"] = self.arguments.get("device_id") or device
+
     def create_on(self, store: Store) -> Any:
         """Make the call with another store. Return the group and its store."""
         return self.function(**(self.arguments | {"store": store}))

@@ -123,6 +123,8 @@ class Backends:
         """Shut down this process's Gloo and NCCL backends: all, or those of a channel."""
         for key, (backend, device) in list(self._open.items()):
             if channel in (None, key.channel):
-                if key.gpus:
+                if key.gpus and key.channel:  # within the machine, and its calls have ended
+                    nccl.release(backend, device)
+                elif key.gpus:
                     nccl.shut_down(backend, device)
                 self._open.pop(key, None)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
+import threading
+from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -13,19 +16,68 @@ from gradsum.worker.compat.c10d import create_nccl_options, end_nccl
 
 log = logging.getLogger(__name__)
 
+END_TIMEOUT: Final = 10.0
+"""Seconds to wait for NCCL to shut down, and to abort."""
+
+_BLOCKING_WAIT: Final = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
+
 
 def connect(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
     """Create a backend, and block until all of its ranks have connected."""
     torch.cuda.set_device(device)  # a new thread would use device 0
     backend: Any = dist.ProcessGroupNCCL(store, rank, size, create_nccl_options(timeout))
-    backend.allreduce([torch.zeros(1, device=device)]).wait()  # the first call connects
+    warm_up(backend, device)
     return backend
 
 
+def warm_up(backend: Any, device: torch.device) -> None:
+    """Make a backend's first call, which connects its ranks."""
+    torch.cuda.set_device(device)
+    backend.allreduce([torch.zeros(1, device=device)]).wait()
+
+
+def wait_on_stream(work: Any) -> None:
+    """Make the current stream wait for a call of NCCL, without blocking the host."""
+    if any(os.environ.get(name, "0") != "0" for name in _BLOCKING_WAIT):
+        work.get_future().wait()
+    else:  # this also releases the tensors, which the watchdog would keep until the next call
+        work.wait()
+
+
 def shut_down(backend: Any, device: torch.device) -> None:
-    """Finish the running calls, which other ranks need, and shut down the backend."""
-    torch.cuda.synchronize(device)
-    end_nccl(backend, "shutdown")
+    """Finish the running calls, and end a backend that may still be sending to other machines.
+
+    NCCL's shutdown waits for the machine's other ranks, which may be waiting for this one.
+    """
+    torch.cuda.synchronize(device)  # NCCL's watchdog limits this
+    if not _end_in_time(_finalize, backend, device):
+        release(backend, device)
+
+
+def release(backend: Any, device: torch.device) -> None:
+    """End a backend without its other ranks, as torch does at exit. Its calls must have ended."""
+    _end_in_time(abort, backend, device)
+
+
+def _end_in_time(
+    end: Callable[[Any, torch.device], None], backend: Any, device: torch.device
+) -> bool:
+    thread = threading.Thread(target=end, args=(backend, device), name="gradsum-end", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+        abort(backend, device)
+        return True
+    thread.join(END_TIMEOUT)
+    return not thread.is_alive()
+
+
+def _finalize(backend: Any, device: torch.device) -> None:
+    try:
+        torch.cuda.set_device(device)
+        end_nccl(backend, "shutdown")
+    except RuntimeError as error:
+        log.warning("could not shut down an NCCL process group: %s", error)
 
 
 def abort(backend: Any, device: torch.device) -> None:

@@ -71,9 +71,12 @@ class Component:
 class Resource(Component, ABC):
     """A component that has connections or threads, which end with the job."""
 
+    closes_last = False
+    """Whether ``close`` may wait for other ranks, so that this one must leave the job first."""
+
     @abstractmethod
     def close(self) -> None:
-        """Finish its work and release it, before this process leaves the job."""
+        """Finish its work and release it, by default before this process leaves the job."""
 
     @abstractmethod
     def abort(self) -> None:

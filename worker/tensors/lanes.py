@@ -1,9 +1,13 @@
-"""Lanes: the two streams per device that run all copies to and from the host.
+"""Lanes: the streams per device that run all copies to and from the host.
 
 The outbound stream copies tensors to the host, and the inbound stream copies sums back. They are
 created once because torch recycles a pool of 32 streams per device: with a stream per tensor,
 copies would wait for other tensors and for the user's streams.
 
+- Staging rings have an outbound stream of their own. They launch copies late, which would queue
+  behind that of any tensor that the device has yet to compute.
+- On GPUs, lanes come from the pool of high priority. The callbacks of futures make each stream of
+  the other pool wait in turn.
 - Only ``Ready.wait`` blocks the host on the device.
 - Device memory stays allocated until the streams that use it are done.
 - No call creates a context on an unused device. A new thread defaults to device 0, and a
@@ -69,7 +73,8 @@ class Lanes:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module = module = accelerators.get_module(device.type)
-        self._out, self._in = module.Stream(device), module.Stream(device)
+        options = {"priority": -1} if device.type == "cuda" else {}
+        self._out, self._in, self._staged = (module.Stream(device, **options) for _ in range(3))
 
     @property
     def device(self) -> torch.device:
@@ -108,6 +113,12 @@ class Lanes:
             after: Events that the stream waits for first.
         """
         return self._run(self._out, work, uses, after)
+
+    def run_staged(
+        self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
+    ) -> DeviceEvent:
+        """Run ``work`` on the stream of the staging rings; otherwise like ``run_outbound``."""
+        return self._run(self._staged, work, uses, after)
 
     def run_inbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]

@@ -94,7 +94,7 @@ class _Copy:
         """Start the copy, behind the last one that has read this memory."""
         lanes, chunk = self._lanes, self._chunk
         after = [self._start] if last_read is None else [self._start, last_read]
-        self._end = lanes.run_outbound(lambda: lanes.copy(self._host, chunk), [chunk], after)
+        self._end = lanes.run_staged(lambda: lanes.copy(self._host, chunk), [chunk], after)
 
     def done(self) -> bool:
         return self._end is not None and self._end.done()

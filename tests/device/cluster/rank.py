@@ -17,7 +17,7 @@ import torch._dynamo
 import torch.cuda.nccl
 import torch.distributed as dist
 
-from tests.device.cluster import cases, unlike_nodes, unusual
+from tests.device.cluster import cases, frameworks, halves, rules, unlike_nodes, unusual
 from tests.device.cluster.models import Place
 from tests.device.simulator import costs, nccl
 
@@ -31,13 +31,17 @@ def main(launcher, *names):
         unlike_nodes.init_node(names)
     elif launcher == "attach":  # with a device, torch would split NCCL, which is not simulated
         dist.init_process_group("nccl")
+    elif names[0].endswith("-unbound"):
+        dist.init_process_group("nccl")
     else:
         dist.init_process_group("nccl", device_id=device)
     functions = vars(unlike_nodes) | vars(unusual) | vars(cases)
+    functions = vars(frameworks) | vars(halves) | functions
     if launcher in ("gather", "all"):  # other jobs need not import its libraries
         from tests.device.cluster import sharded
 
         functions = vars(sharded)
+    functions = vars(rules) | functions
     costs.watch()
     gc.freeze()  # or the collection before each case takes a second
     for name in names:

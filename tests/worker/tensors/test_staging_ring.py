@@ -28,7 +28,7 @@ class HostLanes:
         work()
         return DONE
 
-    run_inbound = run_outbound
+    run_staged = run_inbound = run_outbound
 
     def copy(self, target, source):
         target.copy_(source)

@@ -29,6 +29,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, GroupRequest, rename_backend
 from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.job_start import find_master_address
+from gradsum.worker.data_parallel.backend.nccl_links import pass_on_device
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup, Join, Replacement
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.script_store import needs_own_store, open_own_store
@@ -106,6 +107,7 @@ class BackendOverride:
         request = GroupRequest(original, args, kwargs)
         if _is_suspended.get() or not self._should_replace(request) or _stays_local(request):
             start = None if request.is_default else getattr(dist.group.WORLD, "job_start", None)
+            pass_on_device(request)
             return request.create_on(start.isolate_store(request.store) if start else request.store)
         leave = None
         if request.is_default:

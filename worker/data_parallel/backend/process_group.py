@@ -26,6 +26,7 @@ Notes on torch:
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -49,6 +50,7 @@ from gradsum.worker.compat.c10d import (
     register_backends,
     start_sequence_numbers,
 )
+from gradsum.worker.compat.ddp import find_hook_group
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, overrides
 from gradsum.worker.compat.stack import (
@@ -68,7 +70,8 @@ from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
-from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls
+from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls, explain_model
+from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.sharded_calls import (
@@ -92,6 +95,7 @@ from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.data_parallel.sharded.calls import Call
 from gradsum.worker.exchange.gloo import connect_in_background
+from gradsum.worker.exchange.network import choose_gloo_interface
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
@@ -203,7 +207,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.drift: GroupChecks | None = None
         self.route: Route | None = None
         self.shards: ShardedCalls | None = None
+        self.nccl_links: NcclLinks | None = None
         self._models: ModelCalls | None = None
+        self._training_thread = threading.current_thread()
         self._announce_capture: Callable[[], None] = lambda: None
         self.features: Registry | None = None
         self._excluded_devices = {"meta", *excluded_devices}
@@ -231,14 +237,29 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 timeout.join_session(timeouts, limit)
         if seats is not None and self._sums is not None:
             self._models = ModelCalls(client, self._sums, self._store, seats)
-            watch_forwards(self, self._models.begin_forward)
+            watch_forwards(self, _begin_forward)
             self._announce_capture = partial(announce_captured_sums, client, self.rank())
+        elif self.size() > 1 and type(self._sums) is AllReduce:
+            watch_forwards(self, partial(explain_model, client, "their process group has no NCCL"))
         if self.size() > 1:
             is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
             is_strict = session.settings.drop_in or is_debugged
             self._monitor = StallMonitor(session, self._store, self._pending, is_strict)
             if session.settings.keys and is_remote and self.rank() == 0:
                 self._report_plaintext = partial(warn_of_gradients, client)
+
+    def begin_forward(self, ddp: Any) -> None:
+        """Record that a DDP model of this group starts a pass, and on which thread."""
+        if not is_in_backward():
+            self._training_thread = threading.current_thread()
+        if self._models is not None:
+            self._models.begin_forward(ddp)
+
+    def _is_between_passes(self) -> bool:
+        """Return whether the caller is the thread that trains, outside of a backward pass."""
+        if not self._training_thread.is_alive():
+            self._training_thread = threading.main_thread()
+        return threading.current_thread() is self._training_thread and not is_in_backward()
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Change the timeout of later calls."""
@@ -286,7 +307,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             getattr(opts, "reduceOp", opts),
             getattr(opts, "timeout", given.get("timeout")),
         )
-        if is_in_backward() and not is_called_by_autograd():
+        if is_in_backward() and not self._is_called_by_reducer():
             backward_calls.note_call()
         if self._is_captured(listed):
             return _call(self._plain.allreduce, "allreduce", args, kwargs)
@@ -330,6 +351,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._follow_nccl(work, tensors)
         return work
 
+    def _is_called_by_reducer(self) -> bool:
+        models = self._models
+        return is_called_by_autograd() or (models is not None and models.is_called_by_16_bit_hook())
+
     def _is_captured(self, tensors: list[torch.Tensor]) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
         is_captured = self.has_nccl and any(t.is_cuda and is_capturing(t.device) for t in tensors)
@@ -341,7 +366,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Like ``_start_sums``, but do not hold up the backward pass of DDP or FSDP2."""
         models = self._models
         caller = None if models is None else models.find_caller(tensor)
-        work = self._start_sums([tensor], op, timeout, caller)
+        is_shard = caller is not None and caller.shards is not None  # DeferredShards needs an alias
+        work = self._start_sums([tensor.data if is_shard else tensor], op, timeout, caller)
         if models is None or caller is None:
             return work
         if caller.shards is None:
@@ -388,10 +414,21 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor
-        work = self._pending.create_work(started, timeout, limit)
+        is_bucket = isinstance(series, GpuSums)
+        work = self._pending.create_work(started, timeout, limit, is_bucket=is_bucket)
         if self._monitor is not None:
             self._monitor.start()
+        if (links := self._find_cold_links()) and tensors[0].is_cuda:
+            work.wait()  # NCCL's first call blocks too
+            links.warm_up(tensors[0].device)
         return adapt_work(work)
+
+    def _find_cold_links(self) -> NcclLinks | None:
+        """Return NCCL's links if the running call must connect them. Sums of gradients need not."""
+        links = self.nccl_links
+        if links is None or not links.needs_warm_up or default.has_exited:
+            return None
+        return links if self._is_between_passes() else None
 
     def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
         """Return the fallback group: Gloo for sparse or bitwise reductions, which NCCL rejects."""
@@ -412,6 +449,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _end_batch(self, device: torch.device) -> Any:
         self._coalescing, self._batch_remaining = False, 0
         work = self._forward(END_COALESCING, device)
+        if self.nccl_links is not None and work is not None:
+            self.nccl_links.needs_warm_up = False
         return work if self.shards is None else self.shards.end_batch(work)
 
     # -- other collectives ---------------------------------------------------------------------
@@ -427,6 +466,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _follow_nccl(self, work: Any, arguments: Any) -> Any:
         """Return the Work of a forwarded collective, after which carried calls are ordered."""
+        links = self.nccl_links
+        if links is not None and links.needs_warm_up and _find_gpu(arguments):
+            links.needs_warm_up = False
         if self.shards is not None and self.has_nccl:
             if (device := _find_gpu(arguments)) and not is_capturing(device):
                 self.shards.follow_nccl(work, is_batched=self._coalescing)
@@ -438,14 +480,36 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _forward(self, name: str, *args: Any, **kwargs: Any) -> Any:
         return getattr(self._plain, name)(*args, **kwargs)
 
+    @raises_runtime_errors
     def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Wait for pending calls, then forward a barrier to Gloo or NCCL."""
-        if self._models is not None:
-            self._models.collect()
-        self._pending.wait()
+        if self._is_between_passes():
+            if self._models is not None:
+                self._models.collect()  # the buckets of a pass that has failed
+            self._pending.wait(lambda work: True)
+        else:
+            self._pending.wait(self._precedes_barrier)
         if self.shards is not None:
             self.shards.require_results()
-        return self._forward(name, *args, **kwargs)
+        work = self._forward(name, *args, **kwargs)
+        if links := self._find_cold_links():
+            device = getattr(args[0] if args else kwargs.get("opts"), "device", None)
+            if device is not None and device.type == "cuda":
+                links.needs_warm_up = False
+            elif links.runs_barriers:
+                work.wait()
+                links.warm_up(None)
+        return work
+
+    def _precedes_barrier(self, work: SumWork) -> bool:
+        """Return whether a barrier beside a backward pass waits for a sum.
+
+        That of a checkpoint's thread runs on Gloo, which has no order with NCCL's calls.
+        """
+        if work.is_bucket:
+            return False
+        is_own = work.thread == threading.get_ident() or is_in_backward()
+        return is_own or self._uses_gloo(work.result())
 
     def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
         if "reduce" in name:
@@ -501,6 +565,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             raise
         self._batch_remaining -= 1
         return None if self._batch_remaining else self._end_batch(device)
+
+
+def _begin_forward(ddp: Any) -> None:
+    find_hook_group(ddp).begin_forward(ddp)  # a bound method would keep the group alive
 
 
 def _find_gpu(value: Any) -> torch.device | None:
@@ -571,6 +639,14 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         )
     group.is_replacement, group.features = replaced is not None, client.features
     group.job_start = start
+    device = find_argument(GROUP_DEVICE)
+    if nccl is not None:
+        asked = "" if replaced is None else replaced.backend
+        group.nccl_links = NcclLinks(client.session, nccl, asked, device)
+        if options.global_ranks_in_group:
+            group.nccl_links.inherit_device()
+        if sums is not None:
+            sums.separates_devices = group.is_replacement
     group.watch_calls(client, limit, start is None or start.spans_machines(ranks), seats)
     if sums is not None:
         label = f"group {hash(ranks)}"
@@ -582,7 +658,7 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         label = f"route {hash(ranks)}"
         group.route = comparison.create_route(f"{label} #{client.turn(label)}", group.has_nccl)
     if world is not None:  # DeviceMesh would split a bound default group, bypassing the service
-        group.bound_device_id = find_argument(GROUP_DEVICE)
+        group.bound_device_id = device
     return group
 
 
@@ -592,7 +668,10 @@ def _find_start(client: Client, options: Any) -> JobStart | None:
     if options.global_ranks_in_group:
         return getattr(dist.group.WORLD, "job_start", None)
     is_whole = not dist.is_initialized() and options.group_size == client.session.size
-    return agree_on_start(client.session) if is_whole else None
+    if not is_whole:
+        return None
+    choose_gloo_interface(client.session)
+    return agree_on_start(client.session)
 
 
 def _sums(

@@ -65,6 +65,8 @@ class SumWork(_PythonWork):
         self.first = 0  # the number of its first sum in the group
         self.since = time.monotonic()
         self.is_awaited = False
+        self.thread = threading.get_ident()  # that has started it
+        self.is_bucket = False  # it completes only when its backward pass is collected
         self._outputs = _Outputs(sums, on_finish)
         self._future: torch.futures.Future[Any] | None = None
 
@@ -119,7 +121,9 @@ class PendingSums:
         self._works: dict[object, SumWork] = {}
         self._lock = threading.Lock()
 
-    def create_work(self, sums: list[Sum], timeout: timedelta, limit: float) -> SumWork:
+    def create_work(
+        self, sums: list[Sum], timeout: timedelta, limit: float, *, is_bucket: bool = False
+    ) -> SumWork:
         """Create and track an all-reduce's Work, and stop tracking the oldest completed ones.
 
         ``timeout`` applies to its ``wait``, and ``limit``, in seconds, to its future.
@@ -131,6 +135,7 @@ class PendingSums:
             self._remove(oldest[0])
         key = object()
         work = SumWork(sums, timeout, lambda: self._remove(key))
+        work.is_bucket = is_bucket
         with self._lock:
             work.limit, work.first = limit, self.count + 1
             self.count += len(sums)
@@ -143,10 +148,11 @@ class PendingSums:
             works = list(self._works.values())
         return [(number, each, work) for work in works for number, each in work.list_open()]
 
-    def wait(self) -> None:
-        """Wait for all pending all-reduces, without re-raising errors of completed ones."""
-        while oldest := self._get_oldest():
-            key, work = oldest
+    def wait(self, is_chosen: Callable[[SumWork], bool]) -> None:
+        """Wait for some of the all-reduces so far, without re-raising errors of completed ones."""
+        with self._lock:
+            works = [(key, work) for key, work in self._works.items() if is_chosen(work)]
+        for key, work in works:
             try:
                 if not work.is_completed():
                     work.wait()

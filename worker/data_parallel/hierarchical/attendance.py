@@ -6,15 +6,19 @@ within the machine before its first NCCL call, and across machines before its re
 
 A rank that waits for its machine cannot answer another collective. So a rank that makes one first
 objects in the machine's sum, which releases the others. They count again at the end of the pass.
+
+A rank cannot object before a collective that gradsum does not see (unseen_groups.py). If one is
+possible, a second sum confirms the machine's, and a rank that has waited too long objects in that.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 import torch
 
-from gradsum.errors import PeerLost
+from gradsum.errors import PeerLost, StallTimeout
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
@@ -22,6 +26,9 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.tensors.wire_bytes import spec_of
+
+PATIENCE: Final = 10.0
+"""Seconds after which a rank assumes that a late one waits for it in an unseen collective."""
 
 
 class Gaps(NamedTuple):
@@ -48,30 +55,34 @@ class Attendance:
         self._policy = policy
         self._counts: Sum | None = None
         self._objection: Sum | None = None
+        self._abandoned: Sum | None = None  # the count that the objection revokes
 
     def postpone_pass(self) -> None:
         """Release the ranks of this machine from ``begin_pass``, unless the pass has begun."""
         if self._counts is None and self._objection is None:
             self._objection = self._count_machine(objects=True)
 
-    def begin_pass(self, timeout: float) -> bool | None:
+    def begin_pass(self, timeout: float, *, may_give_up: bool = False) -> bool | None:
         """Wait for the ranks of this machine, and return whether none of them is absent.
 
-        Returns None if one of them has postponed the pass, and must then be called again.
+        Returns None if one of them has postponed the pass, and must then be called again. This
+        rank does so itself if it ``may_give_up`` and the others are late.
         """
-        here, local = self._here, self._objection or self._count_machine(objects=False)
-        self._objection = None
-        if local.handle.wait(timeout).members < len(here):
-            ranks = f"rank {format_ranges(here)}"
-            raise PeerLost(
-                f"the gradients of {self._name!r} are not summed: one of {ranks} has left the job",
-                peer=ranks,
-                hint="the workers of a node fail together: see the output of the others",
-            )
-        present, objections = local.finish().tolist()
+        local, self._objection = self._objection, None
+        abandoned, self._abandoned = self._abandoned, None
+        if abandoned is not None:
+            self._read_count(abandoned, timeout)
+        if local is None:
+            local = self._count_machine(objects=False, is_revocable=may_give_up)
+            if may_give_up and not _arrives_within(local, min(PATIENCE, timeout / 2)):
+                self._abandoned, self._objection = local, self._count_machine(objects=True)
+                return None
+        present, objections, revocable = self._read_count(local, timeout)
+        if revocable and not objections:
+            present, objections, _ = self._read_count(self._count_machine(objects=False), timeout)
         if objections:
             return None
-        is_whole: bool = present == len(here)
+        is_whole = present == len(self._here)
         counts = torch.zeros(self._machines + 1, dtype=torch.int32, device="cpu")
         counts[self._machine if is_whole else -1] = 1
         self._counts = self._count("backward pass", counts, self._policy.ranks)
@@ -89,8 +100,19 @@ class Attendance:
         first = next((machine for machine, count in enumerate(whole) if count), None)
         return Gaps(first == self._machine, members)
 
-    def _count_machine(self, *, objects: bool) -> Sum:
-        here, values = self._here, torch.tensor([1, objects], dtype=torch.int32, device="cpu")
+    def _read_count(self, count: Sum, timeout: float) -> list[int]:
+        if count.handle.wait(timeout).members < len(self._here):
+            ranks = f"rank {format_ranges(self._here)}"
+            raise PeerLost(
+                f"the gradients of {self._name!r} are not summed: one of {ranks} has left the job",
+                peer=ranks,
+                hint="the workers of a node fail together: see the output of the others",
+            )
+        return count.finish().tolist()
+
+    def _count_machine(self, *, objects: bool, is_revocable: bool = False) -> Sum:
+        here = self._here
+        values = torch.tensor([1, objects, is_revocable], dtype=torch.int32, device="cpu")
         return self._count(f"backward pass on the machine of rank {here[0]}", values, here)
 
     def _count(self, what: str, values: torch.Tensor, ranks: tuple[int, ...]) -> Sum:
@@ -99,3 +121,9 @@ class Attendance:
         )
         session = self._client.session
         return entry.sum(session, values, values, average=False, priority=HIGHEST_PRIORITY)
+
+
+def _arrives_within(count: Sum, seconds: float) -> bool:
+    with suppress(StallTimeout):
+        count.handle.wait(seconds)
+    return count.handle.done()

@@ -5,7 +5,7 @@ Each rank sends its shard of the machine's sum, so one copy of a tensor crosses 
 - Only the program's threads launch NCCL calls, and their order follows from that of its own calls:
   ``sum_in_place`` launches a reduce-scatter and returns, and ``collect`` launches the all-gathers.
 - The stream that computes gradients waits for neither.
-- The last rank's shard includes the elements that do not divide by the number of ranks.
+- The last rank's shard includes the elements that aligned, equal shards leave over.
 - A 16-bit mean is divided by a power of two first, so that it cannot overflow.
 - With ``local=group``, 16-bit values are added in float32, a piece at a time, and rounded like
   those of two_level_sums.py.
@@ -43,6 +43,8 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     SumInFlight,
     convert_error,
 )
+from gradsum.worker.data_parallel.hierarchical.unseen_groups import UnseenGroups
+from gradsum.worker.data_parallel.slow_paths import explain_blocking
 from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import accelerators
@@ -82,6 +84,7 @@ class _GpuSum(SumInFlight):
         self.sent: Handle | None = None
         self.divisor = 1.0  # of the shard, once it has arrived
         self.is_launched = False
+        self.is_widened = False
 
     def is_reduced(self) -> bool:
         return self.is_launched if self.start is None else self.start.done()
@@ -99,6 +102,7 @@ class GpuSums:
     Attributes:
         timeout: Replaces ``stall_timeout``.
         order: If it may vary beside another collective, ``collect`` launches all of NCCL's calls.
+        widens: Whether the next 16-bit sums are added in float32, as with ``local=group``.
         has_collected: Whether a pass has ended, and so has shown the other collectives in it.
         is_spread: Whether there are several machines. Otherwise no gradient reaches a server.
     """
@@ -116,6 +120,7 @@ class GpuSums:
     ) -> None:
         self.timeout: float | None = None
         self.order = Order.FIXED
+        self.widens = False
         self.has_collected = False
         self.is_spread = len(ranks.rows) > 1
         self._whole = ChunkedSums(client)
@@ -130,6 +135,7 @@ class GpuSums:
         self._attendance = attendance
         self._is_whole = True  # whether all ranks of this machine take part in this pass
         self._expected: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        self._unseen = UnseenGroups()
         self._begun: list[_GpuSum] = []
         self._failure: GradsumError | None = None
 
@@ -168,19 +174,12 @@ class GpuSums:
         return here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
 
     def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
-        shard = self._describe_shard(self._pad_spec(spec))
+        shard = self._describe_shard(spec)
         return [] if shard is None else self._shards.list_specs(shard)
-
-    def _pad_spec(self, spec: TensorSpec) -> TensorSpec:
-        """Keep the shards of ``local=group`` equal, since they decide the order of additions."""
-        missing = -spec.elements % len(self._ranks.here)
-        if not missing or self._attendance is not None or spec.wire in HALVES:
-            return spec
-        return spec._replace(shape=(spec.elements + missing,))
 
     def _find_shard(self, length: int) -> slice:
         here = self._ranks.here
-        index, step = here.index(self._ranks.rank), length // len(here)
+        index, step = here.index(self._ranks.rank), self._ranks.measure_shard(length)
         return slice(index * step, length if index == len(here) - 1 else (index + 1) * step)
 
     def _describe_shard(self, spec: TensorSpec) -> TensorSpec | None:
@@ -199,10 +198,11 @@ class GpuSums:
         if self.order is Order.FIXED_IF_ALONE and model.require_backward_grad_sync:
             self._expected.add(model)
             backward_calls.expected.add(self)
+            self._unseen.begin_forward(model.process_group)
 
     def postpone_pass(self) -> None:
         """Release the ranks of this machine that wait for this one to start its first sum."""
-        if self._attendance is None or not self.has_collected:
+        if self._attendance is None or not self.has_collected or self._begun:
             return
         # In a pass of another model, the other ranks might never answer.
         parameters = (p for model in self._expected for p in model.parameters() if p.requires_grad)
@@ -219,20 +219,16 @@ class GpuSums:
             raise self._failure.renew()
         if self._lanes is not None:
             self._lanes.require_no_capture(spec.name)
-        flat, padded = flatten(tensor), self._pad_spec(spec)
-        if padded is not spec:
-            flat = torch.cat([flat, flat.new_zeros(padded.elements - spec.elements)])
-        pending = _GpuSum(session, padded, flat, spec.elements, average, priority)
+        pending = _GpuSum(session, spec, flatten(tensor), spec.elements, average, priority)
+        pending.timeout = self.timeout
         if pending.flat.data_ptr() != tensor.data_ptr():
             pending.target = tensor
         pending.start = self._record_event()
+        pending.is_widened = self.widens or self._attendance is None
         self._begun.append(pending)
         try:
-            if self._may_launch():
-                if len(self._begun) > 1 or self._begin_pass():
-                    self._launch(pending)
-                else:
-                    self.has_collected = False
+            if self._decide_launch():
+                self._launch(pending)
         except Exception as error:
             failure = self._fail(pending, error, self._begun)
             if failure is error:
@@ -240,16 +236,30 @@ class GpuSums:
             raise failure from error
         return Sum(tensor, pending, pending)
 
-    def _may_launch(self) -> bool:
-        """Return whether a sum may wait for this machine's ranks and launch NCCL calls at once."""
-        # The first pass shows whether it is alone. Gloo would block beside calls that nobody sees.
-        if self.order is Order.FIXED_IF_ALONE and not self._uses_gloo:
-            return self.has_collected and not backward_calls.were_made
-        return self.order is Order.FIXED
+    def _decide_launch(self) -> bool:
+        """Return whether the newest sum launches NCCL's calls at once. The first one may block."""
+        is_first = len(self._begun) == 1
+        if self.order is Order.FIXED:
+            return self._begin_pass() if is_first else self._begun[-2].is_launched
+        if self.order is Order.VARYING or self._uses_gloo:  # Gloo would block beside unseen calls
+            return False
+        self._unseen.check_bucket(is_first=is_first)
+        if not self.has_collected:  # the first pass shows whether it is alone
+            return False
+        if not is_first:
+            return self._begun[-2].is_launched and not backward_calls.were_made
+        if self._attendance is None:  # the ranks have no way to agree
+            return not (backward_calls.were_made or self._unseen.exist)
+        if backward_calls.were_made or self._unseen.are_used:
+            self._attendance.postpone_pass()  # for the ranks that are not in those groups
+            return False
+        return self._begin_pass(may_give_up=self._unseen.exist)
 
-    def _begin_pass(self) -> bool:
+    def _begin_pass(self, *, may_give_up: bool = False) -> bool:
         """Wait for this machine's ranks, and return False if one of them has postponed the pass."""
-        is_whole = True if self._attendance is None else self._attendance.begin_pass(self._limit)
+        if self._attendance is None:
+            return True
+        is_whole = self._attendance.begin_pass(self._limit, may_give_up=may_give_up)
         self._is_whole = bool(is_whole)
         return is_whole is not None
 
@@ -262,13 +272,14 @@ class GpuSums:
 
     def _reduce_and_push(self, pending: _GpuSum) -> None:
         machine = self.connect()
+        machine.set_timeout(self._limit)
         flat, size, shard = pending.flat, machine.size, self._describe_shard(pending.spec)
         is_group, is_half = self._attendance is None, pending.spec.wire in HALVES
         exponent = (size - 1).bit_length() if is_half and (is_group or pending.average) else 0
         pending.divisor = (size if pending.average else 1) / 2.0**exponent
         with self._follow(pending):
             with torch.inference_mode():
-                if is_group and is_half:
+                if pending.is_widened and is_half:
                     self._reduce_widened(machine, pending, exponent)
                 else:
                     machine.reduce_in_place(flat.mul_(2.0**-exponent) if exponent else flat)
@@ -291,8 +302,8 @@ class GpuSums:
     def _reduce_widened(self, machine: Collectives, pending: _GpuSum, exponent: int) -> None:
         """Reduce-scatter 16-bit values in float32, without a copy of the whole tensor."""
         flat, size, own = pending.flat, machine.size, machine.local_rank
-        even = flat.numel() // size * size
-        columns = max(self._shards.chunk_bytes // (4 * size), 1)
+        even = self._ranks.measure_shard(flat.numel()) * size
+        columns = self._ranks.measure_shard(self._shards.chunk_bytes // 4) or even
         pieces = [*flat[:even].view(size, -1).split(columns, dim=1)] if even else []
         if even < flat.numel():
             pieces.append(flat[even:].view(1, -1))  # the last rank's
@@ -313,9 +324,14 @@ class GpuSums:
         begun, self._begun = self._begun, []
         if not begun or self._failure is not None:
             return
+        if self.has_collected and not begun[0].is_launched:
+            reason = "with find_unused_parameters or static_graph they follow its other collectives"
+            explain_blocking(self._client, reason)
         pending, self.has_collected = begun[0], True
         if len(self._expected) == 1:  # of several models, another may still have its pass to come
             self._expected.clear()
+        if self.order is Order.FIXED_IF_ALONE:
+            self._unseen.check_pass()
         try:
             has_begun = pending.is_launched
             while not has_begun:  # each rank postpones once at most
@@ -324,6 +340,7 @@ class GpuSums:
                 if not pending.is_launched:
                     self._launch(pending)
             gaps = None if self._attendance is None else self._attendance.end_pass(self._limit)
+            results = []
             for pending in begun:
                 self._wait_for_shard(pending)
                 devices: list[Any] = [] if self._lanes is None else [self._device]
@@ -335,6 +352,10 @@ class GpuSums:
                     elif self._machine is not None:
                         self._machine.gather_in_place(pending.flat)
                     result.set_result(pending.flat)
+                results.append(result)
+            # Callbacks make the inbound lane wait for an all-gather, which NCCL runs after the last
+            # reduce-scatter. Any earlier, that would stop the uploads of the other shards.
+            for pending, result in zip(begun, results, strict=True):
                 pending.end(result)
         except Exception as error:
             self._fail(pending, error, begun)

@@ -71,6 +71,11 @@ class MachineRanks(NamedTuple):
         position = self.here.index(self.rank)
         return tuple(sorted(row[position] for row in self.rows))
 
+    def measure_shard(self, length: int) -> int:
+        """Return the elements in each of a machine's equal shards, which may leave a remainder."""
+        unit = 8  # NCCL is much slower unless a shard has a multiple of 16 bytes
+        return length // (unit * len(self.here)) * unit
+
     def among(self, ranks: Collection[int]) -> Self | None:
         """Return the grouping by machine restricted to ``ranks``.
 

@@ -239,6 +239,8 @@ class TwoLevelSums(Component):
                 flat.mul_(2.0**-exponent)
         pending = SumInFlight(session, name, flat, length, entry, average, priority, exponent)
         pending.timeout = self.timeout
+        if self.timeout is not None:
+            self._machine.set_timeout(self.timeout)
         if entry is not None:
             pool_of(self._client, entry.spec).track(entry.spec, pending)
         pending.reduction = self._machine.reduce(flat)
