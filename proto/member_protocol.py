@@ -173,6 +173,8 @@ class MemberProtocol(ABC):
         if self.key_error is not None and self.welcome is None:
             _, remedy = self.key_error
             hint = f"{remedy}. If it uses keys, this process needs them too (the setting keys)"
+        elif self.welcome is None and not (self.lookup_error or self.has_exited):
+            hint += f". Its machine must admit connections from this one, {self.hello.host}"
         return Unreachable(self._describe_silence(now), peer=self.address, hint=hint)
 
     def _explain_silence(self) -> str:

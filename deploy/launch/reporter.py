@@ -21,14 +21,16 @@ class OwnCoordinator(NamedTuple):
     """The coordinator that stands by on this machine.
 
     Attributes:
-        address: Its IP address and port.
+        address: The IP address and port at which other machines reach it.
         entry: Its index in the list, or None if it is not listed.
         sizes: The job's sizes with which it was started.
+        inner: Where it listens, if that is another address.
     """
 
     address: str
     entry: int | None
     sizes: tuple[int, int, int]
+    inner: str = ""
 
 
 class Reporter:
@@ -59,6 +61,8 @@ class Reporter:
         )
         self._settings, self._note, self._began = settings, note, now
         self._was_reached = False  # another machine has connected to its coordinator
+        self._missed_since = math.inf  # by a machine that this one hears
+        self._is_closed = False
         self._two_jobs_since = math.inf
         self._advice, self._advice_due = "", math.inf
         self._said: set[str] = set()
@@ -139,9 +143,10 @@ class Reporter:
 
     def update(self, now: float) -> None:
         """Decide which machine hosts the job, and bring the report up to date."""
+        self._detect_firewall(now)
         election, own, place = self.election, self.coordinator, self._find_place()
         if own is not None and own.entry is None:
-            self.learn_address(own.address, now)
+            self.learn_address(own.inner or own.address, now)
         is_ready = own is not None and own.sizes == self.report.sizes and place != NO_PLACE
         election.decide(now, is_able=is_ready and self.report.state == LauncherState.ACTIVE)
         self._adopt_run()
@@ -158,6 +163,33 @@ class Reporter:
         self._warn_of_two_jobs(now)
         self._advise_list(now)
 
+    def _detect_firewall(self, now: float) -> None:
+        """Note whether this machine admits no connection, so that another must host (E13d)."""
+        host = self._find_unheard_machine()
+        self._missed_since = min(self._missed_since, now) if host else math.inf
+        was_closed = self._is_closed
+        self._is_closed = now - self._missed_since > self._settings.lease / 2
+        if self._is_closed and not was_closed and self.coordinator is not None:
+            self.say_once(
+                f"{self.report.host} does not host the job while {host} cannot connect to it at "
+                f"{self.coordinator.address}; to let it, open that port in firewalls"
+            )
+
+    def _find_unheard_machine(self) -> str:
+        """Return a machine that answers, could host and lists this one, but sends it no report."""
+        report, machines = self.report, self.election.list_machines()
+        entry = None if self.coordinator is None else self.coordinator.entry
+        own = next((m for m in machines if m.reply.owner.launcher == report.launcher), None)
+        if entry is None or own is None or own.is_running or len(own.reply.peers) >= MAX_LISTED:
+            return ""
+        heard = {report.launcher, *dict(own.reply.peers)}
+        for other in (machine.reply.owner for machine in machines):
+            could_host = other.state == LauncherState.ACTIVE and other.place != NO_PLACE
+            should_report = other.job == report.job and report.machines[entry] in other.machines
+            if could_host and should_report and other.launcher not in heard:
+                return other.host
+        return ""
+
     def _find_place(self) -> int:
         """Return this machine's place in the election.
 
@@ -165,7 +197,7 @@ class Reporter:
         machine has reached it, since each machine behind a firewall would host a job of its own.
         """
         own = self.coordinator
-        if own is None:
+        if own is None or self._is_closed:
             return NO_PLACE
         if own.entry is None:
             return MAX_LISTED if self._was_reached and self.report.run else NO_PLACE

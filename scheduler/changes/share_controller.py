@@ -93,6 +93,10 @@ class ShareController:
         """Take the result of a worker's probe."""
         self._probes.record(member, message)
 
+    def is_measuring(self, now: float) -> bool:
+        """Return whether a survey is running, which other probes would disturb."""
+        return self._pause is not None and now < self._measured_at + PROBE_TIMEOUT
+
     def measure(self, pause: int, now: float, timeout: float = math.inf) -> bool:
         """Probe the links that need it, and return whether the ranks must go on waiting for that.
 

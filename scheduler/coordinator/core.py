@@ -104,6 +104,7 @@ class CoordinatorCore:
         self._detector = FailureDetector(
             config, members, outbox, self._phases, self._departures, make_token
         )
+        self.left_out = self._detector.left_out
         self._layout_check = LayoutCheck(members, outbox)
         self._now = 0.0
         self._next_dump = 0.0
@@ -118,7 +119,7 @@ class CoordinatorCore:
             Leave: lambda member, message: self._departures.leave(member, message, self._now),
             Abort: lambda member, message: self._departures.abort(member, message, self._now),
             Dump: self._on_dump,
-            Probed: lambda member, message: self._phases.shares.record(member, message),
+            Probed: self._on_probed,
         }
 
     def resume(self, durable: DurableState, now: float) -> None:
@@ -324,6 +325,7 @@ class CoordinatorCore:
 
     def _on_disconnect(self, peer: bytes) -> None:
         self._rendezvous.forget(peer)
+        self.left_out.forget_server(peer)
         member = self.members.close(peer, self._now)
         if member is None:
             return
@@ -341,7 +343,8 @@ class CoordinatorCore:
         self._departures.release_drained(self._now)
         self._phases.resend_if_due(self._now)
         if self.phase is JobPhase.RUNNING:
-            self._layout_check.update(self._now)
+            if not self.left_out.hellos:  # else the cause has been named
+                self._layout_check.update(self._now)
             self._detector.check_reachability(self._now)
         if self.phase is JobPhase.RUNNING and self._config.elastic:
             self._detector.check_progress(self._now)
@@ -366,6 +369,7 @@ class CoordinatorCore:
         if self._launchers is not None:
             self._launchers.record_job()
         self._phases.finish(failed=failed)
+        self.left_out.end_job(self._phases.ended)
         if self._launchers is not None:  # it decides which launchers may start the job again
             self.members.over = {}
         self._retry_deferred()
@@ -381,6 +385,9 @@ class CoordinatorCore:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
         if self._detector.spares.is_delayed(hello, self._now):
             self._outbox.peer(peer, Waiting(explain_eviction(hello)))
+            return
+        may_probe = not self._phases.shares.is_measuring(self._now)
+        if self.left_out.hold_back(peer, hello, self._now, may_probe=may_probe):
             return
         self._departures.evict_replaced_relay(hello, self._now)
         member = self._rendezvous.receive(peer, hello, self._now)
@@ -403,6 +410,10 @@ class CoordinatorCore:
             self._departures.lose(member, refusal.message, self._now)
             return
         self._resync.answer(member, message, self._now)
+
+    def _on_probed(self, member: Member, message: Probed) -> None:
+        self._phases.shares.record(member, message)
+        self.left_out.record_probe(message)
 
     def _on_replan(self, sender: bytes, peer: bytes, message: Replan) -> None:
         """Request a new slice size or packing for the running job, and reply to the caller."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from gradsum.errors import PeerLost, StrictError
+from gradsum.errors import Evicted, PeerLost, StrictError
 from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
 from gradsum.scheduler.changes.lost_relays import REPLACED
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -33,6 +33,8 @@ ACK_TIMEOUT_LEASES: Final = 2
 
 Within one lease, it may just have been paused.
 """
+
+_EVICTION_HINT: Final = "see the coordinator's log; start it again to rejoin a job that still runs"
 
 
 class Departures:
@@ -98,6 +100,7 @@ class Departures:
             error = StrictError(text, peer=member.name, hint=StrictError.HINT)
             self._phases.fail(failed(0, error), now)
         self.lose(member, cause, now)
+        member.eviction = None  # it has an error of its own
 
     def leave(self, member: Member, message: Leave, now: float) -> None:
         """Remove a member at its own request. A server that still has slices counts as lost."""
@@ -135,13 +138,18 @@ class Departures:
             return False
         return not any(each.present and each.hello.launcher == launcher for each in workers)
 
-    def lose(self, member: Member, cause: str, now: float) -> None:
-        """Remove a failed member, and then recover or fail the job if it is running."""
+    def lose(
+        self, member: Member, cause: str, now: float, *, hint: str = "", is_expected: bool = False
+    ) -> None:
+        """Remove a failed member, and then recover or fail the job if it is running.
+
+        ``hint`` is the remedy for an evicted worker. A loss that ``is_expected`` gets no warning.
+        """
         if not member.present:  # it was lost with its node
             return
         phases = self._phases
         text = f"{member.title} ended: {cause}"
-        is_expected = phases.phase is JobPhase.FAILED or self._is_deserted(member)
+        is_expected |= phases.phase is JobPhase.FAILED or self._is_deserted(member)
         is_expected |= phases.is_restarting or (member.is_relay and self._members.relays.stand_by)
         if is_expected:
             self._outbox.log("info", text)
@@ -155,6 +163,10 @@ class Departures:
         for other in lost[1:]:
             phases.log_trouble("lost", other, f"{other.title} is evicted with its node", now)
         for departing in lost:
+            if member.is_worker and self._config.elastic and phases.phase is JobPhase.RUNNING:
+                news = f"this process, {departing.name}, was evicted from the job: "
+                news += cause if departing is member else text
+                departing.eviction = failed(0, Evicted(news, hint=hint or _EVICTION_HINT))
             phases.depart(departing, MemberState.LOST, now)
         job = phases.job
         if phases.phase is not JobPhase.RUNNING or job is None or not took_part:

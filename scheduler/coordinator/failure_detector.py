@@ -21,15 +21,27 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhases
+from gradsum.scheduler.members.closed_machines import (
+    ClosedServer,
+    ClosedServerWatch,
+    find_closed_servers,
+    find_untried,
+)
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.hangs import Hang, find_hang
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.leases import Leases
+from gradsum.scheduler.members.left_out_servers import LeftOutServers
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import find_hung_workers, find_stuck_newcomers
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import Partition, find_partitions
+from gradsum.scheduler.members.reachability import (
+    OPEN_PORTS,
+    Partition,
+    find_partitions,
+    format_hosts,
+)
 from gradsum.scheduler.members.sites import REACH_HINT, find_site_partitions
 from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
 from gradsum.scheduler.members.waits import extend_timeout
@@ -54,6 +66,8 @@ class FailureDetector:
         make_nonce: Callable[[], bytes],
     ) -> None:
         self.spares = SpareServers(members)
+        self.left_out = LeftOutServers(members, outbox, make_nonce)
+        self._closed = ClosedServerWatch(config.lease, config.silence)
         self._config = config
         self._silence = config.silence
         self._reconnect = config.reconnect
@@ -235,6 +249,14 @@ class FailureDetector:
         if any(find_site_partitions(plan, members, lease / 2, silence, now)):
             return  # its servers are out of reach too, but the rule for those would blame others
         connected = members.relays.senders(plan, workers)
+        suspects: dict[int, ClosedServer] = {}
+        if self._config.elastic or not members.left:  # else the job cannot spare a server
+            untried = find_untried(connected, members.servers, len(plan.servers))
+            servers = {n: each for n, each in members.servers.items() if n not in untried}
+            if closed := self._closed.confirm_servers(connected, servers, now):
+                self._leave_out(closed, untried, now)
+                return
+            suspects = find_closed_servers(connected, servers, lease / 2)
         for server, off, evict_server in (
             *self.spares.find_unreachable(connected, lease, now),
             *find_partitions(connected, members.servers, lease, now),
@@ -242,6 +264,8 @@ class FailureDetector:
             info = members.servers[server]
             if info.closed is not None:
                 continue  # the server is down for everyone: its reconnect timeout applies
+            if server in suspects:
+                continue  # it is left out once all members have confirmed that, or have been lost
             if self._waits_for_link(info, Partition(server, off, evict_server), workers):
                 continue
             cut = [
@@ -256,16 +280,29 @@ class FailureDetector:
                 self._departures.lose(info, f"it cannot be reached from rank {ranks}", now)
                 return  # other servers may share the cause; check again under the next plan
             text = f"server {server} at {info.hello.data} cannot be reached from worker "
+            hint = f"that server runs on {info.hello.host}: {OPEN_PORTS}"
             for worker in cut if self._config.elastic else ():
-                self._departures.lose(worker, f"{text}{worker.rank}", now)
+                cause = f"{text}{worker.rank} on {worker.hello.host}"
+                self._departures.lose(worker, cause, now, hint=hint)
             for relay in off if self._config.elastic else ():
                 if relay.is_relay and relay.hello.site:  # other machines' ranks wait for it
                     self._departures.lose(relay, f"it cannot reach server {server}", now)
             if not self._config.elastic:
-                hint = "check that the server's --advertise address is reachable from there"
-                error = Unreachable(text + ranks, peer=f"server {server}", hint=hint)
+                text += f"{ranks} on {format_hosts(cut or off)}"
+                error = Unreachable(text, peer=f"server {server}", hint=hint)
                 self._phases.fail(failed(0, error), now)
                 return
+
+    def _leave_out(self, closed: list[ClosedServer], untried: set[int], now: float) -> None:
+        """Continue without servers of one machine, and without its untried ones (E9d)."""
+        servers, witnesses = [each.server for each in closed], closed[0].witnesses
+        for number, server in self._members.servers.items():
+            if number in untried and server.machine == servers[0].machine:
+                servers.append(server)
+        self.left_out.add_servers(servers, witnesses, now)
+        cause = f"it admits no connection from {format_hosts(witnesses)}"
+        for server in reversed(servers):  # so that no untried one replaces another
+            self._departures.lose(server, cause, now, is_expected=True)
 
     def _split_site(
         self, shard: Member, partition: Partition, plan: PlanMessage, now: float
@@ -276,7 +313,7 @@ class FailureDetector:
         machine has just joined, that one. If they have never met since the job began, it fails.
         """
         cut_off = partition.members
-        hosts = ", ".join(sorted({worker.hello.host for worker in cut_off})[:8])
+        hosts = format_hosts(cut_off)
         ranks = format_ranges(worker.rank for worker in cut_off)
         text = f"in site {shard.hello.site!r}, rank {ranks} on {hosts} cannot reach {shard.title}"
         failure = failed(0, Unreachable(text, peer=shard.name, hint=REACH_HINT))

@@ -327,6 +327,9 @@ class JobPhases:
                 hint = "start the job again from its last checkpoint"
                 self._outbox.worker(rank, Failed(0, "PeerLost", text, "", "", hint))
             self._outbox.worker(rank, Left(rank))  # it was never part of the job
+        for worker in self._members.workers.values():
+            if worker.eviction is not None and worker.closed is None:
+                self._outbox.peer(worker.peer, worker.eviction)  # no heartbeat may be answered now
         self.ended = JobEnd(name, failed)
         self._outbox.servers(self.ended)
         self._fence = max(self._fence, self.job.plans.fences.last if self.job else 0)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from gradsum.errors import Evicted, ProtocolError
+from gradsum.errors import ProtocolError
 from gradsum.proto.control import Abort, Heartbeat, HeartbeatReply, Leave, Left, Refusal
 from gradsum.proto.plans import AtFence, Consumed, FenceAck, FetchPlan, Go, PlanMessage
 from gradsum.scheduler.changes.registry import pages
@@ -100,19 +100,16 @@ class Resync:
 
     def dismiss(self, peer: bytes, gone: Member | None, message: Any) -> bool:
         """Tell a former member that it has left or was evicted. Return whether that settles it."""
-        left = gone is not None and gone.state is MemberState.LEFT
+        gone = gone or self._members.departed.get(peer)
+        left = gone is not None and gone.state is not MemberState.LOST
         if gone is not None and not gone.is_worker and not left:
             self.refuse(peer)  # an evicted server may register again
         elif gone is not None and (left or isinstance(message, Leave | Abort)):
             self._outbox.peer(peer, Left(gone.rank))
-        elif gone is not None and self._phases.phase is JobPhase.RUNNING:
-            error = Evicted(
-                f"this process, {gone.name}, was evicted; the job continues without it",
-                hint="it was unresponsive or unreachable for too long; see the coordinator's log",
-            )
-            self._outbox.peer(peer, failed(0, error))
-        elif peer in self._members.departed:
-            self._outbox.peer(peer, Left(self._members.departed[peer]))
+        elif gone is not None and gone.eviction is not None:
+            self._outbox.peer(peer, gone.eviction)
+        elif gone is not None:
+            self.refuse(peer)
         else:
             # A worker answers fences until it exits, and the end of its connection, by which it is
             # forgotten, is reported on another socket that can overtake these messages.

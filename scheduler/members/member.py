@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from gradsum.proto.codec import pack
-from gradsum.proto.control import EMPTY_REPORT, Heartbeat, Hello, MemberReport
+from gradsum.proto.control import EMPTY_REPORT, Failed, Heartbeat, Hello, MemberReport
 from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
 from gradsum.scheduler.monitoring.progress import counts_optimizer_steps, read_pace
 
@@ -61,6 +61,7 @@ class Member:
     proven: bool = False  # it has its token: a Hello without the token comes from another process
     ready: bool = False  # JOINING, and waits for the next fence
     is_drained: bool = False  # it has LEFT without having finished its script
+    eviction: Failed | None = None  # the error for a worker that an elastic job has evicted
     step: int = 0
     epoch: int = 0
     table: int = 0

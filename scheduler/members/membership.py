@@ -56,7 +56,7 @@ class Membership:
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}
         self.relays = Relays(lambda: self.servers.values())
-        self.departed: dict[bytes, int] = {}  # by routing ID: previous job's ranks that may exit
+        self.departed: dict[bytes, Member] = {}  # by routing ID: the previous job's workers
         self.evicted = dict.fromkeys(ROLES, 0)  # lost members of all jobs
         self.over: dict[str, bool] = {}  # launchers of the last job, and whether it failed
         self._make_token = make_token
@@ -320,8 +320,8 @@ class Membership:
           launchers start it again. A worker that was drained has not finished.
         """
         self.departed = {
-            member.peer: rank
-            for rank, member in self.workers.items()
+            member.peer: member
+            for member in self.workers.values()
             if not member.present or (member.state is MemberState.JOINING and not failed)
         }
         launchers = {member.hello.launcher for member in self.workers.values()} - {""}

@@ -137,9 +137,10 @@ class Rendezvous:
         who = f"{hello.role[:40]} ({hello.host[:200]}:pid {hello.pid})"
         if isinstance(place, Left):
             self._outbox.log("info", f"{who} joined too late: job {hello.job!r} is over")
-            self.welcome(Member(hello, place.rank, 0, b"", peer, now, MemberState.JOINING))
+            latecomer = Member(hello, place.rank, 0, b"", peer, now, MemberState.JOINING)
+            self.welcome(latecomer)
             self._outbox.peer(peer, place)
-            self._members.departed[peer] = place.rank
+            self._members.departed[peer] = latecomer
             return None
         if isinstance(place, Refusal):
             self._outbox.log("warning", f"{who} refused: {place.message}", "refused")

@@ -69,4 +69,16 @@ def find_site_partitions(
         workers = [members.workers[rank] for rank in ranks if rank in training]
         informed = [worker for worker in workers if worker.epoch == plan.epoch]  # indices change
         for partition in find_partitions(informed, shards, limit, now):
-            yield shards[partition.server], partition
+            shard = shards[partition.server]
+            if _is_closed(shard, partition, informed):
+                yield shard, partition._replace(evict_server=True)
+            else:
+                yield shard, partition
+
+
+def _is_closed(shard: Member, partition: Partition, workers: list[Member]) -> bool:
+    """Return whether no other machine hears a shard, whose own machine hears all others."""
+    neighbors = [worker for worker in workers if worker.machine == shard.machine]
+    if not neighbors or any(worker.report.silent for worker in neighbors):
+        return False
+    return len(partition.members) == len(workers) - len(neighbors)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from gradsum.proto.address import is_loopback, parse_address
 from gradsum.proto.control import Hello
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
@@ -17,6 +16,7 @@ from gradsum.scheduler.members.reachability import (
     Partition,
     find_partitions,
     is_isolated,
+    listens_on_loopback,
 )
 
 FIRST_DELAY: Final = 60.0  # seconds until an unreachable server is tried again; it quadruples
@@ -40,7 +40,7 @@ class SpareServers:
         if not early:
             return []
         homes = {sender.machine for sender in senders}
-        local = {index for index, server in servers.items() if _is_local(server.hello)}
+        local = {index for index, server in servers.items() if listens_on_loopback(server.hello)}
         unbound = {i for i in local if len(local) < len(servers) and homes != {servers[i].machine}}
         beside = {index for index, server in servers.items() if server.machine in homes} - unbound
         order = sorted(servers, key=lambda index: (index in unbound, index not in beside, index))
@@ -74,14 +74,10 @@ def explain_eviction(hello: Hello) -> str:
     """Return the message, with the remedy, for a server that workers cannot reach."""
     remedy = (
         "restart it with --bind ADDRESS, an address of this machine that they can reach"
-        if _is_local(hello)
+        if listens_on_loopback(hello)
         else "check --bind and --advertise, open its --port-range in firewalls, and restart it"
     )
     return f"{UNREACHED} at {hello.data}, so the job continues without it; {remedy}"
-
-
-def _is_local(hello: Hello) -> bool:
-    return is_loopback(parse_address(hello.data).host)
 
 
 def _identify(hello: Hello) -> tuple[str, int, str]:

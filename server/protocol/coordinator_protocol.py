@@ -19,7 +19,7 @@ from gradsum.errors import Refused
 from gradsum.proto import control, plans
 from gradsum.proto.member_protocol import MISSED_HEARTBEATS, MemberProtocol
 from gradsum.repeated_warning import Reminder
-from gradsum.scheduler.members.reachability import UNREACHED
+from gradsum.scheduler.members.reachability import LEFT_OUT, UNREACHED
 from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
@@ -218,6 +218,8 @@ class ServerProtocol(MemberProtocol):
                 if self.welcome is not None or self._noted != UNREACHED:
                     self._noted = UNREACHED
                     self.warnings.append(message.text)
+            case control.Waiting() if message.text == LEFT_OUT:
+                self._log_once(LEFT_OUT, message.text)
             case control.Waiting() if self.welcome is None and self.hello.role == "server":
                 self.state = WAITS  # only a service of several jobs lets a server wait
                 self._log_once("idle", message.text)

@@ -290,3 +290,10 @@ def test_l7a_comes_before_the_rule_for_servers() -> None:
         job.reports[b"w%d" % machine] = MemberReport(silent={1: LEASE - 1})
     job.idle(1)
     assert len(job.plan.members) == 5
+
+
+@pytest.mark.parametrize(("reachable", "closed"), [(3, 4), (4, 3)])
+def test_l7a_of_two_machines_the_one_that_admits_no_connection_goes(reachable, closed) -> None:
+    job = Job(**ELASTIC)
+    report_silence(job, {reachable: [closed - 3]}, has_met=True)
+    assert "cannot reach" in job.failures(closed)[0] and not job.failures(reachable)

@@ -42,6 +42,8 @@ class Worker:
                 local_size=job.size,
             )
         )
+        if job.has_machines:
+            self.session.io_thread.move_to(f"m{rank // job.size}")
         self._fence = None
         self._thread = threads.Thread(job.clock, self._run)
 
@@ -112,7 +114,8 @@ class Worker:
 class ElasticJob:
     """A service for ``nodes`` nodes that needs ``least``. The seed draws the rest."""
 
-    def __init__(self, seed, nodes, least, wait, size):
+    def __init__(self, seed, nodes, least, wait, size, has_machines):
+        self.has_machines, self.servers = has_machines, []
         self.rng = rng = random.Random(seed)
         self.clock = Clock()
         self.size, self.pace = size or rng.choice((1, 2)), rng.choice((0.1, 0.4, 2.0))
@@ -145,8 +148,14 @@ class ElasticJob:
     def start_rank(self, rank):
         self.workers.append(Worker(self, rank))
 
+    def start_server(self, machine=""):
+        common = {"clock": self.clock, "network": self.network, "rng": self.rng}
+        self.servers.append(Server(len(self.servers), self.coordinator, machine, **common))
+
     def start(self, *nodes):
         for node in nodes:
+            for _ in range(self.rng.choice((1, 2)) if self.has_machines else 0):
+                self.start_server(f"m{node}")
             for local in range(self.size):
                 self.start_rank(node * self.size + local)
 
@@ -187,14 +196,17 @@ class ElasticJob:
 
 
 @contextmanager
-def run_elastic(seed, nodes=3, least=2, wait=0.0, size=0):
-    """Yield a job without workers, and check afterwards that all had the same weights."""
-    job = ElasticJob(seed, nodes, least, wait, size)
+def run_elastic(seed, nodes=3, least=2, wait=0.0, size=0, has_machines=False):
+    """Yield a job without workers, and check afterwards that all had the same weights.
+
+    With ``has_machines``, each node has a machine and brings its own servers.
+    """
+    job = ElasticJob(seed, nodes, least, wait, size, has_machines)
     common = {"clock": job.clock, "network": job.network, "rng": job.rng}
     with simulate_sessions(job.coordinator, **common):
         try:
-            for index in range(job.config.servers):
-                Server(index, job.coordinator, **common)
+            for _ in range(0 if has_machines else job.config.servers):
+                job.start_server()
             yield job
             weights = defaultdict(set)
             for worker in job.workers:

@@ -85,6 +85,8 @@ class Network:
         self._cipher = "auto" if draw < 0.2 else "aes-gcm"
         self.stranger = None
         self.hosts = {}
+        self.blocks = lambda dialer, server: False  # a firewall
+        self.rejects = False  # or else it drops packets
         self.places = []
         self.routes = itertools.count()
         self.lost = 0  # messages that were never delivered

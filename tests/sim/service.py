@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from gradsum.proto.control import CONTROL, Abort
+from gradsum.proto.control import CONTROL, Abort, Probed
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.journal.encoding import HEAD, frame, read
 from gradsum.scheduler.members import events
@@ -134,12 +134,13 @@ class Link:
 class Server(ServerPort):
     """A shard that registers with the coordinator, and gets its plans from there."""
 
-    def __init__(self, index, coordinator, **common):
+    def __init__(self, index, coordinator, machine="", **common):
         engine = Engine(bounds=Bounds(None), park_bytes=1 << 20, adder=Adder())
         super().__init__(engine, index, Pool(live=False), False, fetch=self._fetch, **common)
-        address = hello("server", index).data
+        self.machine = machine
+        address = f"tcp://{machine}:{5000 + index}" if machine else hello("server", index).data
         self.network.hosts[address] = self
-        greeting = hello("server", index, control=address)
+        greeting = hello("server", index, data=address, control=address, host=machine or "host")
         self._protocol = ServerProtocol(greeting, "coordinator", 30.0, False, self.clock.now)
         self._link = Link(coordinator, self.network, self._receive)
         self.soon()
@@ -148,6 +149,8 @@ class Server(ServerPort):
         self._protocol.fetch(start, self.clock.now)
 
     def _receive(self, message):
+        if self.killed:
+            return
         self._protocol.receive(message, self.engine.epoch, len(self.table), self.clock.now)
         while self._protocol.events:
             if isinstance(event := self._protocol.events.pop(0), Reset):
@@ -177,7 +180,13 @@ class IOPort(Port):
         self.server_io = ServerIO(settings, dialer, memory, protocol, job, done, Idle(), None)
         dog = watchdog.Watchdog(settings.stall_warning, Idle(), self.server_io, protocol, job)
         self._handler = coordinator_handler.CoordinatorHandler(
-            protocol, job, self.server_io, dog, lambda now: None, settings.start_timeout
+            protocol,
+            job,
+            self.server_io,
+            dog,
+            lambda now: None,
+            settings.start_timeout,
+            start_probe=self._probe,
         )
         self._link = Link(coordinator, self.network, self._receive)
         self._watches = []
@@ -187,6 +196,15 @@ class IOPort(Port):
         return self.server_io.core
 
     relayed = IOThread.relayed
+
+    def move_to(self, machine):
+        """Run on a named machine. A probe succeeds at once, unless a firewall is in its way."""
+        self.machine = machine
+        self._protocol.hello = self._protocol.hello._replace(host=machine, machine=machine)
+
+    def _probe(self, order, now):
+        is_blocked = self.network.blocks(self, self.network.hosts[order.server.data])
+        self._protocol.outbox.append(Probed(order.token, 0.0 if is_blocked else 1e8))
 
     def post(self, work):
         if not self.killed:

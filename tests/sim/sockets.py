@@ -69,6 +69,14 @@ class Dealer(Inbox):
             self._up.dead = True
         elif server.killed or not (ticket is None or server.workers.redeem_ticket(ticket, "sim")):
             self._up.dead = True
+        self.apply_firewall()
+
+    def apply_firewall(self):
+        if self.port.network.blocks(self.port, self._server):
+            self._up.dead = self._down.dead = True
+            self._history["hangs"] += 1
+            if self.port.network.rejects:
+                self.cut()
 
     def send(self, head, body=None):
         self.port.network.on_send(self.port, head)

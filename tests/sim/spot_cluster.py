@@ -155,7 +155,7 @@ class Machine:
             self.reporter.coordinator = OwnCoordinator(address, entry, cluster.sizes)
         self.state, self.model, self.replies = LauncherState.ACTIVE, (), []
         self.restarts = self.failures = 0
-        self.has_joined = False
+        self.has_joined = self.is_closed = False
 
     def __repr__(self):
         return self.name
@@ -198,6 +198,8 @@ class Machine:
         arrival = now + cluster.rng.choice((1, 1, 1, 2))
         for number, address in reporter.contacts.list_due(now).items():
             other = cluster.machines.get(address)
+            if other and other.is_closed and other is not self:
+                continue
             if other and other.coordinator and other.side == self.side:
                 if reply := other.coordinator.answer(reporter.report, now):
                     self.replies.append((arrival, number, reply))

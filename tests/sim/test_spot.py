@@ -136,3 +136,18 @@ def test_the_side_that_is_ahead_prevails_although_it_loses_its_host_as_the_netwo
     ahead, b.side = c.model, 0
     cluster.run(6 * LEASE)
     assert b.model == c.model and b.model[: len(ahead)] == ahead and b.disk.kept
+
+
+@pytest.mark.parametrize("closed", [{0}, {1}, {0, 1}, {0, 2}])
+def test_e13d_a_machine_that_admits_no_connection_hosts_no_job_of_its_own(closed):
+    cluster = Cluster(0)
+    cluster.sizes, cluster.listed = (4, 1, 0), tuple(f"10.0.0.{n}:7700" for n in (1, 2, 3, 4))
+    machines = [cluster.boot(cluster.listed[n], n, cluster.listed, Disk()) for n in range(4)]
+    for number in closed:
+        machines[number].is_closed = True
+    for host in [machine for machine in machines if not machine.is_closed][:2]:
+        assert not cluster.run(6 * LEASE, lambda: len(cluster.list_jobs()) > 1)
+        (job,) = cluster.list_jobs()
+        assert (job.machine, len(job.members)) == (host, len(cluster.machines))
+        cluster.remove(host)
+    assert sum("does not host the job" in line for line in cluster.lines) == len(closed)

@@ -95,7 +95,8 @@ class HostedJob:
     @property
     def agents(self) -> set[str]:
         """The IDs of the agents (``gradsum server --jobs``) that started this job's servers."""
-        return {server.hello.launcher for server in self.core.members.servers.values()} - {""}
+        hellos = [server.hello for server in self.core.members.servers.values()]
+        return {hello.launcher for hello in hellos + self.core.left_out.hellos} - {""}
 
     def server_peers(self) -> Iterator[bytes]:
         """Yield the ZeroMQ routing IDs of the job's servers and relays."""
