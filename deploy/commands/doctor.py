@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import json
-import math
 import os
 import resource
 import sys
@@ -45,7 +44,7 @@ from gradsum.ranges import format_bytes, format_ranges
 from gradsum.scheduler.monitoring.tcp_ceilings import Ceiling
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files, tcp_limits
-from gradsum.worker.network.server_connections import FLOWS
+from gradsum.worker.network.flows import choose_connections, count_nccl_sockets
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 STYLE = {OK: "green", WARN: "yellow", FAIL: "red"}
@@ -329,7 +328,7 @@ def _check_own_tcp(
     peers = (tcp_limits.parse_limits((s.get("info") or {}).get(tcp_limits.TCP)) for s in servers)
     receive = min((peer.receive for peer in peers if peer), default=limits.receive)
     count = max([1, service.get("servers_per_job", 0), *(len(s["servers"]) for s in statuses)])
-    each = context.settings.connections or math.ceil(min(FLOWS, machine_limits.cores() / 2) / count)
+    each = context.settings.connections or choose_connections(count, count_nccl_sockets(os.environ))
     ceiling = Ceiling("this machine", limits, receive, each * count, route.trip)
     yield from tcp_advice.check_route(ceiling, route.speed, count)
 

@@ -9,12 +9,17 @@ from typing import Any, Final
 from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines, list_shares
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
+from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.ranges import format_bytes
 from gradsum.system.kept_backend import read_kept_calls
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.verdict_file import Verdict, read_verdict
 
 _MAX_REASONS: Final = 6
+_FLOW_HINT: Final = (
+    "hint: if the network limits each TCP flow, as clouds do, raise --connections on all machines, "
+    f"up to {MAX_CONNECTIONS}"
+)
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
@@ -109,9 +114,12 @@ def _describe_shards(workers: Sequence[Totals]) -> str:
 
 
 def _describe_slow(job: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the slow link, the remedy, and the shares of the slowest machines."""
+    """Yield the slow link, the remedies, and the shares of the slowest machines."""
     for label, text in describe_slow_link(job):
         yield f"{label}: {text}"
+    uses_tcp = (job.get("network") or {}).get("gradients")
+    if uses_tcp and (job.get("bottleneck") or {}).get("kind") == "link":
+        yield _FLOW_HINT
     yield from describe_slow_machines(list_shares(job))
 
 

@@ -50,15 +50,20 @@ class BottleneckFinder:
     Attributes:
         last: The latest finding, which remains after the job has stopped making steps.
         links: The latest measurement of the links from before workers began to leave.
-        slow_link: The slowest of those links, if they are unequal.
     """
 
     def __init__(self) -> None:
         self.last: Bottleneck | None = None
         self.links = UNMEASURED
-        self.slow_link: SlowLink | None = None
+        self._slower: SlowLink | None = None  # than other links
+        self._suspect: SlowLink | None = None  # if links limit the job
         self._samples: deque[_Sample] = deque()
         self._valid_until = 0.0
+
+    @property
+    def slow_link(self) -> SlowLink | None:
+        """The slowest of ``links``, if they are unequal or it limits the job."""
+        return self._suspect if self.last and self.last.kind == "link" else self._slower
 
     def current(self, now: float) -> Bottleneck | None:
         """Return what limits the job, or None if it has made too few steps recently."""
@@ -103,12 +108,13 @@ class BottleneckFinder:
 
     def _keep(self, links: LinkReport) -> None:
         if links != self.links:
-            self.links, self.slow_link = links, find_slow_link(links)
+            self.links, self._slower = links, find_slow_link(links)
+            self._suspect = find_slow_link(links, is_limiting=True)
 
     def _classify(self, members: Sequence[Member], usages: Sequence[Usage]) -> Bottleneck:
         """Return what limits the job, with the name of the link or the machine."""
         slow = None
-        if (link := self.slow_link) is not None:
+        if (link := self._suspect) is not None:
             owner = next((m.name for m in members if m.machine == link.machine), "")
             slow = Bottleneck("link", owner, link.text)
         found, remark = classify(usages, slow), ""

@@ -17,7 +17,7 @@ SLOW_BETWEEN_GROUPS: Final = 0.6  # if the clearly slow pairs form no groups
 
 
 class SlowLink(NamedTuple):
-    """A link that is slower than others, or that lies between sites.
+    """A link that is slower than others, or that lies between sites and limits the job.
 
     Attributes:
         text: A sentence with its ends and its rate.
@@ -34,14 +34,17 @@ class SlowLink(NamedTuple):
     hint: str = ""
 
 
-def find_slow_link(report: LinkReport) -> SlowLink | None:
-    """Return the slowest link that carries gradients, or None if the links are equal."""
+def find_slow_link(report: LinkReport, *, is_limiting: bool = False) -> SlowLink | None:
+    """Return the slowest link that carries gradients, or None if the links are equal.
+
+    With ``is_limiting``, links limit the job, so one between sites needs no faster one beside it.
+    """
     used = _list_used(report)
     # A machine's own limit explains all of its slow pairs.
     others = {each.machine: each for each in used if not each.limit}
     pairs = [pair for pair in report.pairs if pair.sender in others and pair.server in others]
     if any(each.site for each in used):
-        between = _name_sites(used, report.pairs)
+        between = _name_sites(used, report, is_limiting)
     elif groups := _name_groups(others, pairs, report.usual_rate):
         if sum(map(len, groups.groups)) < sum(not each.is_spare for each in used):
             groups = groups._replace(hint=f"{groups.hint}; the other machines need a site too")
@@ -81,7 +84,9 @@ def _name_machine(used: Iterable[MachineShare], usual_rate: float) -> SlowLink |
     return SlowLink(text, slowest.rate, slowest.machine)
 
 
-def _name_sites(used: Sequence[MachineShare], pairs: Iterable[PairRate]) -> SlowLink | None:
+def _name_sites(
+    used: Sequence[MachineShare], report: LinkReport, is_limiting: bool
+) -> SlowLink | None:
     """Name the slowest link of a site, unless it is as fast as the links within the sites."""
     sites = {each.machine: each.site for each in used if each.site}
     names = sorted(set(sites.values()))
@@ -89,10 +94,15 @@ def _name_sites(used: Sequence[MachineShare], pairs: Iterable[PairRate]) -> Slow
     if len(names) < 2 or not measured:
         return None
     inside, across = list[PairRate](), list[PairRate]()
-    for pair in pairs:
+    for pair in report.pairs:
         if pair.sender in sites and pair.server in sites:
             (inside if sites[pair.sender] == sites[pair.server] else across).append(pair)
-    if inside and across and not any(pair.is_slow for pair in across):
+    if inside and across:
+        is_slow = any(pair.is_slow for pair in across)
+    else:  # sites of one or two machines are not probed within
+        threshold = CLEARLY_SLOW * report.usual_rate
+        is_slow = is_limiting or any(pair.rate < threshold for pair in across)
+    if not is_slow:
         return None
     slowest = min(measured, key=lambda each: each.site_rate)
     ends = f"site {slowest.site} and the others"

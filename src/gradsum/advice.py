@@ -10,7 +10,7 @@ import os
 import re
 from typing import Final
 
-SETTINGS: Final = """checksum connect_timeout connections drain_timeout max_job_bytes max_tensors
+SETTINGS: Final = """checksum connect_timeout drain_timeout max_job_bytes max_tensors
     request_timeout stall_timeout start_timeout transport""".split()
 """The settings that advice names, and for which ``gradsum run`` has no option."""
 

@@ -52,3 +52,16 @@ def test_the_verdict_of_compare_explains_the_traffic(tmp_path, verdict, cause, b
     _, compare, traffic, last = describe_run(tmp_path, None)
     assert compare == "compare: why" and last.startswith(f"bottleneck: {bottleneck}")
     assert traffic.startswith("traffic: 9% ") and traffic.endswith(cause)
+
+
+@pytest.mark.parametrize(
+    "kind, sent, is_suggested", [("link", 9, True), ("link", 0, False), ("server", 9, False)]
+)
+def test_more_connections_are_suggested_if_tcp_links_are_the_limit(
+    tmp_path, kind, sent, is_suggested
+):
+    with closing(ProgressFile(str(tmp_path), 0)) as file:
+        file.write(Totals(2, 1.0, 2.0, 100, 0))
+    network = dict.fromkeys(("gradients", "gradients_condensed", "sums", "sums_condensed"), sent)
+    job = {"bottleneck": {"kind": kind, "text": "why"}, "network": network}
+    assert ("raise --connections" in describe_run(tmp_path, job)[-1]) == is_suggested

@@ -194,6 +194,21 @@ def test_the_bottleneck_is_the_slow_link_and_not_the_busiest_sender(
     assert found[:2] == ("link", member) and found.text.startswith(text)
 
 
+@pytest.mark.parametrize("sites", ["ab", "aabb", "abc"])
+def test_a_link_between_small_sites_is_slow_only_while_it_limits_the_job(sites: str) -> None:
+    machines = [machine(f"host{n}", site=s, site_rate=800 * MBIT) for n, s in enumerate(sites)]
+    links = report(machines)
+    across = [p for p in links.pairs if sites[int(p.sender[-1])] != sites[int(p.server[-1])]]
+    across[0] = across[0]._replace(rate=500 * MBIT, is_slow=True)  # noise
+    links = links._replace(pairs=tuple(across))
+    assert find_slow_link(links) is None
+    idle, limited = Job(), Job()
+    assert idle.run(links, waiting=(0.01, 0.01)).kind == "computation"
+    assert idle.finder.slow_link is None
+    assert limited.run(links).text.startswith("the link between site")
+    assert limited.finder.slow_link.rate == 800 * MBIT
+
+
 def test_a_rank_that_computes_slowly_is_named_with_its_host() -> None:
     job = Job()
     found = job.run(report(equal(4)), waiting=(0.7, 0.01))

@@ -5,27 +5,27 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
 import torch.distributed as dist
 
 from gradsum.system import open_files
+from gradsum.system.native_sockets import keep_gloo_alive
 from gradsum.worker.compat.c10d import (
     HashStore,
     Store,
     create_lazy_gloo_options,
     set_default_timeout,
 )
+from gradsum.worker.exchange.gloo_errors import explain_failures
 from gradsum.worker.exchange.peers import CHECK_INTERVAL
 
 MOST_EAGER: Final = 16
 """The most ranks that are connected at once although NCCL serves their GPUs."""
 
-_LOOPBACK: Final = ("remote=[127.", "remote=[::1]")
 _OWN_FILES: Final = 4  # of a backend, besides its connections
 _FALSE: Final = ("0", "n", "no", "f", "false")  # as torch reads its variables
 _LOG: Final = logging.getLogger("gradsum.worker")
@@ -41,9 +41,10 @@ def connect(store: Store, rank: int, size: int, options: Any) -> Any:
     if needed > open_files.allowed():  # Gloo may abort the process
         text = "connecting a group of %d ranks needs %d open files, and %d are allowed; %s"
         _LOG.warning(text, size, needed, open_files.allowed(), open_files.REMEDY)
-    with _add_hints():
+    with explain_failures(store, rank, size):
         backend: Any = dist.ProcessGroupGloo(store, rank, size, options)
-    backend.barrier().wait()
+        keep_gloo_alive()
+        backend.barrier().wait()  # with TORCH_GLOO_LAZY_INIT=1, only this connects
     return backend
 
 
@@ -64,10 +65,11 @@ def connect_lazily(store: Store, rank: int, size: int, timeout: timedelta) -> An
     contexts = range(len(interfaces) or 1)
     private = HashStore()
     backend: Any = None
-    with _add_hints():
+    with explain_failures(private, rank, size):
         if os.environ.get("TORCH_GLOO_LAZY_INIT", "").lower() not in _FALSE:
             if (options := create_lazy_gloo_options(interfaces, timeout)) is not None:
                 backend = dist.ProcessGroupGloo(private, rank, size, options)
+                keep_gloo_alive()
         own = [f"{context}/{rank}" for context in contexts]  # the keys that Gloo has set
         is_lazy = backend is not None and private.check(own)
         line = " ".join(private.get(key).hex() for key in own) if is_lazy else "-"
@@ -92,18 +94,6 @@ def _gather(store: Store, rank: int, size: int, line: str, timeout: timedelta) -
     store.set(keys[rank], line)
     store.wait(keys, timeout)
     return [value.decode() for value in store.multi_get(keys)]
-
-
-@contextmanager
-def _add_hints() -> Iterator[None]:
-    try:
-        yield
-    except RuntimeError as error:
-        if "Too many open files" in str(error):
-            error.add_note(f"  hint: {open_files.allowed()} are allowed; {open_files.REMEDY}")
-        elif any(address in str(error) for address in _LOOPBACK):
-            error.add_note("  hint: on several machines, set GLOO_SOCKET_IFNAME to their interface")
-        raise
 
 
 def connect_in_background(create: Callable[[], Any], check: Callable[[], None]) -> Any:

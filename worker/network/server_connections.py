@@ -5,9 +5,9 @@ Workers and relays use it, each from one thread.
 
 from __future__ import annotations
 
-import math
+import os
 from collections.abc import Callable, Container, Sequence
-from typing import Any, Final
+from typing import Any
 
 from gradsum.proto import peer
 from gradsum.proto.control import Welcome
@@ -20,13 +20,11 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.batching import Batch
 from gradsum.settings.table import Settings
 from gradsum.system import busy_time, open_files, tcp_limits
-from gradsum.system.machine_limits import cores
 from gradsum.worker.network.connection import Connection
+from gradsum.worker.network.flows import choose_connections, count_nccl_sockets
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Reconnect
-
-FLOWS: Final = 4  # data connections to all servers together: clouds limit each to 5 Gbit/s
 
 
 class ServerConnections:
@@ -58,6 +56,7 @@ class ServerConnections:
         self._record = record
         self._epoch = 0
         self._terms = read_terms(settings)
+        self._nccl_sockets = count_nccl_sockets(os.environ)
 
     def turn(self, events: Container[Any], now: float) -> None:
         """Process the messages of the readable sockets in ``events``, and handle timeouts."""
@@ -145,7 +144,7 @@ class ServerConnections:
             token=self._welcome.token,
             server_incarnation=server_incarnation,
             generation=0,
-            connections=settings.connections or math.ceil(min(FLOWS, cores() / 2) / servers),
+            connections=settings.connections or choose_connections(servers, self._nccl_sockets),
             terms=self._terms,
             home=home,
             probe=probe,

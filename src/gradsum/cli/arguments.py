@@ -291,6 +291,7 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="set by gradsum launch --failover: run the job only if this machine is elected",
     )
+    parser.add_argument("--also-bind", action="append", default=[], help=argparse.SUPPRESS)
     add_settings(parser, (*TUNING, *DAEMON, *STALLS, *MONITORING))
 
 
@@ -385,7 +386,7 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
     network = ("coordinator", "bind", "advertise", "port_range", "site", "encrypt", *MONITORING)
     results = ("deterministic", "behavior")
-    traffic = ("condense", "gather_cache_bytes", "local")
+    traffic = ("condense", "connections", "gather_cache_bytes", "local")
     add_settings(parser, (*network, *traffic, *results, "lease", "trace", "log_level"))
 
 

@@ -88,8 +88,8 @@ class Settings:
     advertise: str | None = _option(
         None,
         TEXT,
-        "address that other hosts connect to, with :FIRST-LAST if port_range is mapped to other "
-        "ports; default: the bind address",
+        "address that other hosts connect to, followed by the outer ports if port_range is "
+        "mapped, as in HOST:17710-17725 or HOST:41877,41052,41060-41061; default: the bind address",
     )
     port_range: str | None = _option(
         None, PORTS, "ports that servers and relays listen on, two for each process; default: any"
@@ -130,7 +130,8 @@ class Settings:
     connections: int | None = _option(
         None,
         automatic(count(1, 16)),
-        "data connections to each server; auto: up to 4 for all servers together, at least 1 each",
+        "data connections to each server; auto: for all servers together up to 4, or as many as "
+        "NCCL's variables give it sockets",
     )
     io_threads: int | None = _option(
         None,

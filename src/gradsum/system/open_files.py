@@ -34,6 +34,11 @@ def data_connections(workers: int) -> int:
     return max((allowed() - OTHERS) // (2 * workers) - 1, 1)
 
 
+def outgoing_connections() -> int:
+    """Return how many connections, counted as by ``reserve``, fit in half of the hard limit."""
+    return allowed() // 8
+
+
 def reserve(connections: int) -> None:
     """Increase the soft open-file limit to the hard limit if ``connections`` would use over half.
 

@@ -14,7 +14,7 @@ from gradsum.errors import StallTimeout
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.data_parallel.backend import plaintext, stalls
-from gradsum.worker.data_parallel.backend.timeouts import Timeouts
+from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.data_parallel.backend.work import PendingSums
 from gradsum.worker.protocol.handle import Handle
 from tests.support.process_groups import KEPT, process_group
@@ -98,3 +98,47 @@ def test_gradients_outside_the_service_are_announced(name, tensor, warns):
     client = Mock(session=Mock(settings=Settings(drop_in=True)))
     plaintext.warn_of_gradients(client, name, [[tensor]])
     assert client.warn_once.called == warns
+
+
+@pytest.mark.parametrize("drop_in", [True, False])
+def test_a_lowered_timeout_holds_for_its_backend_under_gradsum_run(drop_in):
+    session = SimpleNamespace(settings=Settings(drop_in=drop_in), declare_timeout=Mock())
+    timeouts, hour = Timeouts(session), timedelta(hours=1)
+    backends = [dist.ProcessGroupGloo(dist.HashStore(), 0, 1, hour) for _ in range(2)]
+    first, second = (BackendTimeout(backend, hour) for backend in backends)
+    for each in first, second:
+        each.join_session(timeouts, timeouts.apply_timeout(hour))
+    lowered = (timedelta(seconds=3), 3) if drop_in else (hour, 3600)
+    backends[0]._set_default_timeout(timedelta(seconds=3))
+    assert (first.choose_limits(None), second.choose_limits(None)) == (lowered, (hour, 3600))
+    assert session.settings.stall_timeout == 3600
+    backends[1]._set_default_timeout(timedelta(seconds=3))
+    assert second.choose_limits(None) == lowered and session.settings.stall_timeout == lowered[1]
+    backends[0]._set_default_timeout(2 * hour)
+    assert first.choose_limits(None) == (2 * hour, 7200) and session.settings.stall_timeout == 7200
+
+
+@pytest.mark.parametrize("way", ["function", "backend", "group"])
+def test_each_way_to_lower_a_timeout_reaches_the_next_sum(monkeypatch, way):
+    if way == "group" and not hasattr(dist.ProcessGroup, "set_timeout"):
+        pytest.skip("this torch lacks the method")
+    monkeypatch.setenv("GRADSUM_DROP_IN", "1")
+    seen, create, short = [], PendingSums.create_work, timedelta(seconds=70)
+
+    def record(pending, sums, timeout, limit, **more):
+        seen.append((timeout, limit))
+        return create(pending, sums, timeout, limit, **more)
+
+    monkeypatch.setattr(PendingSums, "create_work", record)
+    with process_group("gradsum", dist.HashStore(), 0, 1):
+        KEPT.append(group := dist.new_group())
+        if way == "function":
+            dist.distributed_c10d._set_pg_timeout(short, group)
+        elif way == "backend":
+            group._get_backend(torch.device("cpu"))._set_default_timeout(short)
+        else:
+            group.set_timeout(short)
+        for each in group, None:
+            dist.all_reduce(torch.ones(1), group=each)
+    gradsum.shutdown()
+    assert seen == [(short, 70), (dist.default_pg_timeout, 1800)]

@@ -1,0 +1,40 @@
+"""The number of data connections with ``connections=auto``."""
+
+import pytest
+
+from gradsum.cli import arguments
+from gradsum.worker.network import flows
+
+
+@pytest.mark.parametrize(
+    "threads, each, servers, files, expected",
+    [
+        ("", "", 1, 4096, 4),
+        ("1", "1", 2, 4096, 2),
+        ("4", "4", 2, 4096, 8),
+        ("4", "4", 3, 4096, 6),
+        ("8", "", 1, 4096, 8),
+        ("-2", "many", 1, 4096, 4),
+        ("8", "8", 1, 4096, 16),
+        ("100", "100", 16, 4096, 4),
+        ("8", "8", 4, 256, 7),
+        ("8", "8", 100, 256, 1),
+    ],
+)
+def test_auto_follows_the_sockets_of_nccl(monkeypatch, threads, each, servers, files, expected):
+    monkeypatch.setattr(flows.machine_limits, "cores", lambda: 64)
+    monkeypatch.setattr(flows.open_files, "allowed", lambda: files)
+    env = {"NCCL_SOCKET_NTHREADS": threads, "NCCL_NSOCKS_PERTHREAD": each}
+    assert flows.choose_connections(servers, flows.count_nccl_sockets(env)) == expected
+
+
+def test_the_file_of_nccl_counts_after_its_variables(tmp_path):
+    (path := tmp_path / "nccl.conf").write_text("NCCL_SOCKET_NTHREADS=2\nNCCL_NSOCKS_PERTHREAD=8\n")
+    env = {"NCCL_CONF_FILE": str(path)}
+    assert flows.count_nccl_sockets(env) == 16
+    assert flows.count_nccl_sockets(env | {"NCCL_SOCKET_NTHREADS": "3"}) == 24
+
+
+@pytest.mark.parametrize("command", ["run", "launch"])
+def test_the_launchers_have_a_flag(command):
+    assert int(arguments.parse([command, "--connections", "8", "train.py"]).connections) == 8
