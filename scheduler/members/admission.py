@@ -22,6 +22,7 @@ from gradsum.proto.control import (
     Hello,
     Left,
     ListTableServers,
+    Meet,
     Refusal,
     Restarting,
     StatusQuery,
@@ -102,7 +103,7 @@ def require_role(role: str, message: Any, *, several: bool = False) -> None:
     In a multi-job service (``several``), status queries also require the admin key.
     """
     own = {Hello: getattr(message, "role", role), Replan: "admin", StopJob: "admin"}
-    own |= {Restarting: WORKER}
+    own |= {Restarting: WORKER, Meet: WORKER}
     own |= {TableServerReport: SERVER, ListTableServers: role if role == "admin" else WORKER}
     if several:
         own[StatusQuery] = "admin"
