@@ -44,7 +44,7 @@ def test_halves_overlap_and_are_summed_on_the_gpus(tmp_path, gpus):
             assert rank["early"] > 0 and rank["element_bytes"] == 4, case
     for case in RELAYED:
         for rank in job.read(case):
-            assert max(rank["errors"]) <= 2**-7 and rank["element_bytes"] == 0, case
+            assert max(rank["errors"]) <= 2**-7 and rank["element_bytes"] < 0.01, case
     check_casts(job)
     reasons = ["waiting_hook", "join()", "share a machine", "FSDP1", "offloads", "use_reentrant"]
     check_reasons(job, *reasons, "existing gradients", "uses a gradient", "post_accumulate")

@@ -84,6 +84,7 @@ def lightning(place, form):
             super().configure_ddp()
             torch.cuda.synchronize()
 
+    torch.cuda.set_rng_state_all = lambda states: None  # not simulated; this model draws nothing
     model = Module()
     loader = torch.utils.data.DataLoader(torch.randn(128, 7), batch_size=2)
     strategy = Strategy(ddp_comm_hook=fp16_compress_hook if form == "hook" else None)
