@@ -26,6 +26,7 @@ from gradsum.scheduler.members.closed_machines import (
     ClosedServerWatch,
     find_closed_servers,
     find_untried,
+    has_no_open_server,
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.hangs import Hang, find_hang
@@ -281,13 +282,17 @@ class FailureDetector:
                 return  # other servers may share the cause; check again under the next plan
             text = f"server {server} at {info.hello.data} cannot be reached from worker "
             hint = f"that server runs on {info.hello.host}: {OPEN_PORTS}"
-            for worker in cut if self._config.elastic else ():
+            continues = self._config.elastic
+            if has_no_open_server(connected, members.servers, server):
+                hint += ", or start a server on a machine that admits connections"
+                continues &= any(worker.step for worker in workers)  # else the start has failed
+            for worker in cut if continues else ():
                 cause = f"{text}{worker.rank} on {worker.hello.host}"
                 self._departures.lose(worker, cause, now, hint=hint)
-            for relay in off if self._config.elastic else ():
+            for relay in off if continues else ():
                 if relay.is_relay and relay.hello.site:  # other machines' ranks wait for it
                     self._departures.lose(relay, f"it cannot reach server {server}", now)
-            if not self._config.elastic:
+            if not continues:
                 text += f"{ranks} on {format_hosts(cut or off)}"
                 error = Unreachable(text, peer=f"server {server}", hint=hint)
                 self._phases.fail(failed(0, error), now)

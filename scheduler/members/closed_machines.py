@@ -41,6 +41,15 @@ def find_untried(senders: list[Member], servers: dict[int, Member], planned: int
     }
 
 
+def has_no_open_server(senders: list[Member], servers: dict[int, Member], number: int) -> bool:
+    """Return whether all servers are beside this one, which no other machine has ever reached."""
+    machine = servers[number].machine
+    if any(server.machine != machine for server in servers.values()):
+        return False
+    missing = sum(s.machine != machine and number in s.report.unreached for s in senders)
+    return 0 < missing == _count_users(senders, servers[number])
+
+
 def _list_missed(senders: list[Member], servers: dict[int, Member]) -> set[int]:
     return {number for each in senders for number in each.report.silent or ()} & servers.keys()
 

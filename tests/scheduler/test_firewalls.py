@@ -110,6 +110,16 @@ def test_a_start_without_an_open_server_names_both_machines():
     assert error.hint.startswith("that server runs on host0: open its --port-range")
 
 
+def test_an_elastic_start_fails_if_only_the_closed_machine_has_a_server():
+    job = Job(min_workers=1)
+    job.send(b"s0", Leave("shutdown"))
+    job.miss(0, 1, is_new=True)
+    job.run(11)
+    for peer in job.worker_peers:
+        error = job.last(peer, Failed)
+        assert error.kind == "Unreachable" and "or start a server on" in error.hint
+
+
 def test_an_evicted_worker_learns_of_it_although_the_job_ends_before_its_next_heartbeat():
     job = Job(min_workers=1)
     job.wait(11, (b"w0", b"s0", b"s1"))

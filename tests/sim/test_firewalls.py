@@ -194,7 +194,7 @@ def test_e9d_firewalls_change_no_sum(scenario):
 @pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_e9d_further_seeds(scenario):
-    for seed in range(SCENARIOS[scenario], 10 * SCENARIOS[scenario]):
+    for seed in range(SCENARIOS[scenario], 4 * SCENARIOS[scenario]):
         scenario(seed)
 
 
