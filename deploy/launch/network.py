@@ -64,15 +64,16 @@ class Choice(NamedTuple):
 
         ``is_given`` says that the user has named the address, other than by ``bind``.
         """
-        variables = dict(plan.variables)
+        variables, mapped_ports = dict(plan.variables), 0
         if self.selection or is_given:
             variables[interfaces.CHOSEN] = ",".join(self.addresses)
         if advertise := self.outer or settings.advertise:
-            host = parse_advertised(advertise, settings.port_range).host or ""
-            inner, outer = addresses.look_up(self.addresses[0]), addresses.look_up(host)
+            host, ports = parse_advertised(advertise, settings.port_range)
+            inner, outer = addresses.look_up(self.addresses[0]), addresses.look_up(host or "")
             if inner and outer and not addresses.is_own(outer):
                 variables |= own_ports.declare_mapping(inner, outer, advertise, settings.port_range)
-        plan = planning.plan_machine(plan, workers, self.addresses)
+                mapped_ports = 0 if is_loopback(inner) else len(ports)
+        plan = planning.plan_machine(plan, workers, self.addresses, mapped_ports)
         return replace(plan, advertise=self.outer, variables=variables)
 
 

@@ -35,7 +35,9 @@ def make_relay_variables(local: str, site: str | None = None) -> dict[str, str]:
     return {"GRADSUM_LOCAL": "relay", **chosen}
 
 
-def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> ServicePlan:
+def plan_machine(
+    plan: ServicePlan, workers: int, addresses: Sequence[str], mapped_ports: int = 0
+) -> ServicePlan:
     """Return ``plan`` with the servers of a machine that shares them with others.
 
     A server listens on one address, so each address gets the same number, and at least one. The
@@ -45,8 +47,12 @@ def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> S
         plan: The plan so far. If it has one relay process, that becomes as many as fit.
         workers: The number of workers on the machine.
         addresses: Where the servers listen.
+        mapped_ports: How many ports lead there, if a gateway maps them. Providers grant only a few.
     """
     processes = count_processes(workers)
+    if mapped_ports:
+        ports_each = 4 if plan.site else 2
+        processes = max(1, min(processes, mapped_ports // ports_each))
     servers = math.ceil(processes / len(addresses)) * len(addresses)
     shards = servers if plan.site else processes
     return replace(
@@ -56,6 +62,7 @@ def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> S
         bind=addresses[0],
         spread=tuple(addresses),
         is_shared=True,
+        is_mapped=bool(mapped_ports),
     )
 
 
@@ -63,7 +70,10 @@ def count_listeners(plan: ServicePlan) -> int:
     """Return how many processes need ports of their own. Those on other addresses share ports."""
     addresses = max(len(plan.spread), 1)
     relays = math.ceil(plan.relays / addresses) if plan.site else plan.relays
-    return math.ceil(plan.servers / addresses) + plan.table_servers + relays
+    servers = math.ceil(plan.servers / addresses) + plan.table_servers
+    if plan.is_mapped and not plan.site:  # its relays are on loopback
+        return max(servers, relays)
+    return servers + relays
 
 
 def add_coordinator(plan: ServicePlan, settings: Settings, options: Sequence[str]) -> ServicePlan:

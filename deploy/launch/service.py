@@ -64,6 +64,7 @@ class ServicePlan:
     daemon: tuple[str, ...] = DAEMON
     site: str | None = None  # if set, the relay shards listen where the servers do
     advertise: str | None = None  # of the servers, if the launcher has found it
+    is_mapped: bool = False  # a gateway maps the servers' ports
     variables: dict[str, str] = field(default_factory=dict)  # about the network, also for workers
     coordinator_hosts: tuple[str, ...] = ()  # on which the coordinator listens too
 

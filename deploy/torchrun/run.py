@@ -120,7 +120,7 @@ class _LocalMachine:
         self._coordinator = ""
         self._port = DEFAULT_PORT
         self._inner: Address | None = None  # to which --coordinator leads through NAT
-        self._attempt = 0  # that has placed the coordinator for the latest machines
+        self._attempt: int | None = None  # that has placed the coordinator for these machines
         self._obstacle = ""  # why some machine does not reach it
         self._id = uuid.uuid4().hex
         self._choice: network.Choice | None = None
@@ -287,7 +287,7 @@ class _LocalMachine:
         if choice != self._choice and not is_alone:
             for line in choice.describe():
                 _note(line)
-        self._choice, self._launchers, self._attempt = choice, launchers, 0
+        self._choice, self._launchers, self._attempt = choice, launchers, None
         return choice
 
     def _place_coordinator(
@@ -300,21 +300,22 @@ class _LocalMachine:
     ) -> tuple[int, str]:
         """Start the coordinator at the first place that all machines reach, or else at the last.
 
-        Return its node, and its address for this machine.
+        Return its node, and its address for this machine. It stays there when the same machines
+        restart, since some of them may only read the outcome of an earlier round.
         """
-        while True:
-            (host, port), name = places[self._attempt], f"coordinator {self._attempt}"
+        attempts = range(len(places)) if self._attempt is None else [self._attempt]
+        for attempt in attempts:
+            (host, port), name = places[attempt], f"coordinator {attempt}"
             start = partial(self._host, plan, bind, port, timeout)
             inner, offered = meeting.broadcast(name, host, start)
             is_host = host == meeting.rank
             found = inner if is_host else routes.find_coordinator(self._settings, offered)
             reached = meeting.gather(f"{name} reached", found)
-            if all(reached) or self._attempt == len(places) - 1:
+            if all(reached) or attempt == attempts[-1]:
                 break
-            self._attempt += 1
             if is_host and self._keeper is not None:
                 self._keeper.close()
-        self._obstacle = ""
+        self._attempt, self._obstacle = attempt, ""
         if not all(reached):  # a firewall may yet open, or the script may need no service
             self._obstacle = routes.describe_unreached(meeting, reached.index(None), host, offered)
             _note(f"warning: {self._obstacle}")
@@ -323,7 +324,7 @@ class _LocalMachine:
             protection = "--keys DIR" if self._settings.keys else "--insecure"
             command = f"gradsum server --coordinator {public} --bind ADDRESS {protection}"
             _note(f"spare machines can join with {command}")
-        return host, found or inner
+        return host, found or (self._coordinator if self._coordinator in offered else inner)
 
     def _host(
         self, plan: ServicePlan, host: str, port: int | None, timeout: float

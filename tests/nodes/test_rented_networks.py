@@ -146,16 +146,17 @@ def map_ports(net, node, count, address=None):
 def test_serve_behind_unrelated_mapped_ports(tmp_path, hairpin):
     with rent(tmp_path, link="closed", overlap=True, hairpin=hairpin) as net:
         net.map_ports(0, {41310: 7700})
-        options = [map_ports(net, i, 16) for i in range(2)]
+        options = [f"{map_ports(net, i, 2)} --local relay" for i in range(2)]
         nodes = [serve(net, i, f"{public(0)}:41310", options[i], "service") for i in range(2)]
-        assert finish(net, nodes) == [{net.private(i), public(1 - i)} for i in range(2)]
+        assert finish(net, nodes) == [{"127.0.0.1", net.private(0)}, {"127.0.0.1", public(0)}]
+        assert not any("sums nothing" in node.err for node in nodes)
 
 
 @long
 def test_run_puts_its_coordinator_on_a_spare_mapped_port(tmp_path):
     with rent(tmp_path, link="closed") as net:
         net.map_ports(0, {29500: 29500})
-        options = [map_ports(net, i, 17) for i in range(2)]
+        options = [map_ports(net, i, 3) for i in range(2)]
         nodes = [run(net, i, public(0), options[i], "service") for i in range(2)]
         assert finish(net, nodes) == [{net.private(i), public(1 - i)} for i in range(2)]
 
@@ -165,7 +166,7 @@ def test_a_coordinator_that_is_started_by_hand_behind_the_same_gateway_is_awaite
     with rent(tmp_path, (0, 1, 0), "closed") as net:
         net.map_ports(2, {7700: 7700}, public(0))
         where, env = f"{public(0)}:7700", {"GRADSUM_STALL_WARNING": "1"}
-        nodes = [serve(net, i, where, map_ports(net, i, 16), "service", **env) for i in range(2)]
+        nodes = [serve(net, i, where, map_ports(net, i, 2), "service", **env) for i in range(2)]
         nodes[0].wait_for_log("waiting for the coordinator", LIMIT)
         net.start(2, f"coordinator --bind {net.private(2)}:7700 --workers 2 --servers 2")
         assert public(0) in finish(net, nodes)[0]
@@ -190,9 +191,9 @@ def test_a_job_behind_nat_outlives_its_listed_machines(tmp_path, kind):
     sites, link = ((0,) * 4, "closed") if is_shared else ((0, 1, 2, 3), "nat")
     with rent(tmp_path, sites, link, hairpin=is_shared) as net:
         if is_shared:  # one coordinator's port is among the advertised ones, and one is not
-            options = [map_ports(net, i, 17, public(0)) for i in range(4)]
+            options = [map_ports(net, i, 3, public(0)) for i in range(4)]
             net.map_ports(0, {41310: 7700}, public(0))
-            listed, last = f"{public(0)}:41310,{public(0)}:21878", f"{public(0)}:8679"
+            listed, last = f"{public(0)}:41310,{public(0)}:21878", f"{public(0)}:20229"
         else:
             options = [f"--advertise {public(i)}" for i in range(4)]
             listed, last = f"{public(0)}:7700,{public(1)}:7700", f"{public(2)}:7700"
