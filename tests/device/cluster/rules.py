@@ -70,7 +70,7 @@ def idle_groups(place):
 
 
 def used_group(place, first):
-    """From step ``first``, ranks 0 and 1 block in a collective, and rank 0 starts a bucket before."""
+    """From step ``first``, ranks 0 and 1 block in a collective, rank 0 after its first bucket."""
     backward_calls.were_made = False
     group, ranks = dist.new_group([0, 1]), range(dist.get_world_size())
     places = {draw(step, rank)[0, 0].item(): (step, rank) for step in range(4) for rank in ranks}
@@ -161,6 +161,7 @@ def late_gpu(place):
 
 def odd_sizes(place):
     reference, before = Blocks(), _count_scatters()
+    del reference.blocks[3]  # the sizes of four add up to aligned shards
     nccl.unaligned.clear()
     if place.wrapper == "optimizer":
         model = copy.deepcopy(reference).cuda()
