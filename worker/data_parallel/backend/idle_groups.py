@@ -65,4 +65,4 @@ class IdleGroups(Resource):
         self._thread.join(_STOP_TIMEOUT)
 
     def abort(self) -> None:
-        self._stopped.set()
+        self.close()  # the thread never waits for a peer

@@ -40,6 +40,7 @@ from gradsum.worker.calls.reservations import enter_sums, pool_of, register_ahea
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.features.components import Component
 from gradsum.worker.interfaces import Handle, Session
+from gradsum.worker.protocol.handle import Handle as NetworkHandle
 from gradsum.worker.protocol.rounds import Outcome
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.host_buffers import Staging
@@ -306,7 +307,7 @@ class TwoLevelSums(Component):
             priority=pending.priority,
             through=lambda sink: ShardSink(sink, self._machine.size, pending.exponent),
         )
-        if pending.timeout is not None:
+        if pending.timeout is not None and isinstance(started.handle, NetworkHandle):
             started.handle.set_timeout(pending.timeout)
         started.handle.add_done_callback(lambda: self._arrived(pending, started.handle))
 
