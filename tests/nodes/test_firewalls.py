@@ -76,7 +76,7 @@ def test_a_firewall_closes_and_opens_while_relays_sum(tmp_path):
             query = net.start(0, f"status {where} --json")
             assert query.wait(LIMIT) == 0, query.tail
             status = json.loads(query.out)
-            return len({server["host"] for server in status["pool"]})
+            return len({server["host"] for server in status["servers"]})
 
         wait_for(launchers, lambda: count_servers() == 2)
         train(net, launchers, 4)
