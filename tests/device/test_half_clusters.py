@@ -12,7 +12,7 @@ CASTS = {"cast_shards-fsdp-bf16": 0.02, "cast_shards-fsdp-fp16": 0.003}
 FORMS = "bf16-hook fp16-wrapper bf16-both bf16-group fp16-no_sync"
 FORMS += " bf16-unused fp16-views bf16-static bf16-nested"
 HOOKED = [f"hooked_buckets-ddp-{form}" for form in FORMS.split()]
-RELAYED = ["hooked_buckets-ddp-bf16-own", "hooked_buckets-ddp-bf16-join"]
+RELAYED = [f"hooked_buckets-ddp-bf16-{form}" for form in ("own", "join", "mixed")]
 LARGE = "hooked_large-ddp-hook"
 
 
@@ -47,6 +47,7 @@ def test_halves_overlap_and_are_summed_on_the_gpus(tmp_path, gpus):
             assert max(rank["errors"]) <= 2**-7 and rank["element_bytes"] < 0.01, case
     check_casts(job)
     reasons = ["waiting_hook", "join()", "share a machine", "FSDP1", "offloads", "use_reentrant"]
+    reasons += ["<lambda>", "different communication hooks"]
     check_reasons(job, *reasons, "existing gradients", "uses a gradient", "post_accumulate")
 
 

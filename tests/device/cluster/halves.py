@@ -95,6 +95,7 @@ def _register_hook(model, kind, form):
     torch.version.cuda = "12.8"  # DDP asks for it
     hook, wrapper = (getattr(hooks, f"{kind}_compress_{each}") for each in ("hook", "wrapper"))
     forms = {"wrapper": wrapper(hooks.allreduce_hook), "both": wrapper(hook), "own": waiting_hook}
+    forms["mixed"] = hook if dist.get_rank() else lambda state, bucket: hook(state, bucket)
     model.register_comm_hook(dist.new_group() if form == "group" else None, forms.get(form, hook))
     torch.version.cuda = None
 

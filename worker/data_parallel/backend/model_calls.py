@@ -5,7 +5,8 @@ may pass through bounded host memory, be summed on the GPUs first, and complete 
 backward pass. Any other call keeps the path of its job, and waits where its caller does.
 
 Torch's 16-bit hooks count as the reducer. Another hook may wait for its sum at once, so its calls
-of torch's default hooks get only the bounded memory.
+of torch's default hooks get only the bounded memory. If only some ranks have a 16-bit hook, as when
+rank 0 wraps it for a log, all keep the path of their job.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, judge_order
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
 from gradsum.worker.data_parallel.slow_paths import explain_blocking, explain_relay_on
+from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.steps.parallel_models import ParallelModels
 
 _LARGE_ELEMENTS: Final = 1 << 18
@@ -77,6 +79,8 @@ class _Reducer:
     is_delayed: bool = False  # all buckets follow the pass, and DDP waits at once
     is_countable: bool = True  # ``left`` reaches 0 at the last bucket
     is_new: bool = True  # it has started no bucket yet
+    hook_key: str = ""  # under which the ranks store the kinds of their hooks
+    hooks_differ: bool | None = None  # between the ranks; None until they have been compared
 
 
 class Caller(NamedTuple):
@@ -135,6 +139,8 @@ class ModelCalls:
             self._order = max(self._order, judge_order(ddp))
         was_routed = reducer.total > 0 and not reducer.obstacle
         _update_reducer(reducer, ddp)
+        if reducer.has_hook and not reducer.hook_key:
+            self._announce_hook(reducer)
         if reducer.obstacle:
             if was_routed:
                 require_relays(self._client)
@@ -142,6 +148,19 @@ class ModelCalls:
                 explain_model(self._client, reducer.obstacle, ddp)
         elif isinstance(series := self._series.get(False), GpuSums):
             series.expect_pass(ddp)
+
+    def _announce_hook(self, reducer: _Reducer) -> None:
+        name = f"hook of {reducer.total} bytes in {self._sums.name}"
+        reducer.hook_key = f"{name} #{self._client.turn(name)}"
+        self._store.set(f"{reducer.hook_key}/{self._client.session.rank}", reducer.hook.name)
+
+    def _compare_hooks(self, reducer: _Reducer) -> None:
+        """Wait until all ranks have begun a pass of this model, and compare their hooks."""
+        keys = [f"{reducer.hook_key}/{rank}" for rank in self._seats]
+        read = partial(self._store.multi_get, keys)
+        reducer.hooks_differ = len(set(connect_in_background(read, self._client.session.check))) > 1
+        if reducer.hooks_differ:
+            reducer.total = 0
 
     def is_called_by_16_bit_hook(self) -> bool:
         """Return whether the running all-reduce is a bucket from a 16-bit hook."""
@@ -187,7 +206,9 @@ class ModelCalls:
             owners = [each for each in owners if each.has_hook] or owners
             # Of several wrappers with hooks around one model, any may be calling.
             owners = [each for each in owners if each.hook is Hook.OTHER] or owners
-            return next(iter(owners), None)
+            if owners and owners[0].hook_key and owners[0].hooks_differ is None:
+                self._compare_hooks(owners[0])
+            return owners[0] if owners and not owners[0].hooks_differ else None
         reducers = [each for each in reducers if not each.has_hook]
         if (node := get_running_node()) is None:
             return next((each for each in reducers if each.is_delayed), None)
@@ -278,6 +299,8 @@ def _update_reducer(reducer: _Reducer, ddp: Any) -> None:
     reducer.obstacle = ""
     if is_inside_join(ddp):  # a rank that has joined makes its calls from elsewhere
         total, reducer.obstacle = 0, "the model uses DDP's join()"
+    elif reducer.hooks_differ:
+        total, reducer.obstacle = 0, "the ranks have different communication hooks"
     elif not total:
         reducer.obstacle = "DDP uses its Python reducer, or delays all of its all-reduces"
     elif reducer.has_hook and reducer.hook is Hook.OTHER:
