@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from gradsum.deploy.commands.status import query_coordinator
 from gradsum.deploy.launch.options import Launch
-from gradsum.errors import Unreachable
+from gradsum.deploy.launch.service import fetch_status
+from gradsum.errors import GradsumError, Unreachable
 from gradsum.proto.control import Meet, Met
 from gradsum.proto.transport.keys import keys_of
 from gradsum.settings.runs import make_id
@@ -34,7 +36,7 @@ class Meeting:
         """Return the values of all launchers by rank, or raise MeetingFailed."""
         deadline = time.monotonic() + self._settings.connect_timeout
         while (values := self._send(json.dumps(value))) is None:
-            if time.monotonic() > deadline or not self._pause():
+            if time.monotonic() > deadline or self._have_workers_started() or not self._pause():
                 self.decline()
                 break
         if not values:
@@ -44,7 +46,11 @@ class Meeting:
 
     def decline(self) -> None:
         """Tell the other launchers not to wait for this one."""
-        self._send("")
+        with suppress(GradsumError):  # the workers report wrong keys or releases
+            self._send("")
+
+    def _have_workers_started(self) -> bool:
+        return bool((fetch_status(self._settings, self._coordinator) or {}).get("members"))
 
     def _send(self, value: str) -> tuple[str, ...] | None:
         message = Meet(1, self._name, self._rank, self._size, value)

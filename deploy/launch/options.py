@@ -55,6 +55,7 @@ class Launch:
     )
     site_settings: Settings | None = None  # if this machine is in a site, those of its relay
     failover: tuple[Address, ...] = ()  # the machines that may run the coordinator
+    settings: Settings | None = None  # with which the launcher talks to its coordinator
 
     @property
     def site(self) -> str | None:

@@ -50,7 +50,7 @@ def claim_coordinator(settings: Settings, named: str) -> Address | None:
     if found is None or addresses.is_own(found) or addresses.find_key_error(settings):
         return None
     try:
-        if is_coordinator_up(settings, named, settings.suspect):
+        if is_coordinator_up(settings, named):
             return None
     except KeysRefused:  # the workers report that
         return None

@@ -247,7 +247,8 @@ class Reporter:
         is_known = self.report.run and alive and now - self._began > self._settings.lease
         self.has_outlived_list = bool(is_known and not has_ended and not listed)
         if is_known and not has_ended and len(listed) < min(2, len(self.report.machines)):
-            names = ",".join(sorted(map(self.name_host, alive))[:MAX_LISTED])
+            reachable = [each for each in alive if each in listed or each.reply.was_reached]
+            names = ",".join(sorted(map(self.name_host, reachable or alive))[:MAX_LISTED])
             left = "only one machine" if listed else "no address"
             advice = (
                 f"{left} of the list is left. Start replacements with --failover {names}, and "

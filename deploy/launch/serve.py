@@ -129,14 +129,18 @@ def agree_on_network(
 
     ``pause`` waits a moment, and returns whether the launcher goes on.
     """
-    settings, bind = launch.serve, plan.bind
-    if settings is None or bind is None or not _can_meet(launch, bind):
+    settings, bind = launch.settings, plan.bind or parse_addresses(coordinator)[0].host
+    if settings is None or not _can_meet(launch, bind):
         return plan
     from gradsum.deploy.launch.meeting import Meeting, MeetingFailed  # it needs ZeroMQ
 
+    meeting = Meeting(launch, settings, coordinator, pause)
+    if launch.serve is None:
+        if interfaces.read_selections(launch.env):  # others with --serve may wait for this one
+            meeting.decline()
+        return plan
     selections = network.read_selections(settings, launch.env)
     choice = _choose_addresses(settings, selections, bind, False)
-    meeting = Meeting(launch, settings, coordinator, pause)
     if choice.warnings:  # another network is selected
         with suppress(MeetingFailed):
             found = network.choose(settings, selections, bind, meeting.gather)
@@ -178,7 +182,7 @@ def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], 
     while (waited := time.monotonic() - start) < settings.start_timeout:
         if waited > settings.stall_warning and reminder.due(0, waited):
             note(f"waiting for the coordinator at {named}; {hint}")
-        if is_coordinator_up(settings, named, settings.suspect):
+        if is_coordinator_up(settings, named):
             return
         time.sleep(RETRY_INTERVAL)
     text = f"no coordinator answers at {named} after {waited:.0f} s (start_timeout)"

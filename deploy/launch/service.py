@@ -82,18 +82,20 @@ def count_servers(cores: float) -> int:
     return max(1, int(min(cores / 8, 8)))
 
 
-def fetch_status(settings: Settings, address: str) -> dict[str, Any] | None:
+def fetch_status(
+    settings: Settings, address: str, timeout: float | None = None
+) -> dict[str, Any] | None:
     """Return the status of a coordinator of one job, or None if it does not answer."""
     from gradsum.deploy.commands.status import ask
     from gradsum.proto.transport.keys import keys_of
 
     try:
-        return ask(address, settings.suspect, keys_of(settings, "worker"))
+        return ask(address, timeout or settings.suspect, keys_of(settings, "worker"))
     except Unreachable:
         return None
 
 
-def is_coordinator_up(settings: Settings, address: str, timeout: float) -> bool:
+def is_coordinator_up(settings: Settings, address: str) -> bool:
     """Return whether a coordinator answers. Raise KeysRefused if it has other keys."""
     from gradsum.deploy.commands.status import query_coordinator
     from gradsum.proto.control import ListTableServers, TableServers
@@ -102,7 +104,7 @@ def is_coordinator_up(settings: Settings, address: str, timeout: float) -> bool:
 
     keys = keys_of(settings, "worker")
     try:  # every coordinator answers this to a worker's key
-        query_coordinator(address, ListTableServers(1), TableServers, timeout, keys)
+        query_coordinator(address, ListTableServers(1), TableServers, settings.suspect, keys)
     except KeysRefused:
         raise
     except Unreachable:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from gradsum.deploy.launch import addresses, outer_address, planning
 from gradsum.deploy.launch.network import Choice
-from gradsum.deploy.launch.service import ServicePlan, is_coordinator_up
+from gradsum.deploy.launch.service import ServicePlan, fetch_status
 from gradsum.deploy.torchrun.machines import Round
 from gradsum.proto.address import (
     Address,
@@ -19,14 +19,13 @@ from gradsum.proto.address import (
     parse_advertised,
 )
 from gradsum.proto.transport import interfaces
-from gradsum.proto.transport.client import KeysRefused
 from gradsum.proto.transport.reach import PROBE_TIMEOUT, Failure, Target, find_failures
 from gradsum.settings.table import Settings
 from gradsum.settings.values import port_numbers
 
 _REMEDY: Final = (
     "open a --port-range in its firewall, declare its outer address with --advertise if it is "
-    "behind NAT, or select a tunnel with NCCL_SOCKET_IFNAME"
+    "behind NAT, or select a tunnel with NCCL_SOCKET_IFNAME in the launchers' environment"
 )
 
 
@@ -133,16 +132,21 @@ def list_routes(
     return [str(route) for route in dict.fromkeys(routes)]
 
 
-def find_coordinator(settings: Settings, candidates: Sequence[str]) -> str | None:
-    """Return the first address at which this job's coordinator answers."""
+def identify_coordinator(settings: Settings, address: str) -> str | None:
+    """Return the ID of the coordinator at an address, or None if none answers to these keys."""
+    status = fetch_status(settings, address, PROBE_TIMEOUT)
+    return None if status is None else status.get("coordinator")
+
+
+def find_coordinator(
+    settings: Settings, candidates: Sequence[str], identity: str | None
+) -> str | None:
+    """Return the first address of this job's coordinator. Any may lead to that of another job."""
     if is_loopback(parse_address(candidates[0]).host):
         return candidates[0]
-    for address in candidates:
-        try:
-            if is_coordinator_up(settings, address, PROBE_TIMEOUT):
-                return address
-        except KeysRefused:  # a stranger's, with an equal private address
-            continue
+    for address in candidates if identity else ():
+        if identify_coordinator(settings, address) == identity:
+            return address
     return None
 
 

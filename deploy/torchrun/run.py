@@ -121,6 +121,7 @@ class _LocalMachine:
         self._port = DEFAULT_PORT
         self._inner: Address | None = None  # to which --coordinator leads through NAT
         self._attempt: int | None = None  # that has placed the coordinator for these machines
+        self._has_one_listener = False  # its port is in use on the servers' network
         self._obstacle = ""  # why some machine does not reach it
         self._id = uuid.uuid4().hex
         self._choice: network.Choice | None = None
@@ -307,9 +308,9 @@ class _LocalMachine:
         for attempt in attempts:
             (host, port), name = places[attempt], f"coordinator {attempt}"
             start = partial(self._host, plan, bind, port, timeout)
-            inner, offered = meeting.broadcast(name, host, start)
+            inner, identity, offered = meeting.broadcast(name, host, start)
             is_host = host == meeting.rank
-            found = inner if is_host else routes.find_coordinator(self._settings, offered)
+            found = inner if is_host else routes.find_coordinator(self._settings, offered, identity)
             reached = meeting.gather(f"{name} reached", found)
             if all(reached) or attempt == attempts[-1]:
                 break
@@ -328,25 +329,30 @@ class _LocalMachine:
 
     def _host(
         self, plan: ServicePlan, host: str, port: int | None, timeout: float
-    ) -> tuple[str, list[str]]:
-        """Run the coordinator too. Return its address, and those that other machines should try.
+    ) -> tuple[str, str | None, list[str]]:
+        """Run the coordinator too. Return its address, its ID, and the addresses for others.
 
         It also listens on the servers' network. By default, any port will do.
         """
         settings = self._settings
         keys_of(settings, "coordinator")
         host = host if self._inner is None else self._inner.host
-        others = () if is_loopback(host) or host in plan.spread else plan.spread[:1]
+        is_enough = is_loopback(host) or host in plan.spread or self._has_one_listener
+        others = () if is_enough else plan.spread[:1]
         where = str(Address(host, port or self._port))
         try:
             keeper = self._keep(replace(plan, coordinator=where, coordinator_hosts=others))
             address = keeper.wait_for_address(timeout)
         except AddressUnavailable:
+            if others and can_listen(host, port or self._port):
+                self._has_one_listener = True
+                return self._host(plan, host, port, timeout)
             if settings.coordinator or not (port or self._port):
                 raise
             self._port = self._port if port else 0
             return self._host(plan, host, None, timeout)
-        return address, routes.list_routes(settings, keeper.plan, address, self._outer)
+        identity = None if is_loopback(host) else routes.identify_coordinator(settings, address)
+        return address, identity, routes.list_routes(settings, keeper.plan, address, self._outer)
 
     def _keep(self, plan: ServicePlan) -> Keeper:
         """Return a keeper that runs ``plan``, after stopping one that runs another."""

@@ -172,6 +172,36 @@ def test_a_coordinator_that_is_started_by_hand_behind_the_same_gateway_is_awaite
         assert public(0) in finish(net, nodes)[0]
 
 
+@long
+def test_another_coordinator_on_the_selected_network_is_passed_over(tmp_path):
+    with rent(tmp_path) as net:
+        other = net.start(0, f"coordinator --bind {tunneled(0)}:7700 --workers 2 --servers 2")
+        wait_for_output(other, "coordinator ready")
+        options = f"--coordinator {net.private(0)}:7700"
+        nodes = [run(net, i, net.private(0), options, **TUNNEL) for i in range(2)]
+        assert finish(net, nodes)[1] == TUNNELED | {net.private(0)}
+
+
+@long
+def test_another_coordinator_behind_the_same_gateway_is_passed_over(tmp_path):
+    with rent(tmp_path, (0, 0, 0), "closed") as net:
+        net.map_ports(2, {7700: 7700}, public(0))
+        other = net.start(2, f"coordinator --bind {net.private(2)}:7700 --workers 2 --servers 2")
+        wait_for_output(other, "coordinator ready")
+        nodes = [run(net, i, net.private(0), map_ports(net, i, 2), "service") for i in range(2)]
+        assert net.private(0) in finish(net, nodes)[1]
+
+
+@long
+def test_serve_does_not_wait_for_a_launcher_without_servers(tmp_path):
+    with rent(tmp_path) as net:
+        where, env = f"{net.private(0)}:7700", TUNNEL | {"GRADSUM_CONNECT_TIMEOUT": "3600"}
+        place = f"--nnodes 2 --node-rank 1 --coordinator {where} --job j"
+        nodes = [serve(net, 0, where, backend="service", **env)]
+        nodes.append(net.start(1, f"launch {place} -- python {WORKER} service", **env))
+        assert finish(net, nodes) == [{net.private(0)}] * 2
+
+
 def wait_for_output(launcher, text):
     def has_printed():
         assert launcher.running, launcher.tail

@@ -271,6 +271,7 @@ def _launch(args: argparse.Namespace) -> int:
         Launch(
             command=tuple(command),
             layout=where,
+            settings=settings,
             env=os.environ | _child_variables(args, settings),
             servers=(args.servers or 1) if args.standalone else 0,
             table_servers=settings.table_servers if args.standalone else 0,
