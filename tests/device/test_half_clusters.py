@@ -47,7 +47,7 @@ def test_halves_overlap_and_are_summed_on_the_gpus(tmp_path, gpus):
             assert max(rank["errors"]) <= 2**-7 and rank["element_bytes"] < 0.01, case
     check_casts(job)
     reasons = ["waiting_hook", "join()", "share a machine", "FSDP1", "offloads", "use_reentrant"]
-    reasons += ["<lambda>", "different communication hooks"]
+    reasons += ["<lambda>"]
     check_reasons(job, *reasons, "existing gradients", "uses a gradient", "post_accumulate")
 
 
@@ -57,7 +57,6 @@ def test_halves_overlap_and_are_summed_on_the_gpus(tmp_path, gpus):
     [
         ("relay", "hook", "local is relay"),
         ("fixed", "hook", "deterministic"),
-        ("run", "own", "waiting_hook"),
     ],
 )
 def test_hooks_that_keep_the_relay_have_bounded_memory(tmp_path, launcher, form, reason):

@@ -23,15 +23,17 @@ def check_aligned(job, case):
     ("launcher", "gpus"), [("run", 2), pytest.param("attach", 3, marks=pytest.mark.long)]
 )
 def test_ddp_keeps_its_overlap_and_order(tmp_path, launcher, gpus):
-    cases = ["idle_groups-ddp", "used_group-ddp-0", "used_group-ddp-2"]
-    cases += ["odd_sizes-ddp", "blocking_wait-ddp"]
+    cases = ["idle_groups-ddp", "used_group-ddp-0", "used_group-ddp-0-send", "used_group-ddp-2"]
+    cases += ["late_group-ddp", "odd_sizes-ddp", "blocking_wait-ddp"]
     if launcher == "run":
         cases += ["other_thread-ddp", "two_orders-call", "late_gpu-ddp", "connections-call"]
     job, size = run_job(tmp_path / "job", launcher, gpus, cases), 2 * gpus
     assert list_values(job, "idle_groups-ddp", "early") == [EARLY] * size
-    assert list_values(job, "used_group-ddp-0", "early") == [LATE] * gpus + [EARLY] * gpus
+    for case in "used_group-ddp-0", "used_group-ddp-0-send":
+        assert list_values(job, case, "early") == [LATE] * gpus + [EARLY] * gpus
     changed = [False, True, False, False]
     assert list_values(job, "used_group-ddp-2", "early") == [changed] * gpus + [EARLY] * gpus
+    assert list_values(job, "late_group-ddp", "early") == [[False, True, True, False]] * size
     check_aligned(job, "odd_sizes-ddp")
     assert list_values(job, "blocking_wait-ddp", "waits") == [[]] * size
     if launcher == "run":
@@ -46,7 +48,9 @@ def test_ddp_keeps_its_overlap_and_order(tmp_path, launcher, gpus):
 @pytest.mark.parametrize("launcher", ["run", pytest.param("all", marks=pytest.mark.long)])
 def test_first_calls_connect_nccl_and_a_lone_exit_ends_the_job(tmp_path, launcher):
     case = "connections-call-unbound"
-    job = run_job(tmp_path / "job", launcher, 2, [case, "lone_exit-ddp"], 300.0)
+    cases = [case, "first_call_on_a_thread-call", "lone_exit-ddp"]
+    job = run_job(tmp_path / "job", launcher, 2, cases, 300.0)
+    assert list_values(job, cases[1], "total") == [[20.0] * 3] * 4
     assert list_values(job, case, "connected") == [["barrier", "all_reduce"]] * 4
     assert all(job.exit_codes) and re.search(r"exitcode\s*: 3", job.log), job.log[-8000:]
 

@@ -177,19 +177,14 @@ def list_gpu_uuids() -> list[str] | None:
 
 
 def count_nccl_calls(group: Any) -> int | None:
-    """Return how many collectives a group has launched on NCCL, or None if that says nothing.
+    """Return how many collectives a group has launched on NCCL, or None if it does not tell.
 
-    Sends and receives are not counted. They only show if nothing else has connected the group.
+    Sends and receives are not counted.
     """
     try:
-        backend = group._get_backend(torch.device("cuda"))
-        count = int(backend._get_sequence_number_for_group())
-        is_connected = hasattr(backend, "_is_initialized") and backend._is_initialized()
-        if is_connected and not count and group.bound_device_id is None:
-            return None
+        return int(group._get_backend(torch.device("cuda"))._get_sequence_number_for_group())
     except (AttributeError, RuntimeError):
         return None
-    return count
 
 
 def count_collectives() -> int:

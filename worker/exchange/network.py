@@ -9,10 +9,12 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
-from gradsum.errors import Unreachable
+from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import Advertised, is_loopback, parse_addresses, parse_advertised
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport import interfaces
@@ -26,6 +28,7 @@ log = logging.getLogger("gradsum.worker")
 _USUAL: Final = 2
 """The index of the network that holds if none is chosen. Two choices precede it."""
 _REMEDY: Final = "open all of net.ipv4.ip_local_port_range between the machines"
+_gloo_interfaces: Final[WeakKeyDictionary[Session, str]] = WeakKeyDictionary()
 
 
 class Network(NamedTuple):
@@ -59,7 +62,9 @@ def choose_exchange_address(session: Session) -> tuple[str, str | None]:
         chosen = chosen[:1]
     named = route if is_loopback(route) else interfaces.find_gloo_address(os.environ)
     networks = [Network(chosen), Network(selected), Network([route]), Network([named])]
-    outer = parse_advertised(settings.advertise, settings.port_range).host
+    outer = None
+    with suppress(ConfigError):  # the setting may be meant for a server with its own port range
+        outer = parse_advertised(settings.advertise, settings.port_range).host
     if outer is None:
         networks.append(Network([route]))
     else:
@@ -69,7 +74,8 @@ def choose_exchange_address(session: Session) -> tuple[str, str | None]:
 
 
 def choose_gloo_interface(session: Session) -> None:
-    """Set ``GLOO_SOCKET_IFNAME`` to the job's network, unless the user has set it. Collective."""
+    """Choose the interface for ``use_gloo_interface``, unless the user has one. Collective."""
+    _gloo_interfaces.pop(session, None)
     if session.size == 1:
         return
     usual = interfaces.find_gloo_address(os.environ)
@@ -83,7 +89,26 @@ def choose_gloo_interface(session: Session) -> None:
     networks = [Network([host]) for host in hosts]
     host = hosts[_agree(session, "Gloo", networks, is_gloo=True)]
     if host != usual and (interface := interfaces.find_interface(host)):
-        os.environ.update(interfaces.lead_gloo(interface))
+        _gloo_interfaces[session] = interface
+
+
+@contextmanager
+def use_gloo_interface(session: Session) -> Iterator[None]:
+    """Let the Gloo backends that are created meanwhile listen on the job's network.
+
+    The script's other groups may have members outside of the job, and so keep their interface.
+    """
+    variables = {}
+    if session in _gloo_interfaces and not interfaces.read_gloo_variable(os.environ):
+        variables = interfaces.lead_gloo(_gloo_interfaces[session])
+    earlier = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(earlier)
 
 
 def _find_address_for_gloo(host: str) -> str:

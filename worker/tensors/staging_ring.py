@@ -72,7 +72,7 @@ class _Filling(Staging):
         self.used = 0  # bytes
         self.pending = 0  # chunks whose sums have not arrived
         self.successor: _Filling | None = None
-        self.blocked: list[_Copy] | None = None  # None once the segment is free for this filling
+        self.is_blocked = False  # the previous filling still has the segment
         self.last_read = segment.last_read  # by the previous filling
         self._end = end
 
@@ -110,6 +110,7 @@ class StagingRing:
         self._pool = pool
         self._lanes = lanes
         self._newest: deque[_Filling] = deque()  # the last filling of each segment, oldest first
+        self._waiting: deque[tuple[_Filling, _Copy]] = deque()
 
     def stage_chunk(
         self, chunk: torch.Tensor, wire: str, average: bool, start: Ready
@@ -123,10 +124,8 @@ class StagingRing:
             filling.pending += 1
             host = view_like(filling.segment.host[offset:], chunk)
             copy = _Copy(self, lanes, chunk, host, start)
-            if filling.blocked is None:
-                copy.launch(filling.last_read)
-            else:
-                filling.blocked.append(copy)
+            self._waiting.append((filling, copy))
+            self._launch_copies()
         place = filling.segment, offset
         destination = DeviceDestination(lanes, chunk, chunk, filling, [start], place)
         sink = TensorSink(destination, wire, average)
@@ -141,7 +140,7 @@ class StagingRing:
         else:
             oldest = newest.popleft()
             filling = oldest.successor = _Filling(oldest.segment, self._end_chunk)
-            filling.blocked = []
+            filling.is_blocked = True
         newest.append(filling)
         return filling
 
@@ -156,7 +155,11 @@ class StagingRing:
                 self._newest.remove(filling)
                 self._pool.return_segment(filling.segment)
                 return
-            copies, successor.blocked = successor.blocked or [], None
-            successor.last_read = filling.segment.last_read
-            for copy in copies:
-                copy.launch(successor.last_read)
+            successor.is_blocked, successor.last_read = False, filling.segment.last_read
+            self._launch_copies()
+
+    def _launch_copies(self) -> None:
+        """Launch copies in order. One of a later chunk could make the stream wait for the GPU."""
+        while self._waiting and not self._waiting[0][0].is_blocked:
+            filling, copy = self._waiting.popleft()
+            copy.launch(filling.last_read)

@@ -14,6 +14,7 @@ from torch import nn
 
 import gradsum
 from gradsum.worker.calls.backward_calls import backward_calls
+from gradsum.worker.data_parallel.backend import nccl_links
 from gradsum.worker.data_parallel.hierarchical import attendance
 from tests.device import simulator
 from tests.device.cluster import GRADIENT_BYTES, LAYERS, WIDTH
@@ -69,14 +70,20 @@ def idle_groups(place):
     }
 
 
-def used_group(place, first):
+def used_group(place, first, kind="all_reduce"):
     """From step ``first``, ranks 0 and 1 block in a collective, rank 0 after its first bucket."""
     backward_calls.were_made = False
     group, ranks = dist.new_group([0, 1]), range(dist.get_world_size())
     places = {draw(step, rank)[0, 0].item(): (step, rank) for step in range(4) for rank in ranks}
 
     def synchronize(gradient):
-        dist.all_reduce(total := torch.ones(1).cuda(), group=group)
+        total = torch.ones(1).cuda()
+        if kind == "all_reduce":
+            dist.all_reduce(total, group=group)
+        elif place.rank == 0:
+            dist.send(total.add_(1), 1, group)
+        else:
+            dist.recv(total, 0, group)
         assert total.item() == 2
 
     def call(blocks, x):
@@ -94,6 +101,25 @@ def used_group(place, first):
     model = _wrap(place, reference, find_unused_parameters=True)
     with mock.patch.object(attendance, "PATIENCE", LIMIT, create=True):
         return {"early": _list_early_steps(reference, model, lose_patience)}
+
+
+def late_group(place):
+    """Step 2 has a first collective, after the first bucket but on unequal sides of the next."""
+    backward_calls.were_made = False
+    (group, _), ranks = dist.new_subgroups(GPUS), range(dist.get_world_size())
+    places = {draw(step, rank)[0, 0].item(): (step, rank) for step in range(4) for rank in ranks}
+
+    def call(blocks, x):
+        step, rank = places[x[0, 0].item()]
+        hidden = blocks[: 1 + rank % 2](x) * 1
+        if x.is_cuda and step == 2:
+            hidden.register_hook(lambda _: dist.all_reduce(torch.ones(1).cuda(), group=group))
+        return blocks[2:](hidden)
+
+    reference = Blocks(call)
+    model = _wrap(place, reference, find_unused_parameters=True)
+    with mock.patch.object(attendance, "PATIENCE", LIMIT):
+        return {"early": _list_early_steps(reference, model, lambda: None)}
 
 
 def other_thread(place):
@@ -124,6 +150,21 @@ def two_orders(place):
     for work in [dist.all_reduce(tensor, async_op=True) for tensor in ordered]:
         work.wait()
     return {"sums": [tensor.item() for tensor in tensors]}
+
+
+def first_call_on_a_thread(place):
+    """Rank 0 does not connect NCCL there, so the others must not launch a call for that."""
+    group, total = dist.new_group(), torch.ones(3).cuda()
+
+    def add():
+        torch.cuda.set_device(total.device)
+        dist.all_reduce(total, group=group)
+
+    with mock.patch.object(nccl_links, "ARRIVAL_TIMEOUT", 0.5), ThreadPoolExecutor(1) as thread:
+        add() if place.rank else thread.submit(add).result(LIMIT)
+    dist.broadcast(total.add_(place.rank), 1, group)
+    add()
+    return {"total": total.tolist()}
 
 
 def late_gpu(place):

@@ -36,7 +36,9 @@ def test_a_warm_up_that_fails_only_warns(monkeypatch, hangs):
     monkeypatch.setattr(nccl_links, "CONNECT_TIMEOUT", 0.0 if hangs else 60.0)
     monkeypatch.setattr(nccl_links, "log", Mock())
     links = nccl_links.NcclLinks(Mock(), Mock(size=lambda: 2, allreduce=connect), "nccl", None)
-    links.warm_up(DEVICE)
+    store = torch.distributed.HashStore()
+    store.add(nccl_links._ARRIVALS, 1)  # the other rank
+    links.warm_up(store, DEVICE)
     ended.set()
     cause = str(nccl_links.log.warning.call_args.args[-1])
     assert cause == ("not connected after 0 s" if hangs else "no route") and not links.needs_warm_up

@@ -49,7 +49,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "tensors": "_utils _ops nn.parameter",
 }
 EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
-EXEMPT |= {"_hp_mapping", "_shutdown", "_is_initialized"}  # DeepSpeed's and NCCL's
+EXEMPT |= {"_hp_mapping", "_shutdown"}  # DeepSpeed's and NCCL's
 if torch.__version__ < "2.13":  # compat has a fallback for each
     EXEMPT |= {"_set_default_backend", "_FrameAction", "_FrameExecStrategy", "_fsdp_param_groups"}
     EXEMPT |= {"_host_emptyCache"}

@@ -4,18 +4,18 @@ These are known to have one order on all ranks, and it is known when their resul
 may pass through bounded host memory, be summed on the GPUs first, and complete at the end of the
 backward pass. Any other call keeps the path of its job, and waits where its caller does.
 
-Torch's 16-bit hooks count as the reducer. Another hook may wait for its sum at once, so its calls
-of torch's default hooks get only the bounded memory. If only some ranks have a 16-bit hook, as when
-rank 0 wraps it for a log, all keep the path of their job.
+Torch's 16-bit hooks count as the reducer, unless some rank has another hook, as when rank 0 wraps
+it for a log. Such a hook may wait for its sum at once.
 """
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -50,9 +50,10 @@ from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, judge_order
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
 from gradsum.worker.data_parallel.slow_paths import explain_blocking, explain_relay_on
-from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.steps.parallel_models import ParallelModels
 
+_HOOK_PATIENCE: Final = 20.0
+"""Seconds after which a rank is assumed to have the same hook. It may be in ``gradsum.join()``."""
 _LARGE_ELEMENTS: Final = 1 << 18
 """Smaller all-reduces in a backward pass, such as SyncBatchNorm's, are not taken for gradients."""
 
@@ -121,10 +122,6 @@ class ModelCalls:
         shares_machines = len(set(machines)) < len(machines)
         self._may_take_relay = shares_machines and not isinstance(sums, MachineAllReduce)
 
-    @cached_property
-    def _hooked_series(self) -> ChunkedSums:
-        return ChunkedSums(self._client)
-
     def begin_forward(self, ddp: Any) -> None:
         """Record the buckets that a DDP model will sum after this forward pass."""
         reducer = self._reducers.get(ddp)
@@ -157,8 +154,13 @@ class ModelCalls:
     def _compare_hooks(self, reducer: _Reducer) -> None:
         """Wait until all ranks have begun a pass of this model, and compare their hooks."""
         keys = [f"{reducer.hook_key}/{rank}" for rank in self._seats]
-        read = partial(self._store.multi_get, keys)
-        reducer.hooks_differ = len(set(connect_in_background(read, self._client.session.check))) > 1
+        deadline = time.monotonic() + _HOOK_PATIENCE
+        while not self._store.check(keys):
+            self._client.session.check()
+            if time.monotonic() > deadline:
+                keys = [key for key in keys if self._store.check([key])]
+            time.sleep(0.01)
+        reducer.hooks_differ = len(set(self._store.multi_get(keys))) > 1
         if reducer.hooks_differ:
             reducer.total = 0
 
@@ -166,8 +168,7 @@ class ModelCalls:
         """Return whether the running all-reduce is a bucket from a 16-bit hook."""
         if find_collective_caller() != DEFAULT_HOOKS or (bucket := _find_bucket()) is None:
             return False
-        reducer = self._find_reducer(bucket)
-        return reducer is not None and reducer.hook is Hook.HALF
+        return self._find_reducer(bucket) is not None
 
     def find_caller(self, tensor: torch.Tensor) -> Caller | None:
         """Return the model that is all-reducing ``tensor``, if any. Call it once for each call."""
@@ -186,8 +187,6 @@ class ModelCalls:
         if (reducer := self._find_reducer(bucket)) is None:
             return None
         hook = Hook.NONE if bucket is None else reducer.hook
-        if hook is Hook.OTHER:
-            return Caller(hook=hook)
         if get_running_node() is None:
             return Caller(None, True, True, hook=hook)
         if bucket is None:
@@ -198,7 +197,7 @@ class ModelCalls:
         return Caller(None, is_last, is_new=is_new, hook=hook)
 
     def _find_reducer(self, bucket: GradBucket | None) -> _Reducer | None:
-        """Return the reducer of a hook's bucket, or else the one that is calling from C++."""
+        """Return the reducer of a 16-bit hook's bucket, or else the one that calls from C++."""
         reducers = [each for each in self._reducers.values() if each.total]
         if bucket is not None:
             parameter = id(next(iter(bucket.parameters()), None))
@@ -206,9 +205,11 @@ class ModelCalls:
             owners = [each for each in owners if each.has_hook] or owners
             # Of several wrappers with hooks around one model, any may be calling.
             owners = [each for each in owners if each.hook is Hook.OTHER] or owners
-            if owners and owners[0].hook_key and owners[0].hooks_differ is None:
+            if not owners or owners[0].hook is not Hook.HALF:
+                return None
+            if owners[0].hook_key and owners[0].hooks_differ is None:
                 self._compare_hooks(owners[0])
-            return owners[0] if owners and not owners[0].hooks_differ else None
+            return None if owners[0].hooks_differ else owners[0]
         reducers = [each for each in reducers if not each.has_hook]
         if (node := get_running_node()) is None:
             return next((each for each in reducers if each.is_delayed), None)
@@ -231,10 +232,7 @@ class ModelCalls:
         """Return the series of a model's call, or None for a plain sum."""
         is_sharded = caller.shards is not None
         series: GpuSums | ChunkedSums | None
-        if caller.hook is Hook.OTHER:
-            is_staged = tensor.is_cuda and not isinstance(self._sums, MachineAllReduce)
-            series = self._hooked_series if is_staged else None
-        elif isinstance(self._sums, MachineAllReduce):
+        if isinstance(self._sums, MachineAllReduce):
             found = None if is_sharded else self._sums.open_device(tensor.device)
             series = found if isinstance(found, GpuSums) else None
         else:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from gradsum.errors import GradsumError
-from gradsum.worker.compat.c10d import GroupRequest
+from gradsum.worker.compat.c10d import GroupRequest, Store
 from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.exchange.nccl import warm_up
 from gradsum.worker.interfaces import Session
@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT: Final = 120.0
 """Seconds for NCCL to connect ranks that have just met."""
+ARRIVAL_TIMEOUT: Final = 10.0
+_ARRIVALS: Final = "NCCL warm-up/arrivals"
+_VERDICT: Final = "NCCL warm-up/verdict"
 
 
 class NcclLinks:
@@ -51,9 +54,11 @@ class NcclLinks:
             self._backend.eager_connect_single_device(device)
             self.needs_warm_up = False
 
-    def warm_up(self, device: torch.device | None) -> None:
+    def warm_up(self, store: Store, device: torch.device | None) -> None:
         """Connect ranks that have just met. A failure only warns, as they may never need NCCL."""
         self.needs_warm_up = False
+        if not self._are_all_here(store):
+            return
         chosen, deadline = device or self._guess_device(), time.monotonic() + CONNECT_TIMEOUT
 
         def check() -> None:
@@ -73,6 +78,21 @@ class NcclLinks:
                 self._session.rank,
                 error,
             )
+
+    def _are_all_here(self, store: Store) -> bool:
+        """Return whether all ranks warm up now. Otherwise NCCL would match that with another call.
+
+        A rank may be in ``gradsum.join()``, or have made its call on another thread.
+        """
+        deadline, size = time.monotonic() + ARRIVAL_TIMEOUT, self._backend.size()
+        try:
+            count = store.add(_ARRIVALS, 1)
+            while count < size and time.monotonic() < deadline and not store.check([_VERDICT]):
+                time.sleep(0.005)
+                count = store.add(_ARRIVALS, 0)
+            return store.compare_set(_VERDICT, "", "all" if count >= size else "some") == b"all"
+        except RuntimeError:  # the store's host has left
+            return False
 
     def _guess_device(self) -> torch.device:
         index = torch.cuda.current_device()

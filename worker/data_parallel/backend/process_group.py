@@ -95,7 +95,7 @@ from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.data_parallel.sharded.calls import Call
 from gradsum.worker.exchange.gloo import connect_in_background
-from gradsum.worker.exchange.network import choose_gloo_interface
+from gradsum.worker.exchange.network import choose_gloo_interface, use_gloo_interface
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
@@ -420,7 +420,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._monitor.start()
         if (links := self._find_cold_links()) and tensors[0].is_cuda:
             work.wait()  # NCCL's first call blocks too
-            links.warm_up(tensors[0].device)
+            links.warm_up(self._store, tensors[0].device)
         return adapt_work(work)
 
     def _find_cold_links(self) -> NcclLinks | None:
@@ -498,7 +498,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 links.needs_warm_up = False
             elif links.runs_barriers:
                 work.wait()
-                links.warm_up(None)
+                links.warm_up(self._store, None)
         return work
 
     def _precedes_barrier(self, work: SumWork) -> bool:
@@ -632,7 +632,8 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         comparison.enroll(store)
     if 1 < size == client.session.size:
         require_same_collectives(client.session, store)
-    group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
+    with use_gloo_interface(client.session):
+        group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
     if client.session.settings.carries_shards and size > 1:
         group.shards = create_sharded_calls(
             client, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded

@@ -9,6 +9,7 @@ objects in the machine's sum, which releases the others. They count again at the
 
 A rank cannot object before a collective that gradsum does not see (unseen_groups.py). If one is
 possible, a second sum confirms the machine's, and a rank that has waited too long objects in that.
+The ranks then also agree on each further bucket, since such a collective may begin in any pass.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ class Attendance:
         self._counts: Sum | None = None
         self._objection: Sum | None = None
         self._abandoned: Sum | None = None  # the count that the objection revokes
+        self._confirms_buckets = False
+        self._unread: list[Sum] = []  # the counts in which this rank has objected to a bucket
 
     def postpone_pass(self) -> None:
         """Release the ranks of this machine from ``begin_pass``, unless the pass has begun."""
@@ -82,15 +85,30 @@ class Attendance:
             present, objections, _ = self._read_count(self._count_machine(objects=False), timeout)
         if objections:
             return None
+        self._confirms_buckets = bool(revocable)
         is_whole = present == len(self._here)
         counts = torch.zeros(self._machines + 1, dtype=torch.int32, device="cpu")
         counts[self._machine if is_whole else -1] = 1
         self._counts = self._count("backward pass", counts, self._policy.ranks)
         return is_whole
 
+    def confirm_bucket(self, timeout: float, *, objects: bool) -> bool:
+        """Return whether this machine's ranks launch a further bucket before the pass ends."""
+        if not self._confirms_buckets:
+            return not objects
+        arrival = self._count_machine(objects=False)
+        if objects or not _arrives_within(arrival, min(PATIENCE, timeout / 2)):
+            self._unread = [arrival, self._count_machine(objects=True)]
+            return False
+        self._read_count(arrival, timeout)
+        _, objections, _ = self._read_count(self._count_machine(objects=False), timeout)
+        return not objections
+
     def end_pass(self, timeout: float) -> Gaps | None:
         """Wait for all machines, and return None unless one of them lacks some of its ranks."""
         counts, self._counts = self._counts, None
+        while self._unread:
+            self._read_count(self._unread.pop(0), timeout)
         if counts is None:
             return None
         members = counts.handle.wait(timeout).members

@@ -246,11 +246,14 @@ class GpuSums:
         self._unseen.check_bucket(is_first=is_first)
         if not self.has_collected:  # the first pass shows whether it is alone
             return False
-        if not is_first:
-            return self._begun[-2].is_launched and not backward_calls.were_made
+        if not is_first and not self._begun[-2].is_launched:
+            return False
         if self._attendance is None:  # the ranks have no way to agree
             return not (backward_calls.were_made or self._unseen.exist)
-        if backward_calls.were_made or self._unseen.are_used:
+        has_other_calls = backward_calls.were_made or self._unseen.are_used
+        if not is_first:
+            return self._attendance.confirm_bucket(self._limit, objects=has_other_calls)
+        if has_other_calls:
             self._attendance.postpone_pass()  # for the ranks that are not in those groups
             return False
         return self._begin_pass(may_give_up=self._unseen.exist)

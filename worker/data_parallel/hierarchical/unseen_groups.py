@@ -6,12 +6,15 @@ since the forward pass count. That also foretells most collectives of the backwa
 
 from __future__ import annotations
 
+import functools
 import weakref
-from typing import Any
+from typing import Any, Final
 
+import torch
 import torch.distributed as dist
 
 from gradsum.worker.compat.autograd import is_in_backward
+from gradsum.worker.compat.dynamo import untraced
 
 
 def has_nccl(group: dist.ProcessGroup | None) -> bool:
@@ -28,6 +31,33 @@ def has_nccl(group: dist.ProcessGroup | None) -> bool:
 def is_seen(group: Any) -> bool:
     """Return whether a process group has gradsum's backend, which notes each of its calls."""
     return hasattr(group, "has_nccl")
+
+
+class _Transfers:
+    """Counts this process's sends and receives of GPU tensors, which torch leaves out.
+
+    Attributes:
+        count: Their number so far, or None if this torch does not let them be watched.
+    """
+
+    def __init__(self) -> None:
+        self.count: int | None = 0
+        try:
+            self._library = torch.library.Library("c10d", "IMPL")
+            for name in "send", "recv_":
+                kernel = functools.partial(self._forward, getattr(torch.ops.c10d, name).default)
+                self._library.impl(name, kernel, "BackendSelect", with_keyset=True)
+        except (AttributeError, RuntimeError, TypeError):
+            self.count = None
+
+    @untraced
+    def _forward(self, operator: Any, keys: Any, tensors: list[torch.Tensor], *args: Any) -> Any:
+        if self.count is not None and any(tensor.is_cuda for tensor in tensors):
+            self.count += 1
+        return operator.redispatch(keys.remove(keys.highestPriorityTypeId()), tensors, *args)
+
+
+_watch_transfers: Final = functools.cache(_Transfers)
 
 
 class UnseenGroups:
@@ -53,7 +83,7 @@ class UnseenGroups:
 
     def check_bucket(self, *, is_first: bool) -> None:
         """Look for calls before a bucket. DDP uses its own group, but not between two buckets."""
-        if is_first:
+        if is_first or self.exist:
             self.check_pass()
         if self.exist and not self.are_used:
             earlier, self._own_calls = self._own_calls, self._count_calls(of_models=True)
@@ -77,6 +107,8 @@ class UnseenGroups:
         if not of_models:
             self.exist = bool(unseen)
         counts = list(map(count_nccl_calls, unseen))
+        if unseen and not of_models:
+            counts.append(_watch_transfers().count)
         if None in counts:
             self.are_used = True
         return sum(filter(None, counts))
