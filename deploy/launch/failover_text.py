@@ -55,9 +55,9 @@ def describe_wait(reporter: Reporter, when: str, *, joins: bool) -> GradsumError
         if not reporter.report.has_trained:
             hint = (
                 "if the job has moved, pass the address of one of its machines, which their "
-                f"launchers print. It may also have finished. Otherwise {hint}. Behind NAT, give "
-                f"each machine its listed address as --advertise, and let {reporter.report.host} "
-                "through their firewalls"
+                f"launchers print. It may also have finished. Otherwise {hint}. Behind NAT, list "
+                "the outer hosts and ports, give each machine its own host as --advertise, and let "
+                f"{reporter.report.host} through their firewalls"
             )
         text = f"no machine of --failover {listed} runs the coordinator{when}"
         return Unreachable(text, peer=listed, hint=hint)

@@ -32,8 +32,8 @@ _REMEDY: Final = (
 def check_servers(meeting: Round, settings: Settings, choice: Choice, outer: str | None) -> Choice:
     """Return ``choice``, or what is left for servers that some machine cannot reach. Collective.
 
-    Unless the user has given their address, they try that of Gloo, and then ``outer``: an address
-    of torchrun's that leads to this machine. Servers that remain unreachable sum nothing.
+    Unless the user has given their address, they try other interfaces, and then ``outer``: an
+    address of torchrun's that leads to this machine. Servers that remain unreachable sum nothing.
     """
     machines = meeting.machines
     if len(machines) == 1 or all(is_loopback(each.address) for each in machines):
@@ -44,7 +44,9 @@ def check_servers(meeting: Round, settings: Settings, choice: Choice, outer: str
     if not failures:
         return choice
     closed = {failure.owner: failure for failure in reversed(failures)}
-    others = _list_alternatives(settings, first, outer) if meeting.rank in closed else []
+    others = []
+    if meeting.rank in closed:
+        others = _list_alternatives(settings, first, outer, tries_all=len(closed) == len(machines))
     failures = find_failures(meeting.gather, "other server ports", others, ports)
     failed = {failure.number for failure in failures if failure.owner == meeting.rank}
     found = next((each for number, each in enumerate(others) if number not in failed), None)
@@ -64,13 +66,20 @@ def check_servers(meeting: Round, settings: Settings, choice: Choice, outer: str
     return choice._replace(warnings=(*choice.warnings, *warnings), is_closed=meeting.rank in closed)
 
 
-def _list_alternatives(settings: Settings, first: Target, outer: str | None) -> list[Target]:
+def _list_alternatives(
+    settings: Settings, first: Target, outer: str | None, *, tries_all: bool
+) -> list[Target]:
     if settings.advertise:
         return []
-    targets = [Target(first.host, Advertised(outer))] if outer else []
-    named = interfaces.find_gloo_address(os.environ)
-    if not (addresses.read_bind(settings) or is_loopback(named) or named == first.host):
-        targets.insert(0, Target(named))
+    hosts = []
+    if not addresses.read_bind(settings):
+        hosts.append(interfaces.find_gloo_address(os.environ))
+        if tries_all and settings.keys:  # the script may select a tunnel itself
+            hosts += [each.address for each in interfaces.list_interfaces(first.host)]
+    hosts = [host for host in dict.fromkeys(hosts) if host != first.host and not is_loopback(host)]
+    targets = [Target(host) for host in hosts[: interfaces.MAX_INTERFACES]]
+    if outer:
+        targets.append(Target(first.host, Advertised(outer)))
     return targets
 
 
@@ -110,6 +119,16 @@ def list_places(
         if spares[node]:
             places.append(Place(node, spares[node]))
     return places if len(places) == 1 else [*places, usual]
+
+
+def list_other_hosts(settings: Settings, plan: ServicePlan, bound: Address) -> tuple[str, ...]:
+    """Return the servers' address if the coordinator should listen there too."""
+    if is_loopback(bound.host) or bound.host in plan.spread:
+        return ()
+    ports = port_numbers(settings.port_range) if settings.port_range else range(0)
+    needed = 2 * planning.count_listeners(plan)
+    do_servers_need_port = bound.port in ports[:needed] and len(ports) < needed + 2
+    return () if do_servers_need_port else plan.spread[:1]
 
 
 def list_routes(
@@ -155,5 +174,5 @@ def describe_unreached(meeting: Round, source: int, host: int, candidates: Seque
     return (
         f"{meeting.name_node(source)} cannot reach the coordinator on {meeting.name_node(host)} at "
         f"{' or '.join(candidates)}; open that port in the firewall, pass a mapped port as "
-        "--coordinator HOST:PORT, or select a tunnel with NCCL_SOCKET_IFNAME"
+        "--coordinator HOST:PORT, or name the first machine by its address in a tunnel"
     )

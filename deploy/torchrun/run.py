@@ -337,17 +337,16 @@ class _LocalMachine:
         settings = self._settings
         keys_of(settings, "coordinator")
         host = host if self._inner is None else self._inner.host
-        is_enough = is_loopback(host) or host in plan.spread or self._has_one_listener
-        others = () if is_enough else plan.spread[:1]
-        where = str(Address(host, port or self._port))
+        where = Address(host, port or self._port)
+        others = () if self._has_one_listener else routes.list_other_hosts(settings, plan, where)
         try:
-            keeper = self._keep(replace(plan, coordinator=where, coordinator_hosts=others))
+            keeper = self._keep(replace(plan, coordinator=str(where), coordinator_hosts=others))
             address = keeper.wait_for_address(timeout)
         except AddressUnavailable:
-            if others and can_listen(host, port or self._port):
+            if others and can_listen(*where):
                 self._has_one_listener = True
                 return self._host(plan, host, port, timeout)
-            if settings.coordinator or not (port or self._port):
+            if settings.coordinator or not where.port:
                 raise
             self._port = self._port if port else 0
             return self._host(plan, host, None, timeout)

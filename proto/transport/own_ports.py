@@ -7,6 +7,7 @@ import os
 from typing import Final
 
 from gradsum.proto.address import Address, parse_advertised
+from gradsum.proto.transport.ports import can_listen
 from gradsum.settings.values import port_numbers
 
 RESERVED: Final = "_GRADSUM_RESERVED_PORT"
@@ -33,6 +34,6 @@ def bypass_gateway(address: Address) -> Address:
     port = parse_advertised(advertise, port_range).find_inner_port(address.port)
     if address.host != outer or port is None:
         return address
-    if port_range and port not in port_numbers(port_range):  # another machine behind that gateway
-        return address
-    return Address(inner, port)
+    # Some ports of the gateway may lead to other machines.
+    is_own = port in port_numbers(port_range) if port_range else not can_listen(inner, port)
+    return Address(inner, port) if is_own else address

@@ -54,6 +54,8 @@ def explain_shares(
             reason += USELESS
         elif not limit and machine in shares:
             reason = _explain_fast_machine(host, known, share, is_spare, len(homes))
+        elif not limit and not host.servers:
+            reason = "it has no server, or none that all machines reach"
         site_rate = top.rates.get(host.site, 0.0) if host.site != machine else 0.0
         hello, rate = hellos[machine], rate or best[machine]
         machines.append(

@@ -160,6 +160,10 @@ class Machines:
         chain = f"chain input {{ type filter hook input priority filter; {rule}; }}"
         ip(f"netns exec {self.space(machine)} nft -f -", f"table ip firewall {{\n{chain}\n}}\n")
 
+    def remove_tunnel(self):
+        for machine in range(len(self.sites)):
+            ip(f"-n {self.space(machine)} link del wg0")
+
     def forget_idle(self, site, seconds, action="drop"):
         """Let a gateway forget idle connections, as a stateful firewall does."""
         self.add_rule(site, "through", f"meta l4proto tcp ct state invalid {action}")

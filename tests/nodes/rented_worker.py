@@ -1,4 +1,4 @@
-"""Prints its sums and its connections. The argument is "nccl", or "service" for no Gloo."""
+"""Prints its sums and its connections. The argument is "nccl", its interface, or "service"."""
 
 import json
 import os
@@ -17,7 +17,12 @@ if sys.argv[1] == "service":
     total = gradsum.push_pull(total, name="total", average=False)
     barrier = gradsum.barrier
 else:
+    if sys.argv[1] != "nccl":
+        os.environ["NCCL_SOCKET_IFNAME"] = sys.argv[1]
+    interface = os.environ.get("GLOO_SOCKET_IFNAME")
     dist.init_process_group("nccl")
+    dist.barrier(dist.new_group(backend="gloo"))
+    assert os.environ.get("GLOO_SOCKET_IFNAME") == interface  # for groups with other processes
     shards = torch.empty(size, len(total))
     dist.all_gather_into_tensor(shards.view(-1), total)
     dist.all_reduce(total)

@@ -5,6 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from gradsum.config import load
+from gradsum.deploy.launch.service import ServicePlan
+from gradsum.deploy.torchrun.routes import list_other_hosts
+from gradsum.proto.address import Address
 from tests.nodes.rented import public, rent, tunneled
 from tests.support import ROOT
 from tests.support.daemons import QUICK
@@ -74,6 +78,14 @@ def test_bind_leads_gloo_between_containers_with_equal_addresses(tmp_path):
 
 
 @long
+def test_a_script_may_select_the_only_network_that_connects(tmp_path):
+    with rent(tmp_path, link="closed") as net:
+        net.map_ports(0, {29500: 29500})
+        nodes = [run(net, i, public(0), backend="wg0") for i in range(2)]
+        assert finish(net, nodes)[1] == TUNNELED
+
+
+@long
 def test_gloos_own_variable_wins(tmp_path):
     with rent(tmp_path) as net:
         nodes = [run(net, i, tunneled(0), **TUNNEL, GLOO_SOCKET_IFNAME="eth0") for i in range(2)]
@@ -90,6 +102,7 @@ def test_a_floating_address_names_the_first_machine(tmp_path, options):
 
 def test_the_endpoint_is_the_outer_address_and_a_closed_machine_sums_nothing(tmp_path):
     with rent(tmp_path, link="nat", overlap=True) as net:
+        net.remove_tunnel()
         nodes = [run(net, i, public(0), backend="service") for i in range(2)]
         assert finish(net, nodes) == [{net.private(0)}, {public(0)}]
         assert f"node 0 (host0) cannot reach node 1 (host1) at {net.private(1)}:" in nodes[0].err
@@ -99,6 +112,7 @@ def test_the_endpoint_is_the_outer_address_and_a_closed_machine_sums_nothing(tmp
 @long
 def test_local_addr_may_be_an_outer_address(tmp_path):
     with rent(tmp_path, link="nat") as net:
+        net.remove_tunnel()
         nodes = [run(net, i, public(0), f"--local-addr {public(i)}", "service") for i in range(2)]
         assert finish(net, nodes) == [{net.private(i), public(1 - i)} for i in range(2)]
 
@@ -114,6 +128,7 @@ def test_the_coordinator_leaves_a_machine_that_admits_only_torchrun(tmp_path):
 @long
 def test_a_start_that_cannot_connect_names_machines_address_and_remedy(tmp_path):
     with rent(tmp_path) as net:
+        net.remove_tunnel()
         for i in range(2):
             net.refuse_connections(i, but="29500")
         nodes = [run(net, i, net.private(0), GRADSUM_CONNECT_TIMEOUT="15") for i in range(2)]
@@ -200,6 +215,14 @@ def test_serve_does_not_wait_for_a_launcher_without_servers(tmp_path):
         nodes = [serve(net, 0, where, backend="service", **env)]
         nodes.append(net.start(1, f"launch {place} -- python {WORKER} service", **env))
         assert finish(net, nodes) == [{net.private(0)}] * 2
+
+
+@pytest.mark.parametrize(
+    ("ports", "hosts"), [(None, ("b",)), ("7700-7701", ()), ("7700-7703", ("b",))]
+)
+def test_the_coordinator_takes_no_port_that_a_server_needs(ports, hosts):
+    plan, settings = ServicePlan(servers=1, spread=("b",)), load({"port_range": ports}, {})
+    assert list_other_hosts(settings, plan, Address("a", 7700)) == hosts
 
 
 def wait_for_output(launcher, text):

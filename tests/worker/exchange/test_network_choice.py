@@ -82,6 +82,7 @@ def test_only_the_users_own_variable_of_gloo_is_a_selection():
     ("advertise", "port_range", "port", "expected"),
     [
         ("gateway", None, 5000, "10.0.0.1:5000"),
+        ("gateway", None, 5001, "192.0.2.1:5001"),
         ("gateway", "7710-7711", 7711, "10.0.0.1:7711"),
         ("gateway", "7710-7711", 7712, "192.0.2.1:7712"),
         ("gateway:41877,41052", "7710-7711", 41052, "10.0.0.1:7711"),
@@ -92,6 +93,7 @@ def test_only_a_machines_own_ports_bypass_its_gateway(
     monkeypatch, advertise, port_range, port, expected
 ):
     variables = own_ports.declare_mapping("10.0.0.1", "192.0.2.1", advertise, port_range)
+    monkeypatch.setattr(own_ports, "can_listen", lambda host, port: port != 5000)
     monkeypatch.setenv(*variables.popitem())
     assert str(own_ports.bypass_gateway(Address("192.0.2.1", port))) == expected
     assert own_ports.bypass_gateway(Address("192.0.2.2", port)) == ("192.0.2.2", port)
