@@ -106,20 +106,21 @@ def test_on_gpus_all_ranks_begin_with_early_pushes_at_the_same_hook(waits: bool)
     assert early == ([0, 3, 3] if waits else [0, 0, 1])
 
 
-@pytest.mark.parametrize("method", ["shutdown", "_shutdown"])
-def test_the_process_group_of_a_gpu_ends_before_the_job_is_left(
+@pytest.mark.parametrize("method", ["abort", "_shutdown"])
+def test_the_process_group_of_a_gpu_ends_after_the_job_is_left(
     monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     """Its method has another name in old releases of torch."""
     done: list[Any] = []
     monkeypatch.setattr(torch.cuda, "synchronize", done.append)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     machine: Any = Collectives.__new__(Collectives)
     machine.device = torch.device("cuda:1")
     machine._sums = type("Group", (), {method: lambda _: done.append(client.session.closed)})()
     client = Client(LocalSession(load({}, {})))
     client.features.add(machine)
     client.close()
-    assert done == [torch.device("cuda:1"), False]
+    assert done == [torch.device("cuda:1"), True]
     assert client.session.closed
 
 

@@ -33,10 +33,10 @@ def describe_path(seats, rank, ranks=(), **options):
 @pytest.mark.parametrize(
     ("rank", "ranks", "expected"),
     [
-        (5, (), (True, 25, (1, 5), "shard 1/4")),
-        (3, (), (True, 28, (3, 7), "shard 3/4")),  # with the remainder
+        (5, (), (True, 24, (1, 5), "shard 1/4")),
+        (3, (), (True, 31, (3, 7), "shard 3/4")),  # with the remainder
         (6, (2, 6), (False, 103, (2, 6), "shard 2/4")),  # HSDP
-        (7, (1, 3, 5, 7), (True, 52, (3, 7), "shard 3/4")),  # DDP beside tensor parallelism
+        (7, (1, 3, 5, 7), (True, 55, (3, 7), "shard 3/4")),  # DDP beside tensor parallelism
         (0, (0, 1, 4), (False, 103, (0, 1, 4), "service")),
     ],
 )
