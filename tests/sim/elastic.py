@@ -114,7 +114,7 @@ class Worker:
 class ElasticJob:
     """A service for ``nodes`` nodes that needs ``least``. The seed draws the rest."""
 
-    def __init__(self, seed, nodes, least, wait, size, has_machines):
+    def __init__(self, seed, nodes, least, wait, size, has_machines=False):
         self.has_machines, self.servers = has_machines, []
         self.rng = rng = random.Random(seed)
         self.clock = Clock()
