@@ -63,10 +63,11 @@ class IOPort(service.IOPort):
 
 class Server(service.Server):
     def __init__(self, index, coordinator, **common):
-        self.machine, address = HOSTS[index], f"tcp://192.0.2.{index + 1}:5000"
-        greeting = hello("server", index, data=address, control=address, host=self.machine)
+        machine, address = HOSTS[index], f"tcp://192.0.2.{index + 1}:5000"
+        greeting = hello("server", index, data=address, control=address, host=machine)
         with patch.object(service, "hello", lambda *_, **__: greeting):
             super().__init__(index, coordinator, **common)
+        self.machine = machine
         self.workers._echo = Echo(self.engine.counters, float)
 
     def _receive(self, message):
