@@ -163,8 +163,8 @@ def _agree(
         speakers.setdefault(repr(description), rank)
     options = [[listed[order[i]] for *_, listed, order in members] for i in range(len(networks))]
     is_required = session.settings.carries_shards and not is_gloo
-    has_choice = any(option != options[_USUAL] for option in options)
-    if len(speakers) == 1 or not (has_choice or is_required):
+    has_choice = len(speakers) > 1 and any(option != options[_USUAL] for option in options)
+    if not (has_choice or is_required):
         return _USUAL
     names = [host for _, host, *_ in members]
     failed: dict[int, list[Failure]] = {}
