@@ -10,6 +10,7 @@ from typing import Final
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import is_loopback, parse_addresses
 from gradsum.proto.transport.interfaces import GLOO, find_interface, lead_gloo
+from gradsum.proto.transport.interfaces import read_bind as read_bind
 from gradsum.settings.table import Settings
 
 LOOPBACK: Final = "127.0.0.1"
@@ -46,11 +47,6 @@ def leave_loopback(address: str, peer: str = ANY_REMOTE) -> str:
 def is_own(address: str | None) -> bool:
     """Return whether an IP address belongs to this machine."""
     return address is not None and (is_loopback(address) or find_interface(address) is not None)
-
-
-def read_bind(settings: Settings) -> str | None:
-    """Return the setting ``bind`` if the user has set it."""
-    return None if settings.origin("bind") == "default" else settings.bind
 
 
 def choose_gloo_interface(address: str, env: Mapping[str, str]) -> dict[str, str]:

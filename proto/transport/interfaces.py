@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from gradsum.proto.address import is_loopback
+from gradsum.settings.table import Settings
 
 NCCL: Final = "NCCL_SOCKET_IFNAME"
 GLOO: Final = "GLOO_SOCKET_IFNAME"
@@ -99,6 +100,11 @@ def read_selections(env: Mapping[str, str]) -> list[Selection]:
     if NCCL in stored and NCCL not in env:
         found.append(Selection(NCCL, *stored[NCCL], family))
     return [selection for selection in found if selection.text]
+
+
+def read_bind(settings: Settings) -> str | None:
+    """Return the setting ``bind`` if the user has set it."""
+    return None if settings.origin("bind") == "default" else settings.bind
 
 
 def read_gloo_variable(env: Mapping[str, str]) -> str:

@@ -12,13 +12,13 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from gradsum.proto.address import is_loopback, parse_address
 from gradsum.proto.control import Probe, Probed
 from gradsum.scheduler.changes.next_plan import list_participants, locate, server_info
 from gradsum.scheduler.changes.survey import Place, Survey
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.reachability import listens_on_loopback
 from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT
 
 SECONDS: Final = 0.12  # of a probe
@@ -50,7 +50,7 @@ def list_hosts(members: Membership) -> list[Host]:
             host.workers.append(worker)
     for server, site in zip(servers, sites, strict=True):
         host = hosts.setdefault(server.machine, Host(server.machine, site))
-        if server.closed is None and not is_loopback(parse_address(server.hello.data).host):
+        if server.closed is None and not listens_on_loopback(server.hello):
             host.servers.append(server)
     return list(hosts.values())
 

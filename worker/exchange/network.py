@@ -68,7 +68,8 @@ def choose_exchange_address(session: Session) -> tuple[str, str | None]:
     if outer is None:
         networks.append(Network([route]))
     else:
-        networks.append(Network([_look_up(_read_bind(settings) or route)], _look_up(outer)))
+        inner = interfaces.read_bind(settings) or route
+        networks.append(Network([_look_up(inner)], _look_up(outer)))
     network = networks[_agree(session, "the exchange", networks)]
     return network.hosts[settings.local_rank % len(network.hosts)], network.outer
 
@@ -122,14 +123,10 @@ def _list_choices(settings: Settings, route: str, default: str) -> tuple[list[st
     env = {name: value for name, value in os.environ.items() if name != interfaces.CHOSEN}
     selection, _, _ = interfaces.select(interfaces.read_selections(env), route)
     selected = interfaces.list_addresses(env, None, route) if selection else [default]
-    bind = _read_bind(settings)
+    bind = interfaces.read_bind(settings)
     if not (bind or os.environ.get(interfaces.CHOSEN)):
         return selected, selected
     return list(map(_look_up, interfaces.list_addresses(os.environ, bind, route))), selected
-
-
-def _read_bind(settings: Settings) -> str | None:
-    return None if settings.origin("bind") == "default" else settings.bind
 
 
 def _look_up(host: str) -> str:

@@ -1,4 +1,4 @@
-"""Keeps the connections of all process groups alive, since gradients no longer pass through them.
+"""Keeps the connections of all process groups alive, while the service carries the gradients.
 
 This includes the groups that torch creates without gradsum, such as that of a DDP model with
 gradsum's hook. Torch announces no new group, so a thread looks for them.
