@@ -193,7 +193,7 @@ def test_settings_are_options() -> None:
 def test_a_flag_that_cannot_reach_the_coordinator_is_named(name, monkeypatch, capsys):
     monkeypatch.setattr("gradsum.deploy.launch.run.run", lambda launch: 0)
     flag = "--" + name.replace("_", "-")
-    words = [flag] if name in ("tune", "deterministic") else [flag, "65536"]
+    words = [flag] if name in ("tune", "deterministic", "probe_links") else [flag, "65536"]
     assert getattr(parse(["coordinator", "--workers=1", "--servers=1", *words]), name)
     for where, count in ("--coordinator=127.0.0.1:1", 1), ("--standalone", 0):
         assert cli.main(["launch", where, *words, "--", "true"]) == 0

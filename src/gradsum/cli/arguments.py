@@ -36,8 +36,8 @@ FLOW = (
     "pack_bytes",
     "park_bytes",
 )
-DATA_PLANE = ("encrypt", "cipher", "condense", "connections", "io_threads")
-TUNING = ("tune", "tune_file")
+DATA_PLANE = ("encrypt", "cipher", "condense", "connections", "io_threads", "payload_threads")
+TUNING = ("tune", "tune_file", "probe_links")
 LIMITS = ("max_tensors", "max_job_bytes")
 ELASTIC = ("evict_after", "min_workers_wait")
 STALLS = ("stall_warning", "stall_timeout", *ELASTIC)
@@ -63,6 +63,7 @@ WORKER = (
     "checksum",
     *DATA_PLANE,
     "compression",
+    "divide_last",
     "deterministic",
     "nan_guard",
     "differentiable",
@@ -381,13 +382,14 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
         "All other options are torchrun's, and torchrun --help lists them. Several machines need "
         "keys: run gradsum keygen keys once, and copy that directory to each."
     )
-    _add_flags(parser, ("keys", "insecure", "compare", "collectives"))
+    _add_flags(parser, ("keys", "insecure", "compare", "collectives", "divide_last"))
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
     network = ("coordinator", "bind", "advertise", "port_range", "site", "encrypt", *MONITORING)
     results = ("deterministic", "behavior")
     traffic = ("condense", "connections", "gather_cache_bytes", "local")
-    add_settings(parser, (*network, *traffic, *results, "lease", "trace", "log_level"))
+    speed = ("payload_threads", "probe_links")
+    add_settings(parser, (*network, *traffic, *speed, *results, "lease", "trace", "log_level"))
 
 
 def _launch_options(parser: argparse.ArgumentParser) -> None:

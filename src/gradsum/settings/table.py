@@ -346,6 +346,21 @@ class Settings:
         "the nodes that survive a failed job save its last step; off: only regular checkpoints "
         "are saved and resumed",
     )
+    divide_last: bool = _option(
+        False,
+        FLAG,
+        "DDP divides its gradients after their sum, which changes the rounding, and saves bytes "
+        "unless the number of ranks is a power of two",
+    )
+    probe_links: bool = _option(
+        True, FLAG, "measure the links between machines, and give a slow one a smaller share"
+    )
+    payload_threads: int | None = _option(
+        None,
+        automatic(count(0, 16)),
+        "native threads of a process that condense, encrypt, add and copy payloads; auto: "
+        "follows the free cores, at most 3",
+    )
 
     @property
     def carries_shards(self) -> bool:

@@ -32,10 +32,11 @@ from tests.support.process_groups import KEPT
 OF_SESSION = """coordinator job rank world_size local_rank local_size restart_count launcher node
     node_size keys encrypt cipher transport connections io_threads credit_bytes heartbeat suspect
     lease connect_timeout start_timeout stall_warning stall_timeout request_timeout shutdown_timeout
-    log_level log_format flight condense extend_lease auto_relay staging_bytes site""".split()
+    log_level log_format flight condense extend_lease auto_relay staging_bytes site
+    payload_threads""".split()
 """These act below all front ends."""
 OF_ONE_CALL = """behavior collectives compare differentiable drop_in gather_cache_bytes
-    override_backend survivor_saves table_servers""".split()
+    divide_last override_backend survivor_saves table_servers""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
 OF_SERVICE = {
     "deterministic": True,
@@ -46,6 +47,7 @@ OF_SERVICE = {
     "min_workers_wait": 7,
     "pack_bytes": 7,
     "park_bytes": 7,
+    "probe_links": False,
     "skew_bytes": 7,
     "slice_bytes": 7,
     "tune": True,

@@ -1,0 +1,44 @@
+"""Turns the setting ``payload_threads`` into a number of threads for one process."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+from gradsum.system import machine_limits
+
+if TYPE_CHECKING:
+    from gradsum.settings.table import Settings
+
+MAX_THREADS: Final = 3
+"""With more, the protocol's thread is the limit."""
+
+OFFER_VARIABLE: Final = "_GRADSUM_PAYLOAD_THREADS"
+"""What ``auto`` means on this machine, from the launcher that has planned its processes."""
+
+
+def share_cores(cores: float, workers: int, daemons: int) -> int:
+    """Return the payload threads that fit for each worker, server and busy relay shard.
+
+    Each of them has a core for its protocol, and a worker another for its script. One more is left
+    to ZeroMQ and Linux.
+    """
+    processes = max(workers + daemons, 1)
+    free = cores - workers - processes - 1
+    return int(max(0, min(free / processes, MAX_THREADS)))
+
+
+def count_payload_threads(settings: Settings, *, is_worker: bool, shards: int = 1) -> int:
+    """Return how many payload threads this process starts.
+
+    Args:
+        shards: For a server or relay, the number of processes that its command runs.
+    """
+    if settings.payload_threads is not None:
+        return settings.payload_threads
+    cores, offer = machine_limits.cores(), os.environ.get(OFFER_VARIABLE, "")
+    if offer.isdecimal():  # this process may be confined to fewer cores than its launcher
+        return min(int(offer), share_cores(cores, int(is_worker), int(not is_worker)))
+    if is_worker:  # a server or relay may run beside it
+        return share_cores(cores, settings.local_size, 1)
+    return share_cores(cores, 0, shards)
