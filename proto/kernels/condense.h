@@ -1,16 +1,19 @@
 /* Condenses, validates and expands whole payloads, independent of Python.
  *
  * Rows of zeros are left out, and the other rows form the blocks of planes.h. `validate_condensed`
- * is the only function that distrusts its input, and `expand_payload` takes only its result.
+ * is the only function that distrusts its input, and `expand_part` takes only its result.
  */
 #include "planes.h"
+#if HAS_AVX512
+#include "wide_planes.h"
+#endif
 
-#define ROW 256
 #define MAX_RUN 0xFFFF
 #define MAX_DIVISOR 65536
 #define MAX_PAYLOAD ((size_t)1 << 30)
 #define SAFE_EXPONENT 230 /* 2^103: see can_add */
-#define READ_AHEAD 2048
+#define MAX_SECTIONS 16
+#define LEAST_SECTION_BLOCKS 32
 
 /* The writer may exceed its limit by a block, the rows that form no block, and the tail. */
 #define CONDENSE_SLACK (MAX_BLOCK_BYTES + 5 * ROW)
@@ -21,14 +24,11 @@ static size_t directory_room(size_t nbytes) {
     return 4 * (rows + 2) + 4 * (rows / 2 + 1) * (1 + MAX_PLANES);
 }
 
-INLINE void prefetch_ahead(const char *from, size_t nbytes) {
-    UNROLLED for (size_t at = 0; at < nbytes; at += LINE)
-        __builtin_prefetch((const void *)((uintptr_t)from + READ_AHEAD + at));
-}
+INLINE size_t smaller(size_t a, size_t b) { return a < b ? a : b; }
 
 INLINE bool is_zero_row(const char *row) {
     Bits any = load(row);
-    if (!is_zero(any)) return false;
+    if (LIKELY(!is_zero(any))) return false;
     UNROLLED for (int at = VECTOR; at < ROW; at += VECTOR) any |= load(row + at);
     return is_zero(any);
 }
@@ -57,10 +57,10 @@ INLINE bool count_row(Runs *runs, bool is_skipped) {
     return !is_skipped;
 }
 
-INLINE bool all_rows_start_nonzero(const char *from, size_t count) {
+INLINE bool has_zero_row(const char *from, size_t count) {
     for (size_t i = 0; i < count; i++)
-        if (is_zero(load(from + i * ROW))) return false;
-    return true;
+        if (is_zero_row(from + i * ROW)) return true;
+    return false;
 }
 
 INLINE void write_scaled_block(Writer *writer, const char *const *rows, uint32_t divisor,
@@ -77,6 +77,36 @@ INLINE void write_scaled_block(Writer *writer, const char *const *rows, uint32_t
     write_block(writer, scaling ? unscaled : rows, 4, scaling);
 }
 
+#if HAS_AVX512
+/* Append blocks of up to `row_count` rows, until a row is zero or the data exceed `limit`.
+ * Return the number of rows. */
+WIDE size_t write_wide_blocks(Writer *writer, const char *limit, const char *from, size_t row_count,
+                              int width, uint32_t divisor, unsigned *usual) {
+    _Alignas(WIDE_BYTES) char values[4 * ROW];
+    Writer own = *writer; /* which no store can change, so it stays in registers */
+    size_t done = 0;
+    for (; done + width <= row_count && own.data <= limit; done += width, from += width * ROW) {
+        prefetch_ahead(own.data, 6 * LINE);
+        if (width == 2) {
+            if (has_zero_row(from, 2)) break;
+            write_wide_block(&own, from, 2, UNSCALED, from);
+            continue;
+        }
+        if (has_zero_row(from, 4)) break;
+        unsigned scaling = UNSCALED;
+        if (divisor > 1 && looks_scaled(from)) {
+            for (int attempt = 0; attempt < 2 && !scaling; attempt++) {
+                if (unscale_wide_block(values, from, *usual, divisor)) scaling = *usual;
+                else *usual = *usual == MULTIPLIED ? DIVIDED : MULTIPLIED;
+            }
+        }
+        write_wide_block(&own, scaling ? values : from, 4, scaling, from);
+    }
+    *writer = own;
+    return done;
+}
+#endif
+
 INLINE size_t condense_rows(char *out, size_t most, char *directory, const char *from,
                             size_t nbytes, int width, uint32_t divisor) {
     size_t row_count = nbytes / ROW;
@@ -90,7 +120,17 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
         size_t step = width ? width : 1;
         prefetch_ahead(from, step * ROW);
         if (!waiting && from + step * ROW <= end && runs.stored + step <= MAX_RUN &&
-            all_rows_start_nonzero(from, step)) { /* the usual case */
+            !has_zero_row(from, step)) { /* the usual case */
+#if HAS_AVX512
+            if (width && uses_avx512) {
+                size_t count = smaller((end - from) / ROW, MAX_RUN - runs.stored);
+                Writer wide = writer;
+                count = write_wide_blocks(&wide, out + most, from, count, width, divisor, &usual);
+                writer = wide, runs.stored += count, from += count * ROW;
+                if ((size_t)(writer.data - out) > most) return 0;
+                continue;
+            }
+#endif
             for (size_t i = 0; i < step; i++, from += ROW) rows[i] = from;
             runs.stored += step;
         } else {
@@ -136,17 +176,51 @@ ROUNDING size_t condense_payload(char *out, size_t most, char *directory, const 
 
 /* A valid condensed payload. Its bytes must not change. */
 typedef struct {
-    Reader runs, blocks;
+    Reader runs, sections[MAX_SECTIONS]; /* expansion can begin at each section of the blocks */
+    size_t section_count, section_blocks;
     size_t nbytes, run_count, block_count, plain_rows;
     const char *plain; /* the rows that form no block, and the tail */
     int width;
     uint32_t divisor, top;
 } Layout;
 
+INLINE size_t count_ones(const uint8_t *bitmap, size_t bits) {
+    size_t ones = 0, at = 0, nbytes = (bits + 7) / 8;
+    for (uint64_t word; at + 8 <= nbytes; at += 8) {
+        memcpy(&word, bitmap + at, 8);
+        ones += __builtin_popcountll(word);
+    }
+    for (; at < nbytes; at++) ones += __builtin_popcount(bitmap[at]);
+    return ones;
+}
+
 INLINE bool is_valid_descriptor(Descriptor d, int width) {
     return d.codes.whole + d.codes.masked <= 8 &&
            d.tails.whole + d.tails.masked <= (width == 4 ? 16u : 0u) &&
            d.scaling <= (width == 4 ? DIVIDED : UNSCALED);
+}
+
+/* Pass `count` blocks if they are valid. The data and the directory of `reader` never cross. */
+INLINE bool validate_blocks(Reader *reader, size_t count, int width, uint32_t *top) {
+    const char *first = reader->words;
+    size_t data_bytes = count * HEAD_BYTES, descriptor_ones = 0;
+    for (; count; count--) {
+        if (reader->words - reader->data < HEAD_BYTES) return false; /* more than a block's words */
+        __builtin_prefetch((const void *)((uintptr_t)reader->words - AHEAD));
+        uint32_t word = read_word(reader);
+        Descriptor d = decode_descriptor(word);
+        if (!is_valid_descriptor(d, width)) return false;
+        reader->words -= 4 * (size_t)(d.codes.masked + d.tails.masked);
+        if (d.top > *top) *top = d.top;
+        data_bytes += (d.codes.whole + d.tails.whole) * COLUMNS;
+        descriptor_ones += __builtin_popcount(word);
+    }
+    /* Each bit of a mask stands for a byte. A loop for each block would be mispredicted. */
+    size_t ones = count_ones((const uint8_t *)reader->words, 8 * (first - reader->words));
+    data_bytes += ones - descriptor_ones;
+    if (data_bytes > (size_t)(reader->words - reader->data)) return false;
+    reader->data += data_bytes;
+    return true;
 }
 
 /* Return whether `size` bytes are the condensed form of `nbytes`. It reads only the directory. */
@@ -159,7 +233,7 @@ KERNEL bool validate_condensed(Layout *layout, const char *from, size_t size, si
     int width = layout->width = last >> 24;
     if ((width != 0 && width != 2 && width != 4) || layout->run_count > words) return false;
     words -= layout->run_count;
-    size_t rows = 0, stored = 0, data_bytes = 0;
+    size_t rows = 0, stored = 0;
     for (size_t i = 0; i < layout->run_count; i++) {
         uint32_t run = read_word(&reader);
         stored += run >> 16, rows += (run >> 16) + (run & MAX_RUN);
@@ -172,21 +246,18 @@ KERNEL bool validate_condensed(Layout *layout, const char *from, size_t size, si
         layout->divisor = read_word(&reader);
         if (!layout->divisor || layout->divisor > MAX_DIVISOR) return false;
     }
-    layout->blocks = reader;
-    for (size_t i = 0; i < layout->block_count; i++) {
-        if (!words--) return false;
-        Descriptor d = decode_descriptor(read_word(&reader));
-        size_t masks = d.codes.masked + d.tails.masked;
-        if (!is_valid_descriptor(d, width) || masks > words) return false;
-        words -= masks;
-        if (d.top > layout->top) layout->top = d.top;
-        data_bytes += HEAD_BYTES + (d.codes.whole + d.tails.whole) * COLUMNS;
-        while (masks--) data_bytes += __builtin_popcount(read_word(&reader));
+    size_t length = (layout->block_count + MAX_SECTIONS - 1) / MAX_SECTIONS;
+    layout->section_blocks = length > LEAST_SECTION_BLOCKS ? length : LEAST_SECTION_BLOCKS;
+    uint32_t top = 0;
+    for (size_t left = layout->block_count; left; left -= length) {
+        length = smaller(left, layout->section_blocks);
+        layout->sections[layout->section_count++] = reader;
+        if (width == 4 ? !validate_blocks(&reader, length, 4, &top)
+                       : !validate_blocks(&reader, length, 2, &top))
+            return false;
     }
-    size_t plain_bytes = layout->plain_rows * ROW + nbytes % ROW;
-    if (data_bytes + plain_bytes != (size_t)(reader.words - from)) return false;
-    layout->plain = from + data_bytes;
-    return true;
+    layout->top = top, layout->plain = reader.data;
+    return layout->plain_rows * ROW + nbytes % ROW == (size_t)(reader.words - reader.data);
 }
 
 /* Return whether adding these float32 numbers can neither overflow nor add two NaNs. */
@@ -243,24 +314,40 @@ KERNEL void emit_zeros(Expansion *state, size_t end) {
     for (; state->offset < end; state->offset += ROW) emit_row(state, state->offset, zeros);
 }
 
-/* Return the offset of the next stored row, which must exist. */
-INLINE size_t find_row(Expansion *state) {
+/* Advance to the next stored row, which must exist. */
+INLINE void find_run(Expansion *state) {
     while (!state->stored) {
         uint32_t run = read_word(&state->runs);
         emit_zeros(state, state->offset + (size_t)(run & MAX_RUN) * ROW);
         state->stored = run >> 16;
     }
+}
+
+/* Return the offset of the next stored row, and pass it. */
+INLINE size_t find_row(Expansion *state) {
+    find_run(state);
     state->stored--;
     state->offset += ROW;
     return state->offset - ROW;
 }
 
-INLINE void expand_blocks(Expansion *state, const Layout *layout, int width) {
+/* Pass stored rows and the zeros before them, which another part emits. */
+KERNEL void skip_rows(Expansion *state, size_t count) {
+    while (state->stored < count) {
+        uint32_t run = read_word(&state->runs);
+        count -= state->stored;
+        state->offset += (state->stored + (run & MAX_RUN)) * ROW;
+        state->stored = run >> 16;
+    }
+    state->stored -= count, state->offset += count * ROW;
+}
+
+INLINE void expand_blocks(Expansion *state, const Layout *layout, Reader reader, size_t count,
+                          int width) {
     _Alignas(COLUMNS) char block[4 * ROW];
     bool is_direct = state->target.operation == COPY;
     size_t growth = state->target.operation == QUOTIENT ? 4 / SIZE(state->target.type) : 1;
-    Reader reader = layout->blocks;
-    for (size_t i = 0; i < layout->block_count; i++) {
+    for (size_t i = 0; i < count; i++) {
         size_t offsets[4];
         char *rows[4];
         for (int row = 0; row < width; row++) {
@@ -274,18 +361,83 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, int width) {
     }
 }
 
-/* Expand a payload into a target, which has room for it. SUM requires can_add_condensed. */
-ROUNDING void expand_payload(const Layout *layout, Target target) {
+#if HAS_AVX512
+/* Like expand_blocks. Adjacent rows go from the registers straight into the target. */
+KERNEL void expand_wide_blocks(Expansion *state, const Layout *layout, Reader reader, size_t left) {
+    _Alignas(WIDE_BYTES) char block[4 * ROW];
+    const Target *target = &state->target;
+    size_t width = layout->width;
+    size_t growth = target->operation == QUOTIENT ? 4 / SIZE(target->type) : 1;
+    bool is_direct = target->operation == COPY || (width == 4 && growth == 1);
+    while (left) {
+        find_run(state);
+        if (is_direct && state->stored >= width) {
+            size_t count = smaller(left, width == 4 ? state->stored / 4 : state->stored / 2);
+            Output output = {.out = target->out + state->offset, .scale = state->scale};
+            if (target->operation == SUM) output.addend = target->addend + state->offset;
+            read_wide_blocks(&reader, count, &output, width, layout->divisor);
+            state->stored -= count * width, state->offset += count * width * ROW, left -= count;
+        } else {
+            read_wide_blocks(&reader, 1, &(Output){.out = block}, width, layout->divisor);
+            for (size_t row = 0; row < width; row++) {
+                size_t offset = find_row(state);
+                prefetch_ahead(target->out + offset * growth, growth * ROW);
+                emit_row(state, offset, block + row * ROW);
+            }
+            left--;
+        }
+    }
+}
+#endif
+
+/* Expand `count` blocks from the start of a section. */
+INLINE void expand_sections(Expansion *state, const Layout *layout, size_t section, size_t count) {
+    Reader reader = layout->sections[section];
+#if HAS_AVX512
+    if (uses_avx512) {
+        expand_wide_blocks(state, layout, reader, count);
+        return;
+    }
+#endif
+    if (layout->width == 4) expand_blocks(state, layout, reader, count, 4);
+    else expand_blocks(state, layout, reader, count, 2);
+}
+
+typedef struct {
+    size_t first, end;
+} Share;
+
+INLINE Share find_share(size_t count, int part, int parts) {
+    if (parts == 1) return (Share){0, count};
+    return (Share){count * part / parts, count * (part + 1) / parts};
+}
+
+/* Expand a part of a payload into a target, which has room for all. SUM requires can_add_condensed.
+ *
+ * A part has its share of the blocks, of the plain rows, and of the zeros at the end. Parts touch
+ * disjoint bytes of the target, so they may run at once. */
+ROUNDING void expand_part(const Layout *layout, Target target, int part, int parts) {
     Expansion state = {.target = target, .runs = layout->runs};
     if (target.operation == QUOTIENT) state.scale = scale_for(target.divisor);
-    if (layout->width == 4) expand_blocks(&state, layout, 4);
-    else expand_blocks(&state, layout, 2);
-    const char *from = layout->plain;
-    for (size_t i = 0; i < layout->plain_rows; i++, from += ROW)
-        emit_row(&state, find_row(&state), from);
+    Share sections = find_share(layout->section_count, part, parts);
+    size_t before = sections.first * layout->section_blocks;
+    size_t count = smaller(sections.end * layout->section_blocks, layout->block_count) - before;
+    skip_rows(&state, before * layout->width);
+    if (count) expand_sections(&state, layout, sections.first, count);
+
+    Share plain = find_share(layout->plain_rows, part, parts);
+    skip_rows(&state, (layout->block_count - before - count) * layout->width + plain.first);
+    for (size_t i = plain.first; i < plain.end; i++)
+        emit_row(&state, find_row(&state), layout->plain + i * ROW);
+    skip_rows(&state, layout->plain_rows - plain.end);
+
     size_t rest = layout->nbytes % ROW, end = layout->nbytes - rest;
-    emit_zeros(&state, end);
-    if (!rest) return;
+    Share zeros = find_share((end - state.offset) / ROW, part, parts);
+    state.offset += zeros.first * ROW;
+    emit_zeros(&state, state.offset + (zeros.end - zeros.first) * ROW);
+
+    if (!rest || part < parts - 1) return;
+    const char *from = layout->plain + layout->plain_rows * ROW;
     if (target.operation == COPY)
         memcpy(target.out + end, from, rest);
     else if (target.operation == SUM)
@@ -294,4 +446,8 @@ ROUNDING void expand_payload(const Layout *layout, Target target) {
     else
         divide_elements(target.out + end / SIZE(target.type) * 4, from, target.type,
                         rest / SIZE(target.type), target.divisor, false);
+}
+
+static inline void expand_payload(const Layout *layout, Target target) {
+    expand_part(layout, target, 0, 1);
 }

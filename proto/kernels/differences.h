@@ -175,16 +175,6 @@ INLINE const uint8_t *take_bitmap(Unread *body, size_t bits) {
     return bitmap && is_padded(bitmap, bits) ? bitmap : NULL;
 }
 
-INLINE size_t count_ones(const uint8_t *bitmap, size_t bits) {
-    size_t ones = 0, at = 0;
-    for (uint64_t word; at + 8 <= BITMAP_BYTES(bits); at += 8) {
-        memcpy(&word, bitmap + at, 8);
-        ones += __builtin_popcountll(word);
-    }
-    for (; at < BITMAP_BYTES(bits); at++) ones += __builtin_popcount(bitmap[at]);
-    return ones;
-}
-
 /* Locate the parts of the next block, and return whether it is valid. */
 KERNEL bool parse_changes(Changes *block, Unread *body, size_t groups, int width) {
     const uint8_t *head = take_bytes(body, 1), *is_stored, *stored;

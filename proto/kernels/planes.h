@@ -4,13 +4,18 @@
  * transposition turns into 8 planes. The 32 columns are independent, so one vector covers them on
  * AVX2 and two on NEON. Nothing here checks bounds: condense.h does.
  */
+#define ROW 256
 #define COLUMNS 32
 #define HEAD_BYTES 256  /* the sign and the upper 7 bits of the mantissa, for each number */
 #define DENSE_BYTES 28  /* nonzero bytes from which a mask saves nothing */
 #define MAX_PLANES 24
 #define MAX_BLOCK_BYTES (HEAD_BYTES + MAX_PLANES * COLUMNS)
+#define LEAST_SCALED (2u << 23)
+#define MOST_SCALED (227u << 23)
+#define READ_AHEAD 2048
 
 #define EACH_VECTOR(at) for (int at = 0; at < COLUMNS; at += VECTOR)
+#define LIKELY(condition) __builtin_expect(condition, 1)
 #define UNROLLED _Pragma("GCC unroll 16")
 #define ROLLED _Pragma("GCC unroll 1")
 
@@ -60,6 +65,20 @@ INLINE uint32_t read_word(Reader *reader) {
     return word;
 }
 
+INLINE void prefetch_ahead(const char *from, size_t nbytes) {
+    UNROLLED for (size_t at = 0; at < nbytes; at += LINE)
+        __builtin_prefetch((const void *)((uintptr_t)from + READ_AHEAD + at));
+}
+
+/* Prefetch ahead of `count` cache lines of a block. A core awaits only about ten lines at once, and
+ * a further prefetch stops it, so these calls are spread over the computation. */
+INLINE void prefetch_lines(const char *block, int first, int count) {
+    __asm__ volatile(""); /* keeps the compiler from collecting them */
+    prefetch_ahead((const char *)((uintptr_t)block + first * LINE), count * LINE);
+}
+
+INLINE unsigned bit_length(unsigned bits) { return 31 ^ __builtin_clz(2 * bits + 1); }
+
 /* By a mask of 8 bits: the indices that remove the other bytes, and those that restore them. */
 static uint8_t gather_indices[256][8], scatter_indices[256][8];
 
@@ -104,7 +123,7 @@ INLINE Bits rescale(Bits value, unsigned scaling, uint32_t divisor) {
  * Three roundings separate such a number from row * divisor, so it is found if its last 3 bits are
  * zero. Tiny and huge numbers are refused, since their products depend on the processor's mode. */
 INLINE bool unscale_block(char *out, const char *const *rows, unsigned scaling, uint32_t divisor) {
-    const uint32_t least = 2u << 23, most = 227u << 23;
+    const uint32_t least = LEAST_SCALED, most = MOST_SCALED;
     for (int line = 0; line < 8; line++) {
         Bits wrong = {0};
         UNROLLED for (int at = 0; at < 4 * COLUMNS; at += VECTOR, out += VECTOR) {
@@ -219,23 +238,27 @@ INLINE void write_block(Writer *writer, const char *const *rows, int width, unsi
         UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, bit, at, codes[bit]);
     }
     unsigned largest = largest_byte((Bytes)any_code), tail = merge_lanes(any) & 0xFFFF;
-    descriptor.codes = write_planes(writer, planes, 31 - __builtin_clz(2 * largest + 1));
+    descriptor.codes = write_planes(writer, planes, bit_length(largest));
     if (tail) descriptor.tails = write_tails(writer, rows, 16 - __builtin_ctz(tail));
     write_word(&before, encode_descriptor(descriptor));
 }
 
 /* -- decoding ---------------------------------------------------------------------------------- */
 
-/* Restore `count` planes. May read up to 8 bytes beyond their data. */
-INLINE void read_planes(Reader *reader, Plane *planes, int count, Depth depth) {
-    const char *from = reader->data;
-    unsigned p = 0;
+/* Copy the first `whole` of `count` planes, and clear the others. */
+INLINE void read_whole_planes(Plane *planes, const char *from, int count, unsigned whole) {
     UNROLLED for (int i = 0; i < count; i++) EACH_VECTOR(at) store(planes[i].bytes + at, (Bits){0});
-    ROLLED for (; p < depth.whole; p++, from += COLUMNS) {
+    ROLLED for (unsigned p = 0; p < whole; p++, from += COLUMNS) {
         EACH_VECTOR(at) store(planes[p].bytes + at, load(from + at));
         __asm__(""); /* keeps the loop from becoming a slow call of memcpy */
     }
-    ROLLED for (; p < depth.whole + depth.masked; p++) {
+}
+
+/* Restore `count` planes. May read up to 8 bytes beyond their data. */
+INLINE void read_planes(Reader *reader, Plane *planes, int count, Depth depth) {
+    const char *from = reader->data + depth.whole * COLUMNS;
+    read_whole_planes(planes, reader->data, count, depth.whole);
+    ROLLED for (unsigned p = depth.whole; p < depth.whole + depth.masked; p++) {
         const uint8_t *masks = (const uint8_t *)(reader->words -= 4);
         UNROLLED for (int i = 0; i < 4; i++) {
             size_t mask = masks[i];
