@@ -31,7 +31,8 @@ def describe(action: str, processes: Iterable[psutil.Process]) -> list[str]:
     for process in sorted(set(processes), key=lambda process: process.pid):
         with suppress(psutil.Error):
             command = shlex.join(process.cmdline() or [process.name()])
-            if process.status() == psutil.STATUS_ZOMBIE or _HELPERS.search(command):
+            has_exited = not process.memory_info().vms  # it loses its command line with its memory
+            if has_exited or _HELPERS.search(command):
                 continue
             if len(command) > MAX_COMMAND:
                 command = command[:MAX_COMMAND] + "..."

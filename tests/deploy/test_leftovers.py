@@ -60,3 +60,13 @@ def test_launch_terminates_all(processes: Processes):
         for pid, seconds in zip(pids, (601, 602), strict=True)
     )
     assert not processes.find_pids()
+
+
+def test_a_process_that_is_exiting_is_not_named(monkeypatch):
+    """Linux takes its memory and its command line before it becomes a zombie."""
+    with subprocess.Popen(["true"]) as child:
+        process = psutil.Process(child.pid)
+        until(lambda: process.status() == psutil.STATUS_ZOMBIE, LIMIT)
+        monkeypatch.setattr(process, "status", lambda: psutil.STATUS_RUNNING)
+        monkeypatch.setattr(process, "cmdline", list)
+        assert leftovers.describe("killing", [process]) == []
