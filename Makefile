@@ -27,6 +27,9 @@ PARALLEL = $(call workers,1.5) $(USUAL)
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
+# Users' machines have payload threads, which two cores would not start.
+test-faults test-frameworks test-nodes: export TEST_PAYLOAD_THREADS ?= 3
+
 .PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 

@@ -13,7 +13,8 @@ KERNELS = Extension(
     "gradsum.proto.kernels._native",
     sources=["proto/kernels/module.c"],
     depends=sorted(glob("proto/kernels/*.h")),
-    extra_compile_args=["-O3", "-g0", "-ffp-contract=off"],
+    extra_compile_args=["-O3", "-g0", "-ffp-contract=off", "-pthread"],
+    extra_link_args=["-pthread"],
     py_limited_api=True,
     optional=True,  # if it does not compile, gradsum uses numpy and warns
 )

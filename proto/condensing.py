@@ -53,7 +53,9 @@ def find_level(is_enabled: bool) -> int:
     return ZERO_ROWS if kernels.native is None else EVERYTHING
 
 
-def condense(payload: Any, encoding: int, ranks: int, level: int) -> Body | None:
+def condense(
+    payload: Any, encoding: int, ranks: int, level: int, *, is_shared: bool = False
+) -> Body | None:
     """Return the body to send for a payload, or None if it is known not to shrink.
 
     Args:
@@ -61,6 +63,7 @@ def condense(payload: Any, encoding: int, ranks: int, level: int) -> Body | None
         encoding: The code of their wire dtype or coding.
         ranks: The number by which their owner may have divided them, as DDP does.
         level: The level of the connection.
+        is_shared: Whether the body may be sent to several peers before it has been read.
     """
     view = memoryview(payload)
     if level == NOTHING or view.nbytes < MIN_PAYLOAD_BYTES:
@@ -72,7 +75,7 @@ def condense(payload: Any, encoding: int, ranks: int, level: int) -> Body | None
     if kernels.native is None:
         return _remove_zero_rows(view, most)
     odd_part = ranks // (ranks & -ranks)  # a power of two changes only the exponents
-    body: Body = kernels.native.Condenser(view, width, odd_part, most)
+    body: Body = kernels.native.Condenser(view, width, odd_part, most, is_shared)
     return body
 
 

@@ -23,6 +23,7 @@ from gradsum.settings.table import Settings
 from gradsum.system import open_files, textfile
 from gradsum.system.allocator import keep_freed_memory
 from gradsum.system.parent_death import end_with_parent
+from gradsum.system.payload_threads import count_payload_threads
 from gradsum.system.service_notify import ChildReports, notify
 
 _GRACE: Final = 5.0  # seconds for a child to exit before it is killed
@@ -81,6 +82,8 @@ def run(
         )
     if settings.coordinator is None:
         raise ConfigError("no coordinator address is set", hint="pass --coordinator HOST:PORT")
+    threads = count_payload_threads(settings, is_worker=False, shards=shards * max(jobs, 1))
+    settings = replace(settings, payload_threads=threads)
     if processes > 1:
         return _supervise(shards, settings, relay=relay, spread=spread)
     keep_freed_memory()
@@ -129,6 +132,7 @@ def _supervise(
 ) -> int:
     """Run ``shards`` server or relay processes and return an exit code. If one fails, stop all."""
     command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
+    command += ["--payload-threads", str(settings.payload_threads)]  # a shard knows no others
     addresses = [monitoring_address(settings.http, shard) for shard in range(shards)]
     follow = partial(end_with_parent, os.getpid(), signal.SIGTERM)  # orphans would hold the ports
     children, reports = [], ChildReports()

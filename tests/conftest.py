@@ -63,8 +63,11 @@ def repository() -> Path:
 @pytest.fixture(autouse=True)
 def _no_inherited_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     """A developer's own GRADSUM_* and launcher variables must not change what a test sees."""
-    for name in os.environ.keys() - clean_environment().keys():
+    clean = clean_environment()
+    for name in os.environ.keys() - clean.keys():
         monkeypatch.delenv(name)
+    if threads := clean.get("GRADSUM_PAYLOAD_THREADS"):
+        monkeypatch.setenv("GRADSUM_PAYLOAD_THREADS", threads)
 
 
 @pytest.fixture(autouse=True)

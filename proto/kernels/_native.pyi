@@ -1,5 +1,6 @@
 # Buffers are contiguous and may be unaligned. Types are codes from kernels.TYPES.
 # Lengths that do not match, unsupported types and partial overlaps raise ValueError.
+# While a Pump has payload threads, the idle ones take parts of each large addition or write.
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -24,6 +25,12 @@ def divide(out: Any, offset: int, source: Any, source_type: int, divisor: int, /
 def copy(out: Any, offset: int, source: Any, /) -> None:
     """Copy ``source`` to ``out``, from byte ``offset`` on."""
 
+def tune(is_tuned: bool, /) -> bool:
+    """Choose the loops for this processor, as on import, or the general ones.
+
+    Returns whether they use AVX-512. Tests call it, while no kernel runs.
+    """
+
 def locate(buffer: Any, /) -> tuple[int, int]:
     """Return the address of a buffer and its length in bytes."""
 
@@ -42,13 +49,15 @@ class Condenser:
     ``width`` is the size of its numbers, or 0 to leave out only rows of zeros. ``divisor`` may have
     scaled them. As a buffer it is the condensed form, or the payload if that form would exceed
     ``most`` bytes. After ``Pump.seal`` or ``Pump.send`` has taken it unread, reading raises
-    BufferError.
+    BufferError, unless it ``is_shared``. Then any number of messages can have it as their body.
     """
 
     size: int
     """The bytes to send, or 0 until they are known."""
 
-    def __init__(self, payload: Any, width: int, divisor: int, most: int, /) -> None: ...
+    def __init__(
+        self, payload: Any, width: int, divisor: int, most: int, is_shared: bool = ..., /
+    ) -> None: ...
 
 class Condensed:
     """A received payload of ``nbytes``, whose condensed form ``body`` must not change.
@@ -60,6 +69,12 @@ class Condensed:
     nbytes: int
 
     def __init__(self, body: Any, nbytes: int, /) -> None: ...
+
+def retry_sends(descriptor: int, /) -> bool:
+    """Retry a TCP connection's unsent bytes until it is closed. Return False on failure."""
+
+def note_send() -> None:
+    """Wake the thread of ``retry_sends`` for a message that no Pump sends."""
 
 def bind_zmq(path: str | None, /) -> bool:
     """Look up libzmq's functions in a library or its dependencies, and return whether all exist."""
@@ -82,12 +97,21 @@ class Pump:
     With ``defers``, ``send``, ``seal`` and ``defer_writes`` only queue their work, and ``run`` or
     ``flush`` does it in order. Small writes and bodies are processed at once in any case.
     ``priority_offset`` is the position of the priority, an int64, in the head of a frame.
+
+    With ``threads``, the process has at least that many payload threads until ``close``. They do
+    the queued work and decrypt arrivals, with the same results, and only during a call.
     """
 
     waited: float
     """Seconds that the last ``run`` waited for the GIL."""
+    delegated: float
+    """Seconds for which the caller of ``run`` has waited for payload threads, in total."""
+    threads: int
+    """The payload threads. They are fewer than requested if the system has refused some."""
+    refused: list[tuple[Any, bytes]]
+    """Receives the key and the route of each queued message that a ROUTER has not sent."""
 
-    def __init__(self, defers: bool, priority_offset: int, /) -> None: ...
+    def __init__(self, defers: bool, priority_offset: int, threads: int = ..., /) -> None: ...
     def watch(
         self,
         key: Any,
@@ -136,8 +160,10 @@ class Pump:
     def unseal(self, cipher: int, key: bytes, number: int, head: bytes, body: Any, /) -> bool:
         """Decrypt a body in place, and return whether it is authentic."""
 
-    def expect(self, index: int, cipher: int, key: bytes, number: int, budget: int, /) -> None:
-        """Make ``run`` decrypt the next batch of a source, whose last message had ``number``.
+    def expect(
+        self, index: int, cipher: int, key: bytes, number: int, budget: int, route: bytes = ..., /
+    ) -> None:
+        """Make ``run`` decrypt the next batch of a connection, whose last message had ``number``.
 
         It stops after ``budget`` messages.
         """

@@ -60,7 +60,7 @@ static void *create_aes(void) {
 static bool apply_aes(void *context, int encrypt, const Secret *secret, const void *head,
                       size_t head_bytes, const void *from, void *to, size_t nbytes) {
     int written;
-    return head_bytes <= INT_MAX && nbytes <= INT_MAX &&
+    return context && head_bytes <= INT_MAX && nbytes <= INT_MAX &&
            evp.init(context, NULL, NULL, secret->key, NONCE(secret), encrypt) == 1 &&
            (!head_bytes || evp.update(context, NULL, &written, head, head_bytes) == 1) &&
            (!nbytes || evp.update(context, to, &written, from, nbytes) == 1);

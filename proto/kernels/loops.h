@@ -15,6 +15,7 @@ typedef enum { FLOAT32, BFLOAT16, FLOAT16 } Type;
 #define CHUNK 512         /* elements that are added and then checked, while in the L1 cache */
 #define LINE 64           /* bytes of a cache line */
 #define AHEAD 1024        /* bytes by which prefetches lead */
+#define LONG_COPY 65536   /* bytes from which a copy is unlikely to find them in the cache */
 
 /* numpy divides float16 sums scaled into the subnormal range of float32. That rounds like the
  * unscaled division here up to this divisor. */
@@ -116,7 +117,6 @@ INLINE bool add_typed(char *out, Type out_type, const char *a, Type a_type, cons
     Scale scale = scale_for(divisor);
     bool must_fit = out_type != FLOAT32 && divisor == 1, in_place = out == a || out == b;
     streaming = streaming && !in_place && (uintptr_t)out % LINE == 0;
-    if (in_place && !can_add(a, a_type, b, b_type, count, must_fit)) return false;
     while (count >= STEP) {
         size_t n = count < CHUNK ? count - count % STEP : CHUNK;
         for (size_t i = 0; i < n; i += STEP)
@@ -134,6 +134,12 @@ INLINE bool add_typed(char *out, Type out_type, const char *a, Type a_type, cons
         memcpy(out, x, count * SIZE(out_type));
     }
     return true;
+}
+
+/* Return whether `add_elements` may overwrite an operand, which it could not restore. */
+KERNEL bool can_add_in_place(Type out_type, const char *a, Type a_type, const char *b, Type b_type,
+                             size_t count, size_t divisor) {
+    return can_add(a, a_type, b, b_type, count, out_type != FLOAT32 && divisor == 1);
 }
 
 ROUNDING bool add_elements(char *out, Type out_type, const char *a, Type a_type, const char *b,
@@ -158,8 +164,11 @@ ROUNDING bool add_elements(char *out, Type out_type, const char *a, Type a_type,
 }
 
 INLINE void divide_cached(char *out, const char *from, Type type, size_t count, Scale scale) {
-    for (; count >= STEP; count -= STEP, out += 4 * STEP, from += SIZE(type) * STEP)
+    for (; count >= STEP; count -= STEP, out += 4 * STEP, from += SIZE(type) * STEP) {
+        __builtin_prefetch((const void *)((uintptr_t)from + 2 * AHEAD));
+        __builtin_prefetch((const void *)((uintptr_t)out + 2 * AHEAD));
         store_floats(out, apply_scale(load_pair(from, type, false), scale), false);
+    }
     if (count) {
         char rest[2 * VECTOR] = {0};
         memcpy(rest, from, count * SIZE(type));
@@ -171,7 +180,7 @@ INLINE void divide_cached(char *out, const char *from, Type type, size_t count, 
 INLINE void divide_typed(char *out, const char *from, Type type, size_t count, Scale scale,
                          bool streaming) {
     size_t head = -(uintptr_t)out % LINE / 4;
-    if (streaming && (uintptr_t)out % 4 == 0 && count > head) {
+    if (streaming && !streams_slowly && (uintptr_t)out % 4 == 0 && count > head) {
         divide_cached(out, from, type, head, scale);
         out += 4 * head, from += SIZE(type) * head, count -= head;
         for (; count >= STEP; count -= STEP, out += 4 * STEP, from += SIZE(type) * STEP)
@@ -191,7 +200,15 @@ ROUNDING void divide_elements(char *out, const char *from, Type type, size_t cou
 
 KERNEL void copy_bytes(char *out, const char *from, size_t nbytes, bool streaming) {
     size_t at = 0;
-    if (streaming && nbytes >= LINE) {
+    if (streams_slowly && nbytes >= (streaming ? LINE : LONG_COPY)) { /* also faster than memmove */
+        at = -(uintptr_t)out % LINE;
+        memmove(out, from, at);
+        for (; at + LINE <= nbytes; at += LINE) {
+            __builtin_prefetch((const void *)((uintptr_t)from + at + 2 * AHEAD));
+            __builtin_prefetch((const void *)((uintptr_t)out + at + 2 * AHEAD));
+            for (int i = 0; i < LINE; i += VECTOR) store(out + at + i, load(from + at + i));
+        }
+    } else if (streaming && nbytes >= LINE) {
         at = -(uintptr_t)out % LINE;
         memmove(out, from, at);
         for (; at + VECTOR <= nbytes; at += VECTOR) stream(out + at, load(from + at));

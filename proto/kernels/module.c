@@ -54,6 +54,7 @@ static PyObject *bind_functions(PyObject *args, const char *const *names, void *
 
 /* The other parts of the module use the helpers above them. */
 #include "cipher.h"
+#include "threads.h"
 #include "payloads.h"
 
 static bool require_count(size_t nbytes, int type, size_t count) {
@@ -75,6 +76,43 @@ static bool require_room(const Py_buffer *out, Py_ssize_t offset, size_t nbytes,
     bool same = to == from && nbytes == source->nbytes && !source->condensed;
     return require(same || to + nbytes <= from || from + source->buffer.len <= to,
                    "the result partly overlaps an operand");
+}
+
+typedef struct {
+    char *out;
+    const char *a, *b;
+    Type out_type, a_type, b_type;
+    size_t count, divisor;
+    bool streaming;
+} Addition;
+
+static Addition cut_addition(const Addition *whole, int index, int count) {
+    Addition part = *whole;
+    size_t first = find_part(whole->count, index, count);
+    part.count = find_part(whole->count, index + 1, count) - first;
+    part.out += first * SIZE(part.out_type);
+    part.a += first * SIZE(part.a_type);
+    part.b += first * SIZE(part.b_type);
+    return part;
+}
+
+static bool run_check_part(const void *whole, int index, int count) {
+    Addition x = cut_addition(whole, index, count);
+    return can_add_in_place(x.out_type, x.a, x.a_type, x.b, x.b_type, x.count, x.divisor);
+}
+
+static bool run_add_part(const void *whole, int index, int count) {
+    Addition x = cut_addition(whole, index, count);
+    return add_elements(x.out, x.out_type, x.a, x.a_type, x.b, x.b_type, x.count, x.divisor,
+                        x.streaming);
+}
+
+/* No part overwrites an operand before all parts are known to succeed. */
+static bool run_addition(const Addition *addition) {
+    int count = count_parts(addition->count * SIZE(addition->b_type));
+    bool is_in_place = addition->out == addition->a || addition->out == addition->b;
+    if (is_in_place && !run_parts(run_check_part, addition, count)) return false;
+    return run_parts(run_add_part, addition, count);
 }
 
 static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -100,10 +138,10 @@ static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
         PyThreadState *state = release_gil(b.nbytes);
         bool added = true;
         Target target = {.operation = SUM, .out = out.buf, .addend = a.buffer.buf};
-        if (condensed) TO_NEAREST(expand_payload(&condensed->layout, target));
+        if (condensed) expand_condensed(condensed, target);
         else
-            TO_NEAREST(added = add_elements(out.buf, out_type, a.buffer.buf, a_type, b.buffer.buf,
-                                            b_type, count, divisor, should_stream(&out)));
+            added = run_addition(&(Addition){out.buf, a.buffer.buf, b.buffer.buf, out_type, a_type,
+                                             b_type, count, divisor, should_stream(&out)});
         acquire_gil(state);
         result = PyBool_FromLong(added);
     }
@@ -150,17 +188,25 @@ static bool parse_write(PyObject *args, bool divides, Write *write) {
     return false;
 }
 
-static void run_write(const Write *write) {
-    const Operand *source = &write->source;
+static bool run_write_part(const void *whole, int index, int count) {
+    const Write *write = whole;
+    size_t size = write->divides ? SIZE(write->type) : 1, total = write->source.nbytes / size;
+    size_t first = find_part(total, index, count), end = find_part(total, index + 1, count);
+    const char *from = (const char *)write->source.buffer.buf + first * size;
     char *to = (char *)write->out.buf + write->offset;
     bool streaming = should_stream(&write->out);
-    Target target = {.operation = write->divides ? QUOTIENT : COPY, .out = to, .type = write->type,
-                     .divisor = write->divisor};
-    if (source->condensed) TO_NEAREST(expand_payload(&source->condensed->layout, target));
-    else if (write->divides)
-        TO_NEAREST(divide_elements(to, source->buffer.buf, write->type,
-                                   source->nbytes / SIZE(write->type), write->divisor, streaming));
-    else copy_bytes(to, source->buffer.buf, source->nbytes, streaming);
+    if (write->divides)
+        divide_elements(to + 4 * first, from, write->type, end - first, write->divisor, streaming);
+    else copy_bytes(to + first, from, end - first, streaming);
+    return true;
+}
+
+static void run_write(const Write *write) {
+    const Operand *source = &write->source;
+    Target target = {.operation = write->divides ? QUOTIENT : COPY, .type = write->type,
+                     .out = (char *)write->out.buf + write->offset, .divisor = write->divisor};
+    if (source->condensed) expand_condensed(source->condensed, target);
+    else run_parts(run_write_part, write, count_parts(source->nbytes));
 }
 
 static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
@@ -216,6 +262,8 @@ static PyObject *apply_difference(PyObject *Py_UNUSED(module), PyObject *args) {
 }
 
 #include "messages.h"
+#include "jobs.h"
+#include "retries.h"
 #include "pump.h"
 
 static PyObject *divide(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -226,13 +274,21 @@ static PyObject *copy(PyObject *Py_UNUSED(module), PyObject *args) {
     return write_payload(args, false);
 }
 
+static PyObject *tune(PyObject *Py_UNUSED(module), PyObject *is_tuned) {
+    tune_kernels(is_tuned == Py_True);
+    return PyBool_FromLong(uses_avx512);
+}
+
 static PyMethodDef methods[] = {
     {"add", add, METH_VARARGS, "Add two buffers, divide and round."},
     {"divide", divide, METH_VARARGS, "Divide a buffer into float32."},
     {"copy", copy, METH_VARARGS, "Copy a buffer into another."},
+    {"tune", tune, METH_O, "Choose the loops for this processor, or the general ones."},
     {"locate", locate, METH_O, "Return the address and length of a buffer."},
     {"encode_difference", encode_difference, METH_VARARGS, "Code a buffer against its base."},
     {"apply_difference", apply_difference, METH_VARARGS, "Update a base with a difference."},
+    {"retry_sends", retry_sends, METH_VARARGS, "Retry what the send queue of this host drops."},
+    {"note_send", note_send, METH_NOARGS, "Wake the thread that retries."},
     {"bind_zmq", bind_zmq, METH_VARARGS, "Look up the functions of libzmq."},
     {"bind_aes", bind_aes, METH_VARARGS, "Look up the functions of libcrypto."},
     {"bind_aegis", bind_aegis, METH_VARARGS, "Set the addresses of the functions of libaegis."},
@@ -254,12 +310,14 @@ PyMODINIT_FUNC PyInit__native(void) {
     PyObject *module = PyModule_Create(&definition);
     if (!module) return NULL;
     fill_shuffle_tables();
+    tune_kernels(true);
+    pthread_atfork(NULL, NULL, forget_pool);
     PyTypeObject *pump_type = NULL;
     if (!add_type(module, &message_spec, &MessageType) ||
         !add_type(module, &condenser_spec, &CondenserType) ||
         !add_type(module, &condensed_spec, &CondensedType) ||
         !add_type(module, &pump_spec, &pump_type) ||
-        PyModule_AddStringConstant(module, "INSTRUCTIONS", INSTRUCTIONS) < 0)
+        PyModule_AddStringConstant(module, "INSTRUCTIONS", uses_avx512 ? "AVX-512" : INSTRUCTIONS) < 0)
         Py_CLEAR(module);
     Py_XDECREF((PyObject *)pump_type);
     return module;

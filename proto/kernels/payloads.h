@@ -22,6 +22,7 @@ typedef struct {
     Py_ssize_t size, most;
     int width, divisor;
     bool is_queued, has_secret; /* after either, only the pump may use it */
+    bool is_shared;             /* by several messages: it keeps `out`, and stays readable */
     Secret secret;
 } Condenser;
 
@@ -43,11 +44,13 @@ static const char *run_condenser(Condenser *self) {
 /* Return `object` if it is a Condenser that has not run, or NULL. */
 static Condenser *as_pending(PyObject *object) {
     Condenser *self = (Condenser *)object;
-    return Py_TYPE(object) == CondenserType && !self->is_queued && !self->size ? self : NULL;
+    if (Py_TYPE(object) != CondenserType) return NULL;
+    if (self->is_shared) return self->has_secret || !self->size ? self : NULL;
+    return !self->is_queued && !self->size ? self : NULL;
 }
 
 static const char *read_condenser(Condenser *self) {
-    if (!self->is_queued && !self->has_secret) return run_condenser(self);
+    if ((!self->is_queued || self->is_shared) && !self->has_secret) return run_condenser(self);
     PyErr_SetString(PyExc_BufferError, "the payload has been given to a pump");
     return NULL;
 }
@@ -68,13 +71,15 @@ static void condenser_dealloc(Condenser *self) {
 static PyObject *condenser_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
     Condenser *self = (Condenser *)PyType_GenericAlloc(type, 0);
     if (!self) return NULL;
-    if (PyArg_ParseTuple(args, "y*iin:Condenser", &self->source, &self->width, &self->divisor,
-                         &self->most) &&
+    int is_shared = false;
+    if (PyArg_ParseTuple(args, "y*iin|p:Condenser", &self->source, &self->width, &self->divisor,
+                         &self->most, &is_shared) &&
         require(self->width == 0 || self->width == 2 || self->width == 4, "unsupported width") &&
         require(self->divisor >= 1 && self->divisor <= MAX_DIVISOR, "unsupported divisor") &&
         require(0 <= self->most && self->most < self->source.len &&
                     (size_t)self->source.len <= MAX_PAYLOAD,
                 "unsupported size")) {
+        self->is_shared = is_shared;
         self->out = malloc(self->source.len + CONDENSE_SLACK + TAG_BYTES);
         if (self->out) return (PyObject *)self;
         PyErr_NoMemory();
@@ -107,11 +112,28 @@ typedef struct {
     int readers; /* operands that refer to `layout` */
 } Condensed;
 
+typedef struct {
+    const Layout *layout;
+    Target target;
+} ExpandWork;
+
+static bool run_expand_part(const void *argument, int index, int count) {
+    const ExpandWork *work = argument;
+    expand_part(work->layout, work->target, index, count);
+    return true;
+}
+
+/* Expand a payload into a target, with the idle threads. This needs no GIL. */
+static void expand_condensed(const Condensed *self, Target target) {
+    ExpandWork work = {&self->layout, target};
+    run_parts(run_expand_part, &work, count_parts(self->layout.nbytes));
+}
+
 static int condensed_get_buffer(Condensed *self, Py_buffer *view, int flags) {
     if (!self->expanded) {
         if (!(self->expanded = malloc(self->layout.nbytes + 1))) return PyErr_NoMemory(), -1;
         Target target = {.operation = COPY, .out = self->expanded};
-        TO_NEAREST(expand_payload(&self->layout, target));
+        expand_condensed(self, target);
         if (!self->readers) PyBuffer_Release(&self->body);
     }
     return PyBuffer_FillInfo(view, (PyObject *)self, self->expanded, self->layout.nbytes, 0, flags);

@@ -1,23 +1,32 @@
 /* Pump: does all socket and payload work of an event loop's turn with one release of the GIL.
  *
  * It runs the queued jobs in order, waits, receives and decrypts. It makes no decision of the
- * protocol, has no thread of its own, and reads one field of a frame: the priority. See
- * _native.pyi for the methods.
+ * protocol, and reads one field of a frame: the priority. Payload threads may work for it during a
+ * call, but only its caller's thread uses the sockets. See _native.pyi for the methods.
  */
 #include <errno.h>
 #include <sys/epoll.h>
-#include <time.h>
 #include <unistd.h>
 
 #define MAX_ARRIVALS 1024      /* messages of one turn */
 #define SOURCE_ARRIVALS 256    /* of them, from one socket */
 #define MAX_EVENTS 64          /* of one epoll_wait */
+#define MAX_ROUTE 16           /* bytes of a route that can have a key; libzmq's own have 5 */
 #define INLINE_BYTES (64 << 10) /* writes up to this size cost less than another turn */
 #define FINISH_BYTES (2 << 20) /* the same for all that a finished tensor waits for */
 #define MONITOR (1ull << 32)   /* marks the epoll entry of a source's monitor */
 #define IDLE_MS 10             /* a wait this long without an event makes the next ask all sockets */
 
 enum { COUNTER = 1, ROUTED = 2, ORDERED = 4, FRAMES = 8 }; /* flags of a source */
+
+/* The key with which the next batch of a connection is decrypted on arrival. */
+typedef struct {
+    char route[MAX_ROUTE];
+    size_t route_bytes;
+    Secret secret;    /* of the last message that was decrypted */
+    long long budget; /* messages that its key may still decrypt */
+    bool is_used;
+} Expectation;
 
 typedef struct {
     PyObject *key;         /* what `run` reports; NULL if the entry is free */
@@ -28,56 +37,40 @@ typedef struct {
     bool is_dirty; /* its descriptor may not signal what it has */
     bool is_ready, is_paused, has_hung_up, has_failed;
     size_t count, nbytes; /* received in this turn */
-    Secret secret;        /* of the last message that was decrypted */
-    long long budget;     /* messages that its key may still decrypt */
+    Expectation *expectations;
+    int expectation_count;
 } Source;
 
 typedef struct {
-    enum { WRITE, SEAL, SEND } kind;
-    int count; /* of buffers or parts */
-    union {
-        Write write;
-        Py_buffer buffers[3]; /* SEAL: out, head, body */
-        zmq_msg_t parts[3];
-    };
-    union {
-        Secret secret;
-        int source;
-    };
-    Condenser *condenser; /* SEND: it yields the body, which `count` does not include yet */
-} Job;
-
-typedef struct {
+    Task task;
     zmq_msg_t parts[3]; /* route, head, body */
     int source, descriptor;
-    bool has_body, has_excess;
+    bool has_body, has_excess, is_delegated;
+    Secret secret;
     long long unsealed;
 } Arrival;
 
 typedef struct {
     PyObject_HEAD
-    int epoll, source_count, first_source;
-    bool defers, is_running, seal_failed;
+    int epoll, source_count, first_source, threads;
+    pid_t process; /* that has the threads */
+    bool defers, is_running, seal_failed, has_refusal;
+    PyObject *refused; /* a list of keys and routes */
     void *aes;
     Source *sources;
     Job *jobs;
     Py_ssize_t job_count, job_capacity, pending_bytes, priority_offset;
     Arrival *arrivals;
     size_t arrival_count;
-    double waited;
+    double waited, delegated;
 } Pump;
-
-static double read_clock(void) {
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return now.tv_sec + 1e-9 * now.tv_nsec;
-}
 
 /* -- without the GIL --------------------------------------------------------------------------- */
 
 static bool send_parts(Source *source, zmq_msg_t *parts, int count) {
     bool sent = !source->has_failed;
     source->is_dirty = true;
+    if (source->flags & ORDERED) expect_retries(zmq.msg_size(&parts[count - 1]));
     for (int i = 0; sent && i < count; i++) {
         int flags = ZMQ_DONTWAIT | (i + 1 < count ? ZMQ_SNDMORE : 0);
         do sent = zmq.msg_send(&parts[i], source->socket, flags) >= 0;
@@ -87,44 +80,46 @@ static bool send_parts(Source *source, zmq_msg_t *parts, int count) {
     return sent;
 }
 
-static void free_body(void *data, void *Py_UNUSED(hint)) { free(data); }
+static bool is_route(zmq_msg_t *part, const void *route, size_t nbytes) {
+    return zmq.msg_size(part) == nbytes && !memcmp(zmq.msg_data(part), route, nbytes);
+}
 
-/* Condense the body of a message, encrypt it while it is in the cache, and hand it to libzmq. */
-static bool finish_body(Pump *pump, Job *job) {
-    Condenser *condenser = job->condenser;
-    zmq_msg_t *head = &job->parts[job->count - 1];
-    const char *plain = run_condenser(condenser);
-    size_t nbytes = condenser->size;
-    if (condenser->has_secret) {
-        pump->seal_failed |= !seal_body(pump->aes, &condenser->secret, zmq.msg_data(head),
-                                        zmq.msg_size(head), plain, nbytes, condenser->out);
-        nbytes += TAG_BYTES;
-    } else if (plain != condenser->out) {
-        memcpy(condenser->out, plain, nbytes);
-    }
-    if (zmq.msg_init_data(head + 1, condenser->out, nbytes, free_body, NULL) != 0) return false;
-    condenser->out = NULL;
-    job->count++;
+/* Return whether a ROUTER has refused an earlier job for the route of a queued job. */
+static bool follows_refusal(Pump *pump, Job *job) {
+    for (Job *earlier = pump->jobs; pump->has_refusal && earlier < job; earlier++)
+        if (earlier->is_refused && earlier->source == job->source &&
+            is_route(earlier->parts, zmq.msg_data(job->parts), zmq.msg_size(job->parts)))
+            return true;
+    return false;
+}
+
+/* Complete a job on the pump's thread, and return false if its message was not sent. */
+static bool run_job(Pump *pump, Job *job) {
+    if (job->is_delegated) await_task(&job->task);
+    else process_job(&job->task, pump->aes);
+    pump->seal_failed |= job->seal_failed;
+    if (job->kind != SEND) return true;
+    if (pump->seal_failed) return false; /* the body may be plaintext, or uninitialized memory */
+    Source *source = &pump->sources[job->source];
+    if (job->lacks_body && !(source->flags & ROUTED)) source->has_failed = true;
+    return !job->lacks_body && !follows_refusal(pump, job) &&
+           send_parts(source, job->parts, job->count);
+}
+
+/* Give the first jobs to the payload threads, and return whether they get any of the queue. */
+static bool delegate_jobs(Pump *pump) {
+    if (!pump->threads || !plan_jobs(pump->jobs, pump->job_count)) return false;
+    start_jobs(pump->jobs, pump->job_count, 0);
     return true;
 }
 
-/* Run a job of the kind SEND, and return whether the message was sent. */
-static bool send_message(Pump *pump, Job *job) {
-    Source *source = &pump->sources[job->source];
-    if (job->condenser && !finish_body(pump, job)) return !(source->has_failed = true);
-    if (pump->seal_failed) return false; /* the body may be plaintext, or uninitialized memory */
-    return send_parts(source, job->parts, job->count);
-}
-
-static void run_job(Pump *pump, Job *job) {
-    Py_buffer *buffers = job->buffers;
-    if (job->kind == WRITE) {
-        run_write(&job->write);
-    } else if (job->kind == SEAL) {
-        pump->seal_failed |= !seal_body(pump->aes, &job->secret, buffers[1].buf, buffers[1].len,
-                                        buffers[2].buf, buffers[2].len, buffers[0].buf);
-    } else {
-        send_message(pump, job);
+/* Complete the queued jobs in order. `delegates` is the result of `delegate_jobs`, or false. */
+static void run_jobs(Pump *pump, bool delegates) {
+    for (Py_ssize_t i = 0; i < pump->job_count; i++) {
+        Job *job = &pump->jobs[i];
+        if (!run_job(pump, job) && pump->sources[job->source].flags & ROUTED)
+            job->is_refused = pump->has_refusal = true;
+        if (delegates) start_jobs(pump->jobs, pump->job_count, i + 1);
     }
 }
 
@@ -147,7 +142,7 @@ static bool receive_message(Source *source, Arrival *arrival) {
         return false;
     }
     arrival->has_body = zmq.msg_more(head) && receive_part(source, body);
-    arrival->has_excess = false;
+    arrival->has_excess = arrival->is_delegated = false;
     while (arrival->has_body && zmq.msg_more(body) && receive_part(source, body))
         arrival->has_excess = true;
     bool is_noted = source->descriptors && !arrival->has_body;
@@ -156,18 +151,42 @@ static bool receive_message(Source *source, Arrival *arrival) {
     return true;
 }
 
-/* Decrypt a message if its source has a key. After one that is not authentic, it has none. */
-static void unseal_arrival(Pump *pump, Source *source, Arrival *arrival) {
-    if (source->budget <= 0) return;
+static void decrypt_arrival(Task *task, void *aes) {
+    Arrival *arrival = (Arrival *)task;
     zmq_msg_t *head = &arrival->parts[1], *body = head + 1;
-    size_t nbytes = zmq.msg_size(body);
-    source->secret.number++;
-    source->budget--;
     bool is_authentic = !arrival->has_excess &&
-                        unseal_body(pump->aes, &source->secret, zmq.msg_data(head),
-                                    zmq.msg_size(head), zmq.msg_data(body), nbytes);
-    arrival->unsealed = is_authentic ? source->secret.number : -1;
-    if (!is_authentic) source->budget = 0;
+                        unseal_body(aes, &arrival->secret, zmq.msg_data(head), zmq.msg_size(head),
+                                    zmq.msg_data(body), zmq.msg_size(body));
+    arrival->unsealed = is_authentic ? arrival->secret.number : -1;
+}
+
+static Expectation *find_expectation(Source *source, const void *route, size_t nbytes) {
+    for (int i = 0; i < source->expectation_count; i++) {
+        Expectation *each = &source->expectations[i];
+        if (each->route_bytes == nbytes && !memcmp(each->route, route, nbytes)) return each;
+    }
+    return NULL;
+}
+
+/* Decrypt a message if its connection has a key, or have a payload thread do so. */
+static void unseal_arrival(Pump *pump, Source *source, Arrival *arrival) {
+    zmq_msg_t *route = &arrival->parts[0], *body = route + 2;
+    Expectation *expected = find_expectation(source, zmq.msg_data(route), zmq.msg_size(route));
+    if (!expected || expected->budget <= 0) return;
+    expected->is_used = true;
+    expected->secret.number++;
+    expected->budget--;
+    arrival->secret = expected->secret;
+    arrival->is_delegated = pump->threads && zmq.msg_size(body) >= TASK_BYTES;
+    if (arrival->is_delegated) submit_task(&arrival->task, decrypt_arrival);
+    else decrypt_arrival(&arrival->task, pump->aes);
+}
+
+/* Drop the keys that have decrypted a batch. The caller's cipher decides how to continue. */
+static void drop_used_expectations(Source *source) {
+    for (int i = source->expectation_count; i--;)
+        if (source->expectations[i].is_used || source->expectations[i].budget <= 0)
+            source->expectations[i] = source->expectations[--source->expectation_count];
 }
 
 static bool is_more_urgent(const Pump *pump, zmq_msg_t *head, long long priority) {
@@ -217,11 +236,13 @@ static bool note_event(Pump *pump, uint64_t entry) {
         return false;
     }
     uint64_t count;
-    return source->is_ready = !(source->flags & COUNTER) || read(source->fd, &count, 8) == 8;
+    return source->is_ready |= !(source->flags & COUNTER) || read(source->fd, &count, 8) == 8;
 }
 
-/* Wait until `deadline`, until there are `frames` messages, or one after `batch_end`. */
-static void wait_for_batch(Pump *pump, double deadline, double batch_end, size_t limit,
+/* Wait until `deadline`, until there are `frames` messages, or one after `batch_end`.
+ *
+ * Return whether something has ended the turn. */
+static bool wait_for_batch(Pump *pump, double deadline, double batch_end, size_t limit,
                            long long priority, size_t frames) {
     bool is_over = false;
     for (bool has_polled = false;; has_polled = true) {
@@ -234,16 +255,16 @@ static void wait_for_batch(Pump *pump, double deadline, double batch_end, size_t
         is_over |= pump->arrival_count && pump->arrival_count >= frames;
         double end = pump->arrival_count && batch_end < deadline ? batch_end : deadline;
         double left = is_over ? 0 : end - read_clock();
-        if (has_polled && left <= 0) return;
+        if (has_polled && left <= 0) return is_over;
         struct epoll_event events[MAX_EVENTS];
         int ms = left <= 0 ? 0 : (int)(1000 * left) + 1;
         int count = epoll_wait(pump->epoll, events, MAX_EVENTS, ms);
-        if (count < 0) return; /* a signal, whose handler needs the GIL */
+        if (count < 0) return true; /* a signal, whose handler needs the GIL */
         for (int i = 0; i < count; i++) is_over |= note_event(pump, events[i].data.u64);
         if (count) continue;
         for (int i = 0; ms >= IDLE_MS && !pump->arrival_count && i < pump->source_count; i++)
             pump->sources[i].is_dirty = pump->sources[i].socket != NULL;
-        return;
+        return is_over;
     }
 }
 
@@ -268,13 +289,26 @@ static void release_job(Job *job) {
         else PyBuffer_Release(&job->buffers[i]);
 }
 
+static bool report_refusal(Pump *pump, Job *job) {
+    PyObject *entry = Py_BuildValue("Oy#", pump->sources[job->source].key, zmq.msg_data(job->parts),
+                                    (Py_ssize_t)zmq.msg_size(job->parts));
+    bool is_reported = entry && PyList_Append(pump->refused, entry) == 0;
+    Py_XDECREF(entry);
+    return is_reported;
+}
+
 /* Release the queued jobs, and return false with an exception if encryption has failed. */
 static bool release_jobs(Pump *pump) {
-    for (Py_ssize_t i = 0; i < pump->job_count; i++) release_job(&pump->jobs[i]);
+    bool is_reported = true;
+    for (Py_ssize_t i = 0; i < pump->job_count; i++) {
+        if (pump->jobs[i].is_refused) is_reported = is_reported && report_refusal(pump, &pump->jobs[i]);
+        release_job(&pump->jobs[i]);
+    }
     pump->job_count = pump->pending_bytes = 0;
+    pump->has_refusal = false;
     release_returned_loans();
     if (pump->seal_failed) PyErr_SetString(PyExc_RuntimeError, "the cipher has failed to encrypt");
-    return !pump->seal_failed;
+    return is_reported && !pump->seal_failed;
 }
 
 /* Queue a job, which the pump then owns. */
@@ -297,7 +331,7 @@ static bool queue_job(Pump *pump, Job *job) {
 static bool flush_jobs(Pump *pump, bool releases_gil) {
     pump->is_running = true;
     PyThreadState *state = releases_gil ? PyEval_SaveThread() : NULL;
-    for (Py_ssize_t i = 0; i < pump->job_count; i++) run_job(pump, &pump->jobs[i]);
+    run_jobs(pump, releases_gil && pump->process == getpid() && delegate_jobs(pump));
     acquire_gil(state);
     bool has_succeeded = release_jobs(pump);
     pump->is_running = false;
@@ -348,8 +382,15 @@ static PyObject *pump_run(Pump *pump, PyObject *args) {
     pump->is_running = true;
     release_returned_loans();
     PyThreadState *state = PyEval_SaveThread();
-    for (Py_ssize_t i = 0; i < pump->job_count; i++) run_job(pump, &pump->jobs[i]);
-    wait_for_batch(pump, deadline, batch_end, limit, priority, frames);
+    bool delegates = delegate_jobs(pump);
+    /* What has already arrived is decrypted beside the jobs. */
+    bool is_over = delegates && wait_for_batch(pump, 0, 0, limit, priority, frames);
+    run_jobs(pump, delegates);
+    is_over |= pump->has_refusal;
+    wait_for_batch(pump, is_over ? 0 : deadline, batch_end, limit, priority, frames);
+    for (size_t i = pump->arrival_count; i--;) /* the last one first, which saves wake-ups */
+        if (pump->arrivals[i].is_delegated) await_task(&pump->arrivals[i].task);
+    pump->delegated = delegated_seconds;
     double done = read_clock();
     PyEval_RestoreThread(state);
     pump->waited = read_clock() - done;
@@ -363,7 +404,7 @@ static PyObject *pump_run(Pump *pump, PyObject *args) {
     pump->arrival_count = 0;
     for (int i = 0; i < pump->source_count; i++) {
         Source *source = &pump->sources[i];
-        if (source->count) source->budget = 0; /* the caller's cipher decides how to continue */
+        if (source->count) drop_used_expectations(source);
         if (ready && source->is_ready && PySet_Add(ready, source->key) < 0) Py_CLEAR(ready);
     }
     pump->is_running = false;
@@ -378,6 +419,18 @@ static PyObject *pump_finish_writes(Pump *pump, PyObject *Py_UNUSED(args)) {
     if (!require_usable(pump)) return NULL;
     if (pump->pending_bytes > FINISH_BYTES) return Py_NewRef(Py_False);
     return !pump->pending_bytes || flush_jobs(pump, false) ? Py_NewRef(Py_True) : NULL;
+}
+
+/* Make a pending Condenser the body of a message. A shared one is condensed by a job of its own. */
+static bool take_condenser(Pump *pump, Job *job, Condenser *condenser) {
+    job->condenser = (Condenser *)Py_NewRef((PyObject *)condenser);
+    job->secret = condenser->secret, job->has_secret = condenser->has_secret;
+    if (condenser->is_shared && !condenser->is_queued && pump->defers) {
+        Job first = {.kind = CONDENSE, .condenser = (Condenser *)Py_NewRef((PyObject *)condenser)};
+        if (!queue_job(pump, &first)) return false;
+    }
+    condenser->is_queued = true, condenser->has_secret = false;
+    return true;
 }
 
 static PyObject *pump_send(Pump *pump, PyObject *args) {
@@ -396,11 +449,13 @@ static PyObject *pump_send(Pump *pump, PyObject *args) {
         }
         job.count++;
     }
-    if (condenser) condenser->is_queued = true;
-    job.condenser = (Condenser *)Py_XNewRef((PyObject *)condenser);
+    if (condenser && !take_condenser(pump, &job, condenser)) {
+        release_job(&job);
+        return NULL;
+    }
     bool sent = !source->has_failed;
     if (pump->defers) return queue_job(pump, &job) ? PyBool_FromLong(sent) : NULL;
-    sent = send_message(pump, &job);
+    sent = run_job(pump, &job);
     release_job(&job);
     return pump->seal_failed && !release_jobs(pump) ? NULL : PyBool_FromLong(sent);
 }
@@ -508,15 +563,25 @@ static PyObject *pump_unseal(Pump *pump, PyObject *args) {
 }
 
 static PyObject *pump_expect(Pump *pump, PyObject *args) {
+    Expectation given = {0};
     int index, cipher;
-    const char *key;
-    Py_ssize_t key_bytes;
-    long long number, budget;
-    if (!PyArg_ParseTuple(args, "iiy#LL:expect", &index, &cipher, &key, &key_bytes, &number, &budget))
+    const char *key, *route = "";
+    Py_ssize_t key_bytes, route_bytes = 0;
+    if (!PyArg_ParseTuple(args, "iiy#LL|y#:expect", &index, &cipher, &key, &key_bytes,
+                          &given.secret.number, &given.budget, &route, &route_bytes))
         return NULL;
     Source *source = find_source(pump, index);
-    if (!source || !read_key(pump, cipher, key, key_bytes, &source->secret)) return NULL;
-    source->secret.number = number, source->budget = budget;
+    if (!source || !read_key(pump, cipher, key, key_bytes, &given.secret)) return NULL;
+    if (route_bytes > MAX_ROUTE) return Py_NewRef(Py_None);
+    memcpy(given.route, route, given.route_bytes = route_bytes);
+    Expectation *entry = find_expectation(source, route, route_bytes);
+    if (!entry) {
+        entry = realloc(source->expectations, (source->expectation_count + 1) * sizeof given);
+        if (!entry) return PyErr_NoMemory();
+        source->expectations = entry;
+        entry += source->expectation_count++;
+    }
+    *entry = given;
     return Py_NewRef(Py_None);
 }
 
@@ -566,6 +631,7 @@ static PyObject *pump_watch(Pump *pump, PyObject *args) {
 static void clear_source(Source *source) {
     Source old = *source;
     *source = (Source){0};
+    free(old.expectations);
     Py_XDECREF(old.key);
     Py_XDECREF(old.inbox);
     Py_XDECREF(old.descriptors);
@@ -601,7 +667,8 @@ static PyObject *pump_has_failed(Pump *pump, PyObject *args) {
 static PyObject *pump_close(Pump *pump, PyObject *Py_UNUSED(args)) {
     if (pump->is_running) return require_usable(pump), NULL;
     if (pump->epoll >= 0) close(pump->epoll);
-    pump->epoll = -1, pump->seal_failed = false;
+    if (pump->threads && pump->process == getpid()) leave_pool();
+    pump->epoll = -1, pump->threads = 0, pump->seal_failed = false;
     release_jobs(pump);
     for (int i = 0; i < pump->source_count; i++) clear_source(&pump->sources[i]);
     return Py_NewRef(Py_None);
@@ -612,6 +679,7 @@ static void pump_dealloc(PyObject *self) {
     if (pump->is_running) return; /* in a forked child, or a daemon thread at exit */
     Py_XDECREF(pump_close(pump, NULL));
     if (pump->aes) evp.free_context(pump->aes);
+    Py_XDECREF(pump->refused);
     free(pump->sources);
     free(pump->jobs);
     free(pump->arrivals);
@@ -619,16 +687,19 @@ static void pump_dealloc(PyObject *self) {
 }
 
 static PyObject *pump_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
-    int defers;
+    int defers, threads = 0;
     Py_ssize_t offset;
-    if (!PyArg_ParseTuple(args, "pn:Pump", &defers, &offset) ||
+    if (!PyArg_ParseTuple(args, "pn|i:Pump", &defers, &offset, &threads) ||
+        !require(0 <= threads && threads <= MAX_THREADS, "unsupported number of threads") ||
         !require(zmq.msg_init, "libzmq is not bound") || !require(offset >= 0, "negative offset"))
         return NULL;
     Pump *pump = (Pump *)PyType_GenericAlloc(type, 0);
     if (!pump) return NULL;
     pump->defers = defers, pump->priority_offset = offset;
     pump->aes = create_aes();
-    pump->arrivals = malloc(MAX_ARRIVALS * sizeof(Arrival));
+    pump->threads = threads ? join_pool(threads) : 0, pump->process = getpid();
+    pump->refused = PyList_New(0);
+    pump->arrivals = pump->refused ? malloc(MAX_ARRIVALS * sizeof(Arrival)) : NULL;
     pump->epoll = epoll_create1(EPOLL_CLOEXEC);
     if (pump->arrivals && pump->epoll >= 0) return (PyObject *)pump;
     int error = pump->arrivals ? errno : ENOMEM;
@@ -661,6 +732,9 @@ static PyType_Spec pump_spec = {
         {Py_tp_members,
          (PyMemberDef[]){
              {"waited", T_DOUBLE, offsetof(Pump, waited), READONLY, NULL},
+             {"delegated", T_DOUBLE, offsetof(Pump, delegated), READONLY, NULL},
+             {"threads", T_INT, offsetof(Pump, threads), READONLY, NULL},
+             {"refused", T_OBJECT, offsetof(Pump, refused), READONLY, NULL},
              {0}}},
         {0, NULL}},
 };

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 from gradsum.proto.handshake import TICKET_BYTES, Endpoint
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.port_guard import PortGuard
+from gradsum.proto.transport.send_retries import enable_send_retries
 
 Peer = TypeVar("Peer", bound=Hashable)
 
@@ -79,6 +80,7 @@ class Acceptor(Generic[Peer]):
         self.bound[route] = self._redeemed.pop(ticket)
         admission.routes.append(route)
         self._trust(peer, self._data, route)
+        enable_send_retries(self._data, route)
         self._data.send(admission.endpoints[index].proof, None, route)  # fails only if it is closed
         return found
 

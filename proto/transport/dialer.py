@@ -14,6 +14,7 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.own_ports import bypass_gateway
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.send_retries import enable_send_retries
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
     DATA_LIMIT,
@@ -135,6 +136,7 @@ class DataConnections:
     def verify_proof(self, index: int, proof: bytes) -> bool:
         """Check the acceptor's proof on a connection, and return whether all are now proven."""
         self.endpoints[index].verify_proof(proof)
+        enable_send_retries(self.pipes[index])
         return all(each.is_proven for each in self.endpoints)
 
     def close(self, linger_ms: int = 0) -> None:

@@ -60,9 +60,9 @@ class Pipe:
         """Return a batch of the messages that have arrived."""
         return self._poller.receive(self.socket)
 
-    def expect(self, state: KeyState) -> None:
+    def expect(self, state: KeyState, route: bytes = b"") -> None:
         """Allow the next batch to be decrypted on arrival, continuing from ``state``."""
-        self._poller.expect(self.socket, state)
+        self._poller.expect(self.socket, state, route)
 
     def find_descriptor(self, route: bytes) -> int:
         """Return the connection on which a message without a body arrived in the last batch."""

@@ -21,7 +21,7 @@ from typing import Any, Final
 import zmq
 import zmq.backend
 
-from gradsum.proto import ciphers
+from gradsum.proto import ciphers, kernels
 from gradsum.proto.sealing import KeyState
 from gradsum.proto.transport.sockets import MORE, NOW, read_descriptor
 
@@ -57,10 +57,14 @@ class Poller:
         defer_writes: Calls a function with arguments. The copies and divisions that it asks of the
             C kernels may be left to the next ``poll``, before any later message is sent.
         gil_wait: Seconds that the last ``poll`` waited for the GIL, or 0 if that is unknown.
+        threads: The payload threads that work for it.
+        refused: The socket and route of each deferred message that a ROUTER could not send. The
+            caller empties it.
     """
 
     defer_writes: Callable[..., Any] = operator.call
     gil_wait = 0.0
+    threads = 0
 
     def __init__(self, *wakers: int) -> None:
         """Create a poller that reports and resets the eventfds ``wakers``."""
@@ -71,6 +75,7 @@ class Poller:
         self._sources: dict[int, Any] = {}
         self._monitors: dict[Any, int] = {}  # descriptor of the monitor, by socket
         self.used: set[Any] = set()
+        self.refused: list[tuple[Any, bytes]] = []
         for source in wakers:
             self.register(source)
 
@@ -99,6 +104,7 @@ class Poller:
         for number in (int(socket.getsockopt(zmq.FD)), self._monitors.pop(socket, -1)):
             if self._sources.pop(number, None) is not None:
                 self._epoll.unregister(number)
+        self._heads.pop(socket, None)
         self.used.discard(socket)
 
     def __len__(self) -> int:
@@ -118,6 +124,8 @@ class Poller:
                 owner: Any = body.obj  # ZeroMQ shares a frame of its own by a reference count
                 whole = type(owner) is zmq.Frame and len(owner) == body.nbytes
                 _send(socket, owner if whole else body, NOW, False)
+                if kernels.native is not None:
+                    kernels.native.note_send()
         except zmq.ZMQError:
             return False
         return True
@@ -147,8 +155,7 @@ class Poller:
                 messages.append((route, head, body))
         except zmq.Again:
             self.used.discard(socket)
-        if is_routed:
-            self._heads[socket] = heads
+        self._heads[socket] = heads
         return messages
 
     def find_descriptor(self, socket: Any, route: bytes) -> int:
@@ -159,8 +166,8 @@ class Poller:
         """Return a Sealer for messages that this poller sends or receives."""
         return ciphers.create_sealer(cipher)
 
-    def expect(self, socket: Any, state: KeyState) -> None:
-        """Allow the next batch of a socket to be decrypted on arrival."""
+    def expect(self, socket: Any, state: KeyState, route: bytes = b"") -> None:
+        """Allow a connection's next batch to be decrypted on arrival, within the key's budget."""
 
     def finish_writes(self) -> bool:
         """Do the deferred writes if they cost less than a turn. Return whether none remains."""

@@ -7,6 +7,7 @@ waits, receives and decrypts. It behaves like a Poller, which serves where it is
 
 from __future__ import annotations
 
+import logging
 from functools import cache, partial
 from importlib import import_module
 from typing import Any, Final
@@ -19,8 +20,9 @@ from gradsum.proto.ciphers import AEGIS, AES_GCM, TAG_BYTES, Sealer
 from gradsum.proto.data import PRIORITY_OFFSET
 from gradsum.proto.sealing import KeyState
 from gradsum.proto.transport.poller import BATCH, LATEST, Mode, Poller, Received
+from gradsum.system.busy_time import record_delegated_time
 
-BATCH_BYTES: Final = 4 << 20  # taken from one socket in a turn
+BATCH_BYTES: Final = 4 << 20  # taken from one socket in a turn, for each thread that works on them
 BATCH_RATE: Final = 16e9  # further bytes for each second that the last turn waited for the GIL
 _COUNTER: Final = 1  # the flag of an eventfd; the others are those of Mode
 _LIBCRYPTO: Final = ("libcrypto.so.3", "libcrypto.so.1.1")
@@ -30,6 +32,8 @@ _AEGIS_FUNCTIONS: Final = {
     "aegis128x2_encrypt": f"int(*)(uint8_t *, size_t, const uint8_t *, size_t, {_BUFFERS})",
     "aegis128x2_decrypt": f"int(*)(uint8_t *, const uint8_t *, size_t, size_t, {_BUFFERS})",
 }
+
+log = logging.getLogger("gradsum")
 
 
 @cache
@@ -66,17 +70,19 @@ def bind_aegis(native: Any) -> bool:
     return True
 
 
-def create_poller(*wakers: int, defers: bool = False) -> Poller:
+def create_poller(*wakers: int, defers: bool = False, threads: int = 0) -> Poller:
     """Return a NativePoller, or a Poller if the C extension is unavailable.
 
     Args:
         wakers: Eventfds with which other threads end a ``poll``.
         defers: Leave the work for payloads to the next ``poll``, which does it without the GIL.
+        threads: The payload threads to start. They do that work, and take parts of this process's
+            large additions and copies, until the poller is closed.
     """
     native = kernels.native
     if native is None or not bind_libraries(native)[0]:
         return Poller(*wakers)
-    return NativePoller(native, wakers, defers)
+    return NativePoller(native, wakers, defers, threads)
 
 
 class _NativeSealer:
@@ -99,8 +105,17 @@ class _NativeSealer:
 class NativePoller(Poller):
     """Implements Poller with the C extension's Pump."""
 
-    def __init__(self, native: Any, wakers: tuple[int, ...], defers: bool) -> None:
-        self._pump = pump = native.Pump(defers, PRIORITY_OFFSET)
+    def __init__(self, native: Any, wakers: tuple[int, ...], defers: bool, threads: int) -> None:
+        self._pump = pump = native.Pump(defers, PRIORITY_OFFSET, threads)
+        self.threads, self.refused = pump.threads, pump.refused
+        if pump.threads < threads:
+            log.warning(
+                "only %d of %d payload threads could start, which is slower on fast links; raise "
+                "the limit on threads (ulimit -u, or a container's pids.max), or lower "
+                "payload_threads",
+                pump.threads,
+                threads,
+            )
         self._indices: dict[Any, int] = {}
         self._inboxes: dict[Any, list[Received]] = {}
         self._descriptors: dict[Any, dict[bytes, int]] = {}
@@ -117,7 +132,7 @@ class NativePoller(Poller):
             return
         if mode is not None:
             self._inboxes[source] = []
-            if Mode.ROUTED in mode:
+            if mode & (Mode.ROUTED | Mode.FRAMES):
                 self._descriptors[source] = {}
         self._indices[source] = self._pump.watch(
             source,
@@ -163,10 +178,10 @@ class NativePoller(Poller):
             return _NativeSealer(self._pump, _CODES[cipher], self._native.Message)
         return super().create_sealer(cipher)
 
-    def expect(self, socket: Any, state: KeyState) -> None:
+    def expect(self, socket: Any, state: KeyState, route: bytes = b"") -> None:
         cipher, rest = state[0], state[1:]
         if self._has_cipher(cipher) and socket in self._indices:
-            self._pump.expect(self._indices[socket], _CODES[cipher], *rest)
+            self._pump.expect(self._indices[socket], _CODES[cipher], *rest, route)
 
     def finish_writes(self) -> bool:
         return bool(self._pump.finish_writes())
@@ -178,9 +193,11 @@ class NativePoller(Poller):
         while self.used:
             if (index := self._indices.get(self.used.pop())) is not None:
                 pump.touch(index)
-        limit = BATCH_BYTES + int(BATCH_RATE * self.gil_wait)
+        limit = BATCH_BYTES * (self.threads or 1) + int(BATCH_RATE * self.gil_wait)
         ready: set[Any] = pump.run(min(timeout, LATEST) / 1000, batch_end, priority, limit, frames)
         self.gil_wait = pump.waited
+        if self.threads:
+            record_delegated_time(pump.delegated)
         return ready
 
     def flush(self) -> None:

@@ -41,6 +41,7 @@ class Savings:
         level: The highest level that is worth its time on this link.
         slice_bytes: The slice size of the plan.
         sums: A server's latest payloads and their bodies, by id and level.
+        defers: Whether payload threads condense those bodies, when they are sent.
     """
 
     def __init__(self, counters: dict[str, int], name: str) -> None:
@@ -48,6 +49,7 @@ class Savings:
         self.level = EVERYTHING
         self._paused = 0  # bytes until bit planes are tried again
         self.slice_bytes = 0
+        self.defers = False
         self.sums: dict[tuple[int, int], tuple[Any, Any]] = {}
         self._counters, self._names = counters, name_counters(name)
         for each in self._names:
@@ -59,12 +61,13 @@ class Savings:
         return [self._counters[name] for name in self._names]
 
     def condense_sum(self, frame: Frame, level: int) -> tuple[Any, Any]:
-        """Condense a sum at once, for all readers of this level. Return its entry in ``sums``."""
+        """Condense a sum once, for all readers of this level. Return its entry in ``sums``."""
         if len(self.sums) == KEPT_SUMS:
             del self.sums[next(iter(self.sums))]
-        body: Any = condense(frame.payload, frame.header.encoding, 1, level)
-        has_shrunk = body is not None and len(body) < frame.header.length
-        entry = self.sums[id(frame.payload), level] = frame.payload, body if has_shrunk else None
+        body: Any = condense(frame.payload, frame.header.encoding, 1, level, is_shared=True)
+        if body is not None and not self.defers and len(body) == frame.header.length:
+            body = None
+        entry = self.sums[id(frame.payload), level] = frame.payload, body
         return entry
 
     def count_frames(self, frames: Iterable[Frame], local: Container[int], rate: float) -> bool:

@@ -1,8 +1,9 @@
 """Shard: the thread that connects one Engine to its sockets.
 
 This thread owns the data and control ROUTERs, the connection to the coordinator and the slots, so
-there are no locks. libzmq's I/O thread receives while this one adds. It blocks in poll and never
-spins. Workers maps connections to ranks, ServerProtocol handles the coordinator's messages.
+there are no locks. libzmq's I/O thread receives while this one adds, alone or with payload threads.
+It blocks in poll and never spins. Workers maps connections to ranks, ServerProtocol handles the
+coordinator's messages.
 An exception in the engine is fatal: a counted push might be missing from a sum, so other
 servers take over (E4).
 """
@@ -73,7 +74,7 @@ class Shard:
         """Set up a server or relay process: bind its sockets and create its protocol state machine.
 
         Args:
-            settings: The process's settings.
+            settings: The process's settings, with a number for ``payload_threads``.
             once: Exit after one job instead of running until ``stop``.
             relay: Sum the pushes of this machine's workers and forward them to the servers.
             tell: Called with the server's state whenever it changes.
@@ -87,6 +88,8 @@ class Shard:
         role, terms = "relay" if relay else "server", read_terms(settings)
         self._context = new_context()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        threads = settings.payload_threads or 0
+        self._poller = create_poller(self._wake, defers=threads > 0, threads=threads)
         self._memory = SharedMemory(settings.transport != "tcp")
         self._engine = Engine(
             bounds=Bounds(
@@ -97,6 +100,7 @@ class Shard:
             schedule=SCHEDULES[settings.schedule],
             level=RelayLevel if relay else Level,
             link=link,
+            defers=self._poller.threads > 0,
         )
         trace = Trace.of(settings.trace, role)
         self._timeline = None if trace is None else Timeline(trace, self._engine)
@@ -118,6 +122,7 @@ class Shard:
             on_terms=self._pass_on_terms,
             note=lambda text: self._recorder.note("refused", text=text),
             dump=self._dump,
+            decrypts_ahead=self._poller.threads > 0,
         )
         self._servers = (
             None
@@ -174,7 +179,6 @@ class Shard:
             settings.start_timeout if may_be_early else 0.0,
         )
         warn_of_slow_sums()
-        self._poller = create_poller(self._wake)
         listeners.register(self._poller)
         self._coordinator = CoordinatorClient(
             self._protocol,
@@ -252,6 +256,8 @@ class Shard:
         batch = (self._servers or self._engine.links).batch
         events = self._poller.poll(math.ceil(max(due - now, 0) * 1000), *batch)
         now = time.monotonic()
+        while self._poller.refused:
+            self._workers.handle_refusal(*self._poller.refused.pop(), now)
         if listeners.control in events:
             events.remove(listeners.control)
             self._workers.receive_control(now)

@@ -75,6 +75,7 @@ class Workers:
         note: Callable[[str], object] = id,
         dump: Callable[[str], object] = id,
         guard: PortGuard | None = None,
+        decrypts_ahead: bool = False,
     ) -> None:
         """Create a server's connection manager, with no workers connected yet.
 
@@ -91,6 +92,8 @@ class Workers:
             note: Adds a logged error to the flight record.
             dump: Writes the flight record.
             guard: Closes connections that never complete a handshake.
+            decrypts_ahead: Let payload threads decrypt frames on arrival. A single thread does
+                better to decrypt each frame just before it adds it, while it is in the cache.
         """
         self.data = data
         self.control = control
@@ -100,6 +103,7 @@ class Workers:
         self._step = step
         self._terms, self._sealers, self._on_terms = terms, sealers, on_terms
         self._note, self._dump = note, dump
+        self._decrypts_ahead = decrypts_ahead
         self._acceptor: Acceptor[_Generation] = Acceptor(data, guard)
         self._limited = RateLimited(log, 5.0)
         self._echo = Echo(engine.counters, BusyTime().read)
@@ -110,7 +114,8 @@ class Workers:
 
     def receive_data(self, now: float) -> None:
         """Process a batch of messages from the data port."""
-        for route, head, body in self.data.receive():
+        messages = self.data.receive()
+        for route, head, body in messages:
             generation, index = self._acceptor.bound.get(route, (None, 0))
             if generation is None:
                 self._bind_data(route, head, body, now)
@@ -124,6 +129,16 @@ class Workers:
                 continue
             for frame in frames:
                 generation.step(frame, now)
+        if self._decrypts_ahead:
+            for route in {message[0] for message in messages}:
+                self._share_key(route)
+
+    def _share_key(self, route: bytes, *, revokes: bool = False) -> None:
+        """Give the poller the key for a connection's next batch, or take it back."""
+        generation, index = self._acceptor.bound.get(route, (None, 0))
+        state = None if generation is None else generation.channel.read_key_state(index)
+        if state is not None:
+            self.data.expect((*state[:3], 0) if revokes else state, route)
 
     def receive_control(self, now: float) -> None:
         """Process a batch of messages from the control port."""
@@ -172,6 +187,15 @@ class Workers:
             message = generation.channel.encode_records(self._engine.state.epoch, records)
             if not self.control.send(message, None, generation.control_route):
                 self.disconnect(rank, now)
+
+    def handle_refusal(self, socket: Any, route: bytes, now: float) -> None:
+        """Reset the connections of a worker to which a deferred message could not be sent."""
+        if socket is self.data.socket:
+            generation = self._acceptor.bound.get(route, (None, 0))[0]
+        else:
+            generation = self._by_control.get(route)
+        if generation is not None:
+            self.disconnect(generation.rank, now)
 
     # -- probes (F8) ---------------------------------------------------------------------------
 
@@ -268,6 +292,9 @@ class Workers:
         if generation is None:
             return
         del self._by_control[generation.control_route]
+        if self._decrypts_ahead:
+            for route in generation.data_routes.values():
+                self._share_key(route, revokes=True)
         self._acceptor.release(generation, now)
         self._memory.forget(rank)
         self._memory.active = any(each.channel.local for each in self._by_rank.values())

@@ -78,6 +78,7 @@ class Engine:
         schedule: Schedule = DEFAULT_SCHEDULE,
         level: Callable[[ShardState], Level] = Level,
         link: LinkShare | None = None,
+        defers: bool = False,
     ) -> None:
         """Create a server's protocol state machine, which sums nothing until it receives a plan.
 
@@ -88,9 +89,11 @@ class Engine:
             schedule: Transfer queue preset.
             level: Creates the handler of completed rounds, which differs on a relay.
             link: Bandwidth arbiter shared with the servers of other jobs.
+            defers: Leave the condensing of sums to the transport, unless ``link`` needs their size.
         """
         self._make_level, self._schedule, self._link = level, schedule, link
         self._bounds, self._park_bytes, self._adder = bounds, park_bytes, adder
+        self._defers = defers and link is None
         self.counters = dict.fromkeys(COUNTERS, 0)
         self.onward_trip = 0.0  # on a relay, the round trip to its farthest server
         self._reset()
@@ -105,6 +108,7 @@ class Engine:
             state, level, self._backlog, self._bounds, self._schedule, self.counters
         )
         self.links = self._egress.links
+        self.links.savings.defers = self._defers
         self._takeover = Takeover(state, level, self._egress)
         self._rounds = Rounds(
             state,

@@ -160,6 +160,7 @@ class Cluster:
 
     def _start(self, role: str, number: int, *words: str, machine: str = "", **env: str) -> Member:
         self._started += 1
+        env["GRADSUM_PAYLOAD_THREADS"] = "032"[self._started % 3]  # each job has both kinds
         host, orders = f"127.0.1.{self._started % 250 + 1}", self.folder / f"{self._started}.orders"
         command = [
             sys.executable,

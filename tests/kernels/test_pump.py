@@ -39,9 +39,9 @@ class Link:
     With ``inproc``, a message has arrived when its send returns.
     """
 
-    def __init__(self, inproc=False, defers=True):
+    def __init__(self, inproc=False, defers=True, threads=0):
         self.context, self.wake = new_context(), os.eventfd(0, os.EFD_NONBLOCK)
-        self.poller = create_poller(self.wake, defers=defers)
+        self.poller = create_poller(self.wake, defers=defers, threads=threads)
         assert type(self.poller) is NativePoller
         self.peer, self.address = bind_router(self.context, "127.0.0.1", 0, max_message=DATA_LIMIT)
         self.peer.rcvtimeo = int(1000 * TIMEOUT)
@@ -71,10 +71,15 @@ class Link:
         os.close(self.wake)
 
 
+@pytest.fixture(params=[0, 3], ids="{} threads".format)
+def threads(request):
+    return request.param
+
+
 @pytest.fixture
-def link(request):
+def link(request, threads):
     kind = getattr(request, "param", "tcp")
-    link = Link(inproc=kind == "inproc", defers=kind != "immediate")
+    link = Link(inproc=kind == "inproc", defers=kind != "immediate", threads=threads)
     yield link
     link.close()
 

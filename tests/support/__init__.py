@@ -21,8 +21,13 @@ _PREFIXES = (
 
 
 def clean_environment() -> dict[str, str]:
-    """Return this process's environment without the variables of gradsum and of launchers."""
-    return {
+    """Return this process's environment without the variables of gradsum and of launchers.
+
+    TEST_PAYLOAD_THREADS gives all jobs payload threads, as on a machine with many cores.
+    """
+    threads = os.environ.get("TEST_PAYLOAD_THREADS")
+    added = {"GRADSUM_PAYLOAD_THREADS": threads} if threads else {}
+    return added | {
         name: value
         for name, value in os.environ.items()
         if name not in _RANK_VARIABLES and not name.startswith(_PREFIXES)

@@ -32,6 +32,7 @@ from gradsum.proto.transport.slow_paths import warn_of_slow_transfers
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.batching import NO_BATCH
 from gradsum.settings.table import Settings
+from gradsum.system.payload_threads import count_payload_threads
 from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.network.completions import Completions
 from gradsum.worker.network.coordinator_handler import CoordinatorHandler
@@ -94,7 +95,8 @@ class IOThread(threading.Thread):
         self._stopping = False
         self._context = new_context(settings.io_threads)
         warn_of_slow_transfers(settings)
-        self._poller = create_poller(self._wake, defers=True)
+        threads = count_payload_threads(settings, is_worker=True)
+        self._poller = create_poller(self._wake, defers=True, threads=threads)
         self._names = NameLookup(lambda: self.post(self._follow))
         self._dialer = Dialer(self._context, self._poller, self._keys, self._names)
         self.completions = completions = Completions(job, self.fail)

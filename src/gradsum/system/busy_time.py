@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,16 @@ from gradsum.system.procfs import read_numbers
 
 TASKS: Final = Path("/proc/self/task")
 THREAD: Final = Path("/proc/thread-self/schedstat")
+
+_delegated: dict[str, float] = {}  # by the ID of a thread
+
+
+def record_delegated_time(seconds: float) -> None:
+    """Record for how long the calling thread has waited for payload threads, in total.
+
+    That counts as busy time, since processors have limited the thread meanwhile.
+    """
+    _delegated[str(threading.get_native_id())] = seconds
 
 
 class BusyTime:
@@ -46,7 +57,7 @@ class BusyTime:
             except (OSError, ValueError):  # the thread has ended
                 continue
             if ran:
-                found[folder.name] = (ran + queued) / 1e9
+                found[folder.name] = (ran + queued) / 1e9 + _delegated.get(folder.name, 0.0)
         return found
 
 
@@ -55,7 +66,8 @@ def read_thread_busy_time(path: Path = THREAD) -> float:
 
     If the kernel does not count them, return its CPU time.
     """
-    return sum(read_numbers(path)[:2]) / 1e9 or time.thread_time()
+    own = sum(read_numbers(path)[:2]) / 1e9 or time.thread_time()
+    return own + _delegated.get(str(threading.get_native_id()), 0.0)
 
 
 def _cpu_times() -> dict[str, float]:
