@@ -106,6 +106,15 @@ def divides_by_world_size(ddp: Any) -> bool:
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))
 
 
+@report_missing_names("torch", "--divide-last")
+def set_reducer_group(ddp: Any, group: Any) -> None:
+    """Give the reducer alone another group, in which it sums, and by whose size it divides."""
+    ddp.reducer._update_process_group(group)
+    if divides_by_world_size(ddp) and not is_inside_join(ddp):
+        # It keeps the divisor of an earlier join(). With True, it never reads the Work.
+        ddp.reducer._set_forward_pass_work_handle(torch.distributed.Work(), True)
+
+
 @report_missing_names("torch", "DDP with AutoFreeze")
 def list_reducer_options(ddp: Any, hooks: list[tuple[Any, Any]]) -> list[str]:
     """Return the options of ``ddp`` that ``rebuild_reducer`` does not support."""

@@ -20,12 +20,12 @@ OFFER_VARIABLE: Final = "_GRADSUM_PAYLOAD_THREADS"
 def share_cores(cores: float, workers: int, daemons: int) -> int:
     """Return the payload threads that fit for each worker, server and busy relay shard.
 
-    Each of them has a core for its protocol, and a worker another for its script. One more is left
-    to ZeroMQ and Linux.
+    Each script keeps a core, and ZeroMQ and Linux a quarter of all. A protocol's thread waits while
+    its payload threads work, so it needs no core beside them, and a single one would gain nothing.
     """
-    processes = max(workers + daemons, 1)
-    free = cores - workers - processes - 1
-    return int(max(0, min(free / processes, MAX_THREADS)))
+    free = cores * 3 / 4 - workers
+    threads = int(min(free / max(workers + daemons, 1), MAX_THREADS))
+    return threads if threads > 1 else 0
 
 
 def count_payload_threads(settings: Settings, *, is_worker: bool, shards: int = 1) -> int:

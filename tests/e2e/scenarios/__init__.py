@@ -26,6 +26,7 @@ KINDS: Final = (
     "grouped",
     "habits",
     "holders",
+    "late_division",
     "lifecycle",
     "numerics",
     "outcomes",

@@ -27,6 +27,7 @@ Notes on torch:
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -50,15 +51,17 @@ from gradsum.worker.compat.c10d import (
     register_backends,
     start_sequence_numbers,
 )
-from gradsum.worker.compat.ddp import find_hook_group
+from gradsum.worker.compat.ddp import find_hook_group, is_inside_join
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, overrides
 from gradsum.worker.compat.stack import (
     GROUP_BACKEND,
     GROUP_DEVICE,
     GROUP_TIMEOUT,
+    JOIN,
     P2P_BATCH,
     find_argument,
+    find_collective_caller,
     find_fsdp_group,
     is_called_by_autograd,
     is_called_by_powersgd,
@@ -70,15 +73,13 @@ from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
+from gradsum.worker.data_parallel.backend.late_division import LateDivision
 from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls, explain_model
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.sharded_calls import (
-    ShardedCalls,
-    create_sharded_calls,
-    require_same_collectives,
-)
+from gradsum.worker.data_parallel.backend.same_choices import require_same_settings
+from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls, create_sharded_calls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.data_parallel.backend.work import (
@@ -209,6 +210,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.shards: ShardedCalls | None = None
         self.nccl_links: NcclLinks | None = None
         self._models: ModelCalls | None = None
+        self._division: LateDivision | None = None
+        self._rank_count: Any = None  # the Work with which join() has last counted active ranks
+        self._divisors: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self._training_thread = threading.current_thread()
         self._announce_capture: Callable[[], None] = lambda: None
         self.features: Registry | None = None
@@ -241,6 +245,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._announce_capture = partial(announce_captured_sums, client, self.rank())
         elif self.size() > 1 and type(self._sums) is AllReduce:
             watch_forwards(self, partial(explain_model, client, "their process group has no NCCL"))
+        if self._sums is not None and self.size() > 1:
+            watch_forwards(self, _prepare_division)
+            if self.size().bit_count() > 1:
+                self._division = LateDivision(client, self._store, self.size())
         if self.size() > 1:
             is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
             is_strict = session.settings.drop_in or is_debugged
@@ -254,6 +262,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._training_thread = threading.current_thread()
         if self._models is not None:
             self._models.begin_forward(ddp)
+
+    def prepare_division(self, ddp: Any) -> None:
+        """Choose when a DDP model divides the gradients of the pass that it starts."""
+        if self._rank_count is not None and is_inside_join(ddp):
+            self._divisors[ddp] = self._rank_count  # the reducer keeps only its C++ part alive
+        if self._division is not None and self._sums is not None and ddp.process_group is self:
+            self._division.begin_forward(ddp, f"sum {self._pending.count} of {self._sums.name}")
 
     def _is_between_passes(self) -> bool:
         """Return whether the caller is the thread that trains, outside of a backward pass."""
@@ -316,6 +331,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if is_in_backward() and (shards := find_fsdp_group()):
                 self.drift.count_shard_reduction(shards)
         self._inspect_gradients(listed)
+        if self._division is not None and is_in_backward() and is_called_by_autograd():
+            self._division.inspect_bucket(listed[0])
         traffic.count_all_reduce(listed)
         # Several tensors in one call are also added to each other.
         work = self._start_single_sum(listed[0], op, timeout) if len(listed) == 1 else None
@@ -326,6 +343,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             work = _call(group.allreduce, "allreduce", args, kwargs)
             if group is self._plain:
                 self._follow_nccl(work, listed)
+        if len(listed) == 1 and listed[0].shape == (1,) and find_collective_caller() == JOIN:
+            self._rank_count = work
         if is_called_by_powersgd():
             # Its callbacks start all-reduces and wait for them. Those of a completed future run on
             # this thread, as with NCCL, and so in the same order on all ranks.
@@ -571,6 +590,10 @@ def _begin_forward(ddp: Any) -> None:
     find_hook_group(ddp).begin_forward(ddp)  # a bound method would keep the group alive
 
 
+def _prepare_division(ddp: Any) -> None:
+    find_hook_group(ddp).prepare_division(ddp)
+
+
 def _find_gpu(value: Any) -> torch.device | None:
     """Return the device of the first CUDA tensor in nested lists, if any."""
     if isinstance(value, list | tuple):
@@ -631,7 +654,7 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     if comparison is not None and world is None:
         comparison.enroll(store)
     if 1 < size == client.session.size:
-        require_same_collectives(client.session, store)
+        require_same_settings(client.session, store)
     with use_gloo_interface(client.session):
         group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
     if client.session.settings.carries_shards and size > 1:

@@ -14,11 +14,10 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from gradsum.errors import ConfigError, UsageError
+from gradsum.errors import UsageError
 from gradsum.ranges import format_ranges
 from gradsum.system.kept_backend import record_kept_calls
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.job_start import identify_place
@@ -37,33 +36,10 @@ from gradsum.worker.data_parallel.sharded.calls import (
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.levels import TwoLevels
 from gradsum.worker.features.components import Resource
-from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing
 
 _METHODS: Final = {"gather": GATHERS, "all": GATHERS | SCATTERS}
-
-
-def require_same_collectives(session: Session, store: Store) -> None:
-    """Fail the job unless the setting ``collectives`` is that of the first rank to get here.
-
-    Call it before a group connects, so that the other ranks are still waiting and see the error.
-    """
-    own = session.settings.collectives
-    try:
-        first = store.compare_set("collectives", "", f"{session.rank} {own}")
-    except (RuntimeError, TypeError):  # a script's own store may lack this method
-        return
-    rank, _, value = first.decode().partition(" ")
-    if value and value != own:
-        error = ConfigError(
-            f"rank {rank} has --collectives {value}, but rank {session.rank} has "
-            f"--collectives {own}",
-            peer=f"rank {rank}",
-            hint="pass the same --collectives or GRADSUM_COLLECTIVES on all machines",
-        )
-        session.fail(error.renew())
-        raise error
 
 
 def create_sharded_calls(

@@ -110,12 +110,13 @@ class GroupChecks:
 
 
 _followed: Final[weakref.WeakKeyDictionary[Any, GroupChecks]] = weakref.WeakKeyDictionary()
-_listeners: weakref.WeakKeyDictionary[Any, Callable[[Any], None]] = weakref.WeakKeyDictionary()
+_listeners: weakref.WeakKeyDictionary[Any, list[Callable[[Any], None]]]
+_listeners = weakref.WeakKeyDictionary()
 
 
 def watch_forwards(owner: Any, listener: Callable[[Any], None]) -> None:
     """Call ``listener`` when a DDP model, or one of a group, starts a pass with gradients."""
-    _listeners[owner] = listener
+    _listeners.setdefault(owner, []).append(listener)
     patches.DDP_BEGIN_STEP.install(_before_forward)
 
 
@@ -127,7 +128,7 @@ def _is_capturing(ddp: Any) -> bool:
 def _before_forward(original: Callable[..., Any], ddp: Any) -> Any:
     if torch.is_grad_enabled():
         for owner in find_hook_group(ddp), ddp:
-            if (listener := _listeners.get(owner)) is not None:
+            for listener in _listeners.get(owner, ()):
                 listener(ddp)
         checks = _followed.get(ddp) or _followed.get(ddp.process_group)
         if checks is not None and not _is_capturing(ddp):

@@ -1,0 +1,190 @@
+"""The setting ``divide_last`` with stock DDP on the backend. All sums of gradients are exact."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import gc
+import math
+import pickle
+import weakref
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import gradsum.torch
+from gradsum.errors import GradsumError
+from gradsum.system.division_note import has_early_division
+from tests.e2e.scenarios.backend import group
+from tests.e2e.stage import Stage, close, equal, scenario
+from tests.support.process_groups import KEPT
+
+WIDTH = 301
+
+
+class Weights(nn.Module):
+    """The gradient of each parameter that is used equals the input."""
+
+    def __init__(self, *dtypes):
+        super().__init__()
+        self.parts = nn.ParameterList(
+            torch.zeros(WIDTH, dtype=dtype) for dtype in dtypes or [torch.float32] * 2
+        )
+
+    def forward(self, values, used=None):
+        return sum((part * values).real.sum() for part in list(self.parts)[:used])
+
+
+def draw(rank, step=0):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    return torch.randint(-80, 80, (WIDTH,), generator=generator).float()
+
+
+def add(ranks, step=0):
+    return sum(draw(rank, step) for rank in ranks)
+
+
+def compute_gradients(model, *inputs):
+    model.zero_grad()
+    model(*inputs).backward()
+    return [parameter.grad for parameter in model.parameters()]
+
+
+def check_steps(stage, model, ranks=range(3)):
+    for step in range(3):
+        for gradient in compute_gradients(model, draw(stage.rank, step)):
+            equal(gradient, add(ranks, step).to(gradient.dtype) / len(ranks))
+
+
+@contextlib.contextmanager
+def dividing_last(stage):
+    stage.again(divide_last=True)
+    with group(stage):
+        yield
+
+
+@scenario(ranks=(3,), limit=60.0)
+def divide_last_rounds_once_with_the_options_of_ddp(stage: Stage) -> None:
+    with dividing_last(stage):
+        for option in "static_graph", "gradient_as_bucket_view", "find_unused_parameters":
+            model = DDP(Weights(), bucket_cap_mb=0.001, **{option: True})
+            check_steps(stage, model)
+        equal(compute_gradients(model, draw(stage.rank), stage.mine(2, 1, 2))[1], add([0, 2]) / 3)
+        equal(compute_gradients(model, draw(stage.rank), 1)[1], None)
+        with model.no_sync():
+            compute_gradients(model, draw(stage.rank, 1))
+        model(draw(stage.rank)).backward()
+        equal(model.module.parts[0].grad, (add(range(3)) + add(range(3), 1)) / 3)
+        check_steps(stage, copy.deepcopy(model))
+        assert b"gradsum" not in pickle.dumps(model)
+        equal(model.process_group.size(), 3)
+        reference = weakref.ref(model)
+        del model
+        gc.collect()
+        assert reference() is None
+
+
+@scenario(ranks=(3,))
+def divide_last_with_all_kinds_of_gradients(stage: Stage) -> None:
+    with dividing_last(stage):
+        mixed = DDP(Weights(torch.float32, torch.float16, torch.bfloat16, torch.float64))
+        check_steps(stage, mixed)
+        for index, value in (0, 2.0**127), (1, 2.0**15), (2, 2.0**127), (0, math.inf):
+            gradients = compute_gradients(mixed, torch.full((WIDTH,), value))
+            equal(gradients[index].unique().tolist(), [value])
+        halves = DDP(Weights(torch.float16))
+        tiny = torch.full((WIDTH,), 2.0**-23)  # a quarter would round to zero
+        equal(compute_gradients(halves, tiny)[0].unique().tolist(), [3 * 2.0**-24])
+        both = DDP(Weights(torch.float32, torch.complex64))
+        equal(compute_gradients(both, draw(stage.rank))[1].real, add(range(3)) / 3)
+        table = DDP(nn.Embedding(2, WIDTH, sparse=True))
+        (table(torch.tensor([stage.rank % 2])) * draw(stage.rank)).sum().backward()
+        equal(table.module.weight.grad.to_dense(), torch.stack([add([0, 2]), add([1])]) / 3)
+
+
+@scenario(ranks=(3,))
+def divide_last_with_uneven_inputs(stage: Stage) -> None:
+    with dividing_last(stage):
+        check_steps(stage, model := DDP(Weights()))
+        for is_static in True, False, True, False:
+            with model.join(divide_by_initial_world_size=is_static):
+                for step in range(stage.rank):
+                    active = range(step + 1, 3)
+                    expected = add(active, step) / (3 if is_static else len(active))
+                    equal(compute_gradients(model, draw(stage.rank, step))[0], expected)
+        with model.join(enable=False):
+            check_steps(stage, model)
+
+
+@scenario(ranks=(3,))
+def divide_last_leaves_hooks_to_the_script(stage: Stage) -> None:
+    def count(calls, bucket):
+        calls.append(bucket.index())
+        return allreduce_hook(None, bucket)
+
+    with dividing_last(stage):
+        for is_late in False, True:
+            own, builtin, attached = models = [DDP(Weights()) for _ in range(3)]
+            for model in models if is_late else ():
+                check_steps(stage, model)
+            own.register_comm_hook(calls := [], count)
+            close(compute_gradients(own, draw(stage.rank))[0], add(range(3)) / 3, 2e-5)
+            equal(calls, [0])
+            builtin._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE)
+            gradient, _ = compute_gradients(builtin, draw(stage.rank))
+            close(gradient, add(range(3)) / 3, 2e-5)
+            gradsum.torch.attach(attached)
+            check_steps(stage, attached)
+
+
+@scenario(ranks=(4,))
+def divide_last_in_a_subgroup(stage: Stage) -> None:
+    with dividing_last(stage):
+        KEPT.append(three := dist.new_group([1, 2, 3]))
+        if stage.rank:
+            check_steps(stage, DDP(Weights(), process_group=three), range(1, 4))
+        check_steps(stage, DDP(Weights()), range(4))
+
+
+@scenario(ranks=(3,), limit=120.0, long=True)
+def divide_last_in_a_compiled_model(stage: Stage) -> None:
+    with dividing_last(stage):
+        check_steps(stage, torch.compile(DDP(Weights()), backend="aot_eager"))
+
+
+@scenario(ranks=(3,))
+def divide_last_is_off_and_suggested_only_for_short_values(stage: Stage) -> None:
+    folder = stage.folder / f"early division {stage.rank}"
+    folder.mkdir()
+    stage.again(node=str(folder))
+    with group(stage):
+        model = DDP(Weights())
+        compute_gradients(model, draw(stage.rank).sin())
+        assert not has_early_division(folder)
+        compute_gradients(model, draw(stage.rank).sin().bfloat16().float())
+        assert has_early_division(folder)
+        equal(compute_gradients(model, draw(0) * (stage.rank == 0))[0], draw(0) * (1 / 3))
+        assert not torch.equal(draw(0) * (1 / 3), draw(0) / 3)
+
+
+@scenario(ranks=(3,), fails_job=True)
+def divide_last_on_some_ranks_is_refused(stage: Stage) -> None:
+    stage.again(divide_last=stage.rank == 1)
+    with pytest.raises(GradsumError, match=r"rank [02] has no --divide-last"), group(stage):
+        pass
+
+
+@scenario(ranks=(3,), fails_job=True)
+def divide_last_with_a_hook_on_some_ranks_is_refused(stage: Stage) -> None:
+    with dividing_last(stage):
+        model = DDP(Weights())
+        if stage.rank == 1:
+            model.register_comm_hook(None, allreduce_hook)
+        stage.meet()
+        text = "rank 1 has a DDP model with a communication hook"
+        with pytest.raises((GradsumError, RuntimeError), match=text):
+            compute_gradients(model, draw(stage.rank))

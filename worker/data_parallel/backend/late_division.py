@@ -1,0 +1,149 @@
+"""The setting ``divide_last``: DDP divides by a power of two first, and by the rest after the sum.
+
+DDP's reducer divides gradients by the size of its process group. Unless that is a power of two,
+this fills the low bits that autocast has left zero, and the sums hardly condense. So the reducer
+gets a group that reports the next power of two as its size, and corrects each sum. The first
+division is then exact, and no sum overflows unless the mean does.
+
+A communication hook could do the same, but a reducer accepts only one, and never gives it up. This
+way the script can register its own at any time, and buckets keep the path of model_calls.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch.distributed import ProcessGroup, ReduceOp
+
+from gradsum.system.division_note import record_early_division
+from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, Store, list_group_arguments
+from gradsum.worker.compat.ddp import divides_by_world_size, read_reducer, set_reducer_group
+from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.data_parallel.backend.devices import NAME
+from gradsum.worker.data_parallel.backend.same_choices import require_same_choice
+from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
+from gradsum.worker.steps.parallel_models import ParallelModels
+
+log = logging.getLogger(__name__)
+
+_SAMPLED_BUCKETS: Final = 8
+_SAMPLED_ELEMENTS: Final = 1024
+
+
+class _ReducerGroup(ProcessGroup):
+    """A reducer's view of ``group``. Dividing by its size and summing in it gives the mean."""
+
+    def __init__(self, group: Any, store: Store) -> None:
+        rank, size = group.rank(), 1 << (group.size() - 1).bit_length()
+        super().__init__(
+            *(list_group_arguments(store, rank, size) if BEFORE_TORCH_2_6 else (rank, size))
+        )
+        self._group = group
+        self._divisor = group.size() / size
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    @untraced
+    def broadcast(self, *args: Any, **kwargs: Any) -> Any:
+        return self._group.broadcast(*args, **kwargs)
+
+    @untraced
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> Any:  # type: ignore[override]
+        """Sum a bucket, or the integers with which DDP finds unused parameters."""
+        work = self._group.allreduce(tensors, opts)
+        is_bucket = tensors[0].is_floating_point() or tensors[0].is_complex()
+        if is_bucket and opts.reduceOp == ReduceOp.SUM:
+            return adapt_work(ChainedWork(work, partial(_divide, tensors, self._divisor)))
+        return work
+
+
+def _divide(tensors: list[torch.Tensor], divisor: float) -> list[torch.Tensor]:
+    with torch.no_grad():
+        for tensor in tensors:
+            if tensor.is_sparse or tensor.element_size() == 2:  # 16 bits may not hold the divisor
+                tensor.div_(divisor)
+            else:  # by a number, a device rounds twice
+                tensor.div_(tensor.new_full((), divisor))
+    return tensors
+
+
+class LateDivision:
+    """Applies the setting to the DDP models of a group whose size is not a power of two.
+
+    Without the setting, it tells the launcher whether that would save bytes.
+    """
+
+    def __init__(self, client: Client, store: Store, size: int) -> None:
+        self._client, self._store, self._size = client, store, size
+        self._settings = client.session.settings
+        # A reducer does not keep the Python part of its group alive.
+        self._groups: weakref.WeakKeyDictionary[Any, _ReducerGroup | None]
+        self._groups = weakref.WeakKeyDictionary()
+        self._samples_left = 0
+
+    def begin_forward(self, ddp: Any, position: str) -> None:
+        """Prepare a model's next backward pass. ``position`` names this point on all ranks."""
+        if ddp not in self._groups:
+            self._groups[ddp] = self._choose_group(ddp, position)
+        if (group := self._groups[ddp]) is None:
+            return
+        if divides_by_world_size(ddp):
+            set_reducer_group(ddp, group)  # for each pass, since the reducer may be new
+        else:
+            set_reducer_group(ddp, ddp.process_group)
+            self._explain(ddp, "join(divide_by_initial_world_size=False)")
+
+    def _choose_group(self, ddp: Any, position: str) -> _ReducerGroup | None:
+        """Return the group for a new model's reducer, or None if it keeps its own."""
+        total, hook = read_reducer(ddp)
+        obstacle = ""
+        if hook:
+            obstacle = "a communication hook"
+        elif all(parameter.dtype != torch.float32 for parameter in ddp.module.parameters()):
+            obstacle = "no float32 parameters"
+        if not self._settings.divide_last:
+            if not obstacle and divides_by_world_size(ddp):
+                self._samples_left = _SAMPLED_BUCKETS
+            return None
+        name = f"division of {total} bytes at {position}"
+        require_same_choice(
+            self._client.session,
+            self._store,
+            f"{name} #{self._client.turn(name)}",
+            f"a DDP model with {obstacle or '--divide-last'}",
+            "register a communication hook on all ranks or on none, or omit --divide-last",
+        )
+        if obstacle:
+            self._explain(ddp, obstacle)
+            return None
+        return _ReducerGroup(ddp.process_group, self._store)
+
+    def _explain(self, ddp: Any, obstacle: str) -> None:
+        attached = self._client.features.find(ParallelModels)
+        if attached is not None and ddp in attached.models:  # its hook divides last
+            return
+        if self._client.session.rank == 0 and not self._client.turn(f"division with {obstacle}"):
+            log.info("--divide-last leaves a DDP model with %s as it is", obstacle)
+
+    def inspect_bucket(self, bucket: torch.Tensor) -> None:
+        """Look at a model's first buckets. On a device that would block, so autocast is assumed."""
+        if not self._samples_left or bucket.dtype != torch.float32 or bucket.is_sparse:
+            return
+        self._samples_left -= 1
+        if not bucket.is_cpu or _had_zero_bits(bucket, self._size):
+            self._samples_left = 0
+            record_early_division(self._settings.node)
+
+
+def _had_zero_bits(bucket: torch.Tensor, divisor: int) -> bool:
+    """Return whether the lowest byte of most values was zero before DDP divided them."""
+    sample = bucket.detach().reshape(-1)[:: (bucket.numel() // _SAMPLED_ELEMENTS) | 1]
+    lowest = (sample[sample != 0] * divisor).view(torch.int32) & 0xFF
+    is_near_zero = (lowest <= 2) | (lowest >= 0xFE)  # they have been rounded three times
+    return 2 * int(is_near_zero.sum()) > len(lowest)

@@ -1,0 +1,34 @@
+"""Checks that the ranks of a process group have chosen alike, without waiting for each other."""
+
+from __future__ import annotations
+
+from gradsum.errors import ConfigError
+from gradsum.worker.compat.c10d import Store
+from gradsum.worker.interfaces import Session
+
+
+def require_same_choice(session: Session, store: Store, key: str, own: str, hint: str) -> None:
+    """Fail the job unless ``own``, a choice in words, is that of the first rank to get here."""
+    try:
+        first = store.compare_set(key, "", f"{session.rank} {own}")
+    except (RuntimeError, TypeError):  # a script's own store may lack this method
+        return
+    rank, _, value = first.decode().partition(" ")
+    if value and value != own:
+        text = f"rank {rank} has {value}, but rank {session.rank} has {own}"
+        error = ConfigError(text, peer=f"rank {rank}", hint=hint)
+        session.fail(error.renew())
+        raise error
+
+
+def require_same_settings(session: Session, store: Store) -> None:
+    """Fail the job if ranks differ in a setting that changes what they send.
+
+    Call it before a group connects, so that the other ranks are still waiting and see the error.
+    """
+    collectives = f"--collectives {session.settings.collectives}"
+    hint = "pass the same --collectives or GRADSUM_COLLECTIVES on all machines"
+    require_same_choice(session, store, "collectives", collectives, hint)
+    division = "--divide-last" if session.settings.divide_last else "no --divide-last"
+    hint = "pass --divide-last or GRADSUM_DIVIDE_LAST on all machines, or on none"
+    require_same_choice(session, store, "divide_last", division, hint)
