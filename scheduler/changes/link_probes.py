@@ -7,14 +7,16 @@ machines has another, which runs first. Servers on loopback addresses have no li
 from __future__ import annotations
 
 import math
+import secrets
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from itertools import chain, zip_longest
+from typing import Final
 
 from gradsum.proto.control import Probe, Probed
 from gradsum.scheduler.changes.next_plan import list_participants, locate, server_info
-from gradsum.scheduler.changes.survey import Place, Survey
+from gradsum.scheduler.changes.survey import Rounds, Sample, Survey
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
@@ -24,7 +26,6 @@ from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT
 SECONDS: Final = 0.12  # of a probe
 SHARED_SECONDS: Final = 0.4  # of several between two machines, which must mostly overlap
 MAX_FLOWS: Final = 8  # between two machines, each from another worker to another server
-SURVEY_TIMEOUT: Final = 4.0  # seconds of a pause after which no further round begins
 TOP: Final = ""  # the name of the survey between sites
 
 
@@ -55,171 +56,105 @@ def list_hosts(members: Membership) -> list[Host]:
     return list(hosts.values())
 
 
-class _League(NamedTuple):
-    """A survey, its places, and the machines of each place."""
-
-    survey: Survey
-    places: list[Place]
-    hosts: dict[str, list[Host]]
-
-
-class _Pair(NamedTuple):
-    """The probes between two machines. ``names`` are their places in ``survey``."""
-
-    survey: Survey
-    names: tuple[str, str]
-    machines: tuple[str, str]
-    hosts: str  # for the log
-    tokens: list[bytes]
-
-
 class LinkProbes:
-    """Runs the surveys of a job.
+    """Runs the rounds of a job's surveys.
 
     Attributes:
         surveys: By the ID of a named site, and ``TOP``.
-        pairs: The highest rate between a worker's and a server's machine, since the last restart.
+        pairs: The highest rate between a worker's and a server's machine, on quiet links.
+        checked: The latest rate of each server's machine beside the job's traffic.
+        deadline: When the running round is given up, or -inf if there is none.
     """
 
-    def __init__(
-        self, members: Membership, outbox: Outbox, make_token: Callable[[], bytes]
-    ) -> None:
-        self.surveys: defaultdict[str, Survey] = defaultdict(Survey)
+    def __init__(self, members: Membership, outbox: Outbox) -> None:
+        self.surveys: defaultdict[str, Survey] = defaultdict(Survey, {TOP: Survey()})
         self.pairs: dict[tuple[str, str], float] = {}
+        self.checked: dict[str, float] = {}
+        self.deadline = -math.inf
         self._members = members
         self._outbox = outbox
-        self._make_token = make_token
-        self._round: list[_Pair] = []
-        self._awaited: dict[bytes, tuple[Member, Member]] = {}  # worker and server, by token
+        self._hosts: defaultdict[str, list[Host]] = defaultdict(list)  # of each site and machine
+        self._rounds: Iterator[tuple[list[Sample], ...]] = iter(())
+        self._round: list[tuple[Sample, list[bytes]]] = []  # with the tokens of its flows
+        self._flows: dict[bytes, tuple[Member, Member]] = {}  # worker and server, by token
         self._results: dict[bytes, Probed] = {}
-        self._round_end = self._survey_start = 0.0
-        self._rounds = 0
+        self._count = 0
 
-    def is_due(self) -> bool:
-        """Return whether a machine that can be probed is not measured yet."""
-        return any(league.survey.is_due(league.places) for league in self._list_leagues())
-
-    def begin(self, now: float, *, again: bool) -> None:
-        """Begin a survey of the machines that are not measured, or ``again`` of all."""
-        self.cancel()
-        self._survey_start = now
-        if again:
-            self.pairs.clear()
-            for survey in self.surveys.values():
-                survey.restart()
-
-    def cancel(self) -> None:
-        """Ignore the probes that are running."""
-        self._round, self._awaited, self._results = [], {}, {}
-
-    def record(self, member: Member, message: Probed) -> None:
-        """Take a worker's result, unless it is late or another's."""
-        if message.token in self._awaited and self._awaited[message.token][0] is member:
-            del self._awaited[message.token]
-            if 0 < message.rate < math.inf:
-                self._results[message.token] = message
-
-    def advance(self, now: float, limit: float = math.inf) -> bool:
-        """Continue the survey, and return whether it is still running.
-
-        After ``limit`` seconds, the running probes count as failed. What is left remains due.
-        """
-        elapsed = now - self._survey_start
-        if elapsed < limit and self._is_waiting(now):
-            return True
-        for pair in self._round:
-            rate, busy = self._combine(pair)
-            pair.survey.add(*pair.names, rate, busy)
-            self._outbox.log("debug", f"probe from {pair.hosts}: {rate:.3g} B/s, busy: {busy}")
-            if rate:
-                self.pairs[pair.machines] = max(rate, self.pairs.get(pair.machines, 0.0))
-        self.cancel()
-        top, *sites = self._list_leagues()
-        for group in (sites, [top]):
-            for league in group if elapsed < min(SURVEY_TIMEOUT, limit / 2) else ():
-                self._send(league, league.survey.choose_pairs(league.places), now)
-            if self._round:
-                self._rounds += 1
-                return True
-            for league in group:
-                if league.survey.is_due(league.places):
-                    league.survey.conclude(league.places)
-        return False
-
-    def recheck(self, names: Container[str], now: float) -> None:
-        """Probe these sites and machines beside the job's traffic."""
-        self.cancel()
-        for league in self._list_leagues():
-            self._send(league, league.survey.choose_rechecks(league.places, names), now)
-
-    def find_recovered(self, now: float) -> set[str]:
-        """Return the places that the rechecks have found faster, once those are complete."""
-        if self._is_waiting(now):
-            return set()
-        found = set()
-        for pair in self._round:
-            partner, name = pair.names
-            rate = self._combine(pair)[0]
-            if pair.survey.has_recovered(name, partner, rate):
-                found.add(name)
-            elif rate and name in pair.survey.list_failed():
-                pair.survey.retry(name)
-        self.cancel()
-        return found
-
-    def _is_waiting(self, now: float) -> bool:
-        if now >= self._round_end:
-            return False
-        ends = self._awaited.values()
-        return any(all(m.present and m.closed is None for m in pair) for pair in ends)
-
-    def _combine(self, pair: _Pair) -> tuple[float, tuple[bool, bool]]:
-        """Return a pair's rate, or 0 if a probe has failed, and whether its ends were busy."""
-        results = [self._results[token] for token in pair.tokens if token in self._results]
-        rate = sum(result.rate for result in results) if len(results) == len(pair.tokens) else 0.0
-        return rate, (any(r.is_busy for r in results), any(r.is_server_busy for r in results))
-
-    def _list_leagues(self) -> list[_League]:
-        """Return the survey between sites, and then those within sites."""
-        sites: defaultdict[str, list[Host]] = defaultdict(list)
+    def update_places(self) -> None:
+        """Tell the surveys which machines the job has now. It ends any running rounds."""
+        self._rounds, self._round, self._flows, self.deadline = iter(()), [], {}, -math.inf
+        self._hosts.clear()
         for host in list_hosts(self._members):
-            sites[host.site].append(host)
-        groups = {TOP: dict(sites)}
-        for site, hosts in sites.items():
+            self._hosts[host.site].append(host)
+        groups = {TOP: list(self._hosts)}
+        for site, hosts in list(self._hosts.items()):
             if len(hosts) > 2:  # one pair cannot tell which end is slow
-                groups[site] = {host.machine: [host] for host in hosts}
-        for name in self.surveys.keys() - groups.keys():
-            del self.surveys[name]
-        leagues = []
-        for name, group in groups.items():
-            places = [
-                Place(place, any(h.workers for h in hosts), any(h.servers for h in hosts))
-                for place, hosts in group.items()
-            ]
-            self.surveys[name].follow(places)
-            leagues.append(_League(self.surveys[name], places, group))
-        return leagues
+                groups[site] = [host.machine for host in hosts]
+                self._hosts.update({host.machine: [host] for host in hosts})
+        for site in self.surveys.keys() - groups.keys():
+            del self.surveys[site]
+        for site, names in groups.items():
+            homes = [name for name in names if any(host.workers for host in self._hosts[name])]
+            echoes = [name for name in names if any(host.servers for host in self._hosts[name])]
+            self.surveys[site].set_places(homes, echoes)
 
-    def _send(self, league: _League, pairs: Iterable[tuple[Place, Place]], now: float) -> None:
-        """Order the probes of one round."""
-        for one, other in pairs:
-            sender, echo = (one, other) if one.can_probe(other) else (other, one)
-            source = self._choose_host([h for h in league.hosts[sender.name] if h.workers])
-            target = self._choose_host([h for h in league.hosts[echo.name] if h.servers])
-            flows = list(zip(source.workers, target.servers, strict=False))[:MAX_FLOWS]
-            seconds = SECONDS if len(flows) == 1 else SHARED_SECONDS
-            tokens = [self._make_token() for _ in flows]
-            for token, (worker, server) in zip(tokens, flows, strict=True):
-                self._awaited[token] = worker, server
-                for member in (server, worker):
-                    self._outbox.peer(member.peer, Probe(token, server_info(server), seconds))
-            names, machines = (sender.name, echo.name), (source.machine, target.machine)
-            hosts = " to ".join(member.hello.host for member in flows[0])
-            self._round.append(_Pair(league.survey, names, machines, hosts, tokens))
-            self._round_end = now + PROBE_TIMEOUT
+    def begin(self, procedure: Callable[[Survey], Rounds]) -> None:
+        """Prepare to run a procedure within all sites at once, and then between them."""
+        top, *sites = map(procedure, self.surveys.values())
+        self._rounds = chain(zip_longest(*sites, fillvalue=[]), zip(top))
 
-    def _choose_host(self, hosts: Sequence[Host]) -> Host:
+    def record(self, member: Member, message: Probed) -> bool:
+        """Take a worker's result, and return whether it is a rate that was awaited."""
+        if message.token not in self._flows or self._flows[message.token][0] is not member:
+            return False
+        self._results[message.token] = message
+        return 0 < message.rate < math.inf
+
+    def advance(self, now: float, *, is_quiet: bool, may_send: bool = True) -> bool:
+        """Begin the next round if the last one is over, and return whether one is running."""
+        awaited = [ends for token, ends in self._flows.items() if token not in self._results]
+        if any(not end.present or end.closed is not None for end in chain(*awaited)):
+            self.update_places()  # the loss of one end says nothing about the other
+        elif awaited and now < self.deadline:
+            return True
+        for sample, tokens in self._round:
+            self._complete(sample, tokens, is_quiet)
+        self._round, self._flows, self._results, self.deadline = [], {}, {}, -math.inf
+        self._count += 1
+        for sample in chain(*next(self._rounds, ())):
+            if may_send:
+                self._send(sample)
+                self.deadline = now + PROBE_TIMEOUT
+        return bool(self._round)
+
+    def _complete(self, sample: Sample, tokens: list[bytes], is_quiet: bool) -> None:
+        results = [self._results.get(token, Probed(token, 0.0)) for token in tokens]
+        worker, server = self._flows[tokens[0]]
+        if all(0 < result.rate < math.inf for result in results):
+            sample.rate = sum(result.rate for result in results)
+            sample.is_busy = any(result.is_busy or result.is_server_busy for result in results)
+            ends = worker.machine, server.machine
+            if is_quiet:
+                self.pairs[ends] = max(sample.rate, self.pairs.get(ends, 0.0))
+            else:
+                self.checked[server.machine] = sample.rate
+        text = f"{worker.hello.host} to {server.hello.host}: {sample.rate:.3g} B/s"
+        self._outbox.log("debug", f"probe from {text}, busy: {sample.is_busy}")
+
+    def _send(self, sample: Sample) -> None:
+        source = self._choose_host([host for host in self._hosts[sample.sender] if host.workers])
+        target = self._choose_host([host for host in self._hosts[sample.server] if host.servers])
+        flows = list(zip(source.workers, target.servers, strict=False))[:MAX_FLOWS]
+        seconds = SECONDS if len(flows) == 1 else SHARED_SECONDS
+        tokens = [secrets.token_bytes(16) for _ in flows]
+        for token, (worker, server) in zip(tokens, flows, strict=True):
+            self._flows[token] = worker, server
+            for member in (server, worker):
+                self._outbox.peer(member.peer, Probe(token, server_info(server), seconds))
+        self._round.append((sample, tokens))
+
+    def _choose_host(self, hosts: list[Host]) -> Host:
         """Return the machine that stands for its site in this round: in turn, if it is not slow."""
         inner = self.surveys.get(hosts[0].site)
         fast = [host for host in hosts if inner is None or host.machine not in inner.slow] or hosts
-        return fast[self._rounds % len(fast)]
+        return fast[self._count % len(fast)]

@@ -1,54 +1,41 @@
 """ShareController: keeps the servers' shares in line with the machines' rates (F8). No I/O.
 
-- Only probes on quiet links declare a link slow. They run before the first plan, and at a fence
-  if a machine is new, or if the job's pace has changed. A false alarm costs a short pause.
-- A slow machine may be idle, so it is probed now and then beside the job's traffic. That can only
-  show that it has recovered.
+- Ranks wait for a survey before the first plan, when a machine joins, and when a check has found a
+  change. Checks run beside the job: of slow machines now and then, and of all if the pace falls.
 - A probe costs a processor less than sums do, so a saturated server is rated by its own work.
+- A change of shares that does not raise the pace is undone.
 """
 
 from __future__ import annotations
 
 import math
-import secrets
 from collections import defaultdict
 from collections.abc import Sequence
-from functools import partial
 from statistics import median
 from typing import Final
 
 from gradsum.proto.control import Probed
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.link_probes import TOP, LinkProbes
-from gradsum.scheduler.changes.next_plan import list_participants, locate
-from gradsum.scheduler.changes.share_model import Knowledge, ShareModel
+from gradsum.scheduler.changes.next_plan import list_participants, locate, weigh_equal_links
+from gradsum.scheduler.changes.share_model import MIN_SPARE_GAIN, Knowledge, ShareModel
 from gradsum.scheduler.changes.share_reasons import explain_shares
-from gradsum.scheduler.changes.traffic_meter import ServerLoad, TrafficMeter
+from gradsum.scheduler.changes.slice_meter import IDLE_CORES
+from gradsum.scheduler.changes.survey import FAR_BELOW, Survey
+from gradsum.scheduler.changes.traffic_meter import SLOW_PROCESSOR, TrafficMeter
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.transfer.link_report import LinkReport
-from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT
 
 START: Final = 0  # in place of a fence's number, for the survey before the first plan
-INTERVAL: Final = 1.0  # seconds between two looks at the heartbeats
-RECHECK_INTERVAL: Final = 7.0
-RECHECK_TRIPS: Final = 1000  # round trips that are added, since a probe takes 33 of them
+SURVEY_TIMEOUT: Final = 4.0  # seconds of a pause after which no further round begins
 PAUSE_PART: Final = 0.4  # of the job's shortest timeout, for which a survey may hold the ranks
-
-SLOWER: Final = 1.2  # factor by which the pace must fall below the best one since the last survey
-FASTER: Final = 1.3  # and by which it must exceed what the measured links allow
-EXPECTED: Final = 0.55  # the part of that which counts as reached, before the job has shown more
-FIRST_REST: Final = 4.0  # seconds without a survey after a false alarm; it doubles
-LONGEST_REST: Final = 60.0
-MUCH_SLOWER: Final = 2.0  # factor below the pace of the last false alarm, which ends a rest
-PAUSED_PART: Final = 0.02  # of the time that repeated surveys may take, whatever they find
-PAUSE_CREDIT: Final = 8.0  # seconds by which they may be ahead of that
-
-SLOW_PROCESSOR: Final = 2.0  # factor from which two servers' processors differ
-MIN_GAIN: Final = 1.05  # predicted speedup for which shares follow the size of sums
-MIN_PROCESSOR_GAIN: Final = 1.15
-RATIO_STEP: Final = 1.1  # factor from which sums count as larger than pushes, or than before
+BUDGET: Final = 0.004  # the part of a job's time that repeated probes may cost
+CHECK_INTERVAL: Final = 30.0  # seconds; the first check after a survey takes a quarter of it
+SLOWER: Final = 0.75  # fraction of its best pace below which a job has slowed down
+MIN_GAIN: Final = 1.05  # predicted speedup for which shares change
+UNDO_SECONDS: Final = 600.0  # after which a change that was undone is tried again
 SHOWN_MACHINES: Final = 8  # in the log
 
 
@@ -59,43 +46,51 @@ class ShareController:
         is_due: Whether a fence is needed, to measure links or to change shares.
     """
 
-    def __init__(self, members: Membership, outbox: Outbox) -> None:
+    def __init__(self, members: Membership, outbox: Outbox, *, probe_links: bool = True) -> None:
         self.is_due = False
         self._members = members
         self._outbox = outbox
-        self._probes = LinkProbes(members, outbox, partial(secrets.token_bytes, 16))
+        self._probe_links = probe_links
+        self._probes = LinkProbes(members, outbox)
+        self._surveys = self._probes.surveys.values()
         self._known = Knowledge(self._probes.surveys, {})
-        self._slow_processors: set[str] = set()  # machines
         self._traffic = TrafficMeter()
         self._pause: int | None = None  # at which a survey is running
-        self._measured_at = 0.0
-        self._is_stale = False  # all machines are to be measured again
-        self._is_alarm = False  # and only because the pace has changed
-        self._epoch = 0  # of the plan that ``_traffic`` follows
-        self._best_pace = 0.0
-        self._alarm_pace = self._explained_pace = 0.0  # at the last alarm, and at a false one
-        self._judged_ratio = 1.0
-        self._look_due = self._recheck_due = 0.0
-        self._rest, self._rest_end = 0.0, -math.inf
-        self._repaid_at = -math.inf  # when the pauses so far will be PAUSED_PART of the time
+        self._is_checking = self._has_result = False
+        self._began_at = self._look_at = self._check_at = 0.0
+        self._repaid_at = math.inf  # when the probes so far will be within the budget
+        self._changed_at = 0.0  # when a survey has last found something new
+        self._limits: dict[str, float] | None = None  # which it has found
+        self._best = 0.0  # pace, as a fraction of what the links allow
+        self._alarm: float | None = None  # the same, if it has caused the running check
+        self._has_checked_all = False  # since ``_changed_at``
+        self._pace, self._lowest_pace = 0.0, math.inf  # now, and at any check of all links
+        self._epoch = 0
+        self._layout: list[int] = []  # the incarnations of the workers and servers
+        self._shares: tuple[float, ...] = ()
+        self._earlier_shares: tuple[float, ...] = ()
+        self._earlier_pace = 0.0  # with those, until the change has been judged
+        self._undone_until = 0.0  # 0 unless the earlier shares apply
         self._logged: list[tuple[str, str]] = []  # machines and their limits
 
     def weigh(self, workers: Sequence[Member], servers: Sequence[Member]) -> tuple[float, ...]:
         """Return the shares of ``servers`` in the next plan."""
-        return ShareModel(self._known, workers, servers).weigh()
+        model = ShareModel(self._known, workers, servers)
+        if self._undone_until and [m.incarnation for m in (*workers, *servers)] == self._layout:
+            return model.fit_memory(self._earlier_shares)
+        return model.weigh()
 
     def report(self, plan: PlanMessage) -> LinkReport:
         """Return the machines' rates, and their shares in ``plan``."""
-        pairs, slow = self._probes.pairs, self._slow_processors
-        return explain_shares(plan, self._members, self._known, pairs, slow)
+        return explain_shares(plan, self._members, self._known, self._probes.pairs)
 
     def record(self, member: Member, message: Probed) -> None:
         """Take the result of a worker's probe."""
-        self._probes.record(member, message)
+        self._has_result |= self._probes.record(member, message)
 
     def is_measuring(self, now: float) -> bool:
         """Return whether a survey is running, which other probes would disturb."""
-        return self._pause is not None and now < self._measured_at + PROBE_TIMEOUT
+        return self._pause is not None and now < self._probes.deadline
 
     def measure(self, pause: int, now: float, timeout: float = math.inf) -> bool:
         """Probe the links that need it, and return whether the ranks must go on waiting for that.
@@ -103,31 +98,30 @@ class ShareController:
         ``pause`` is the number of the fence at which they wait, or ``START``. They raise an
         error after ``timeout`` seconds, or after that of their script.
         """
-        is_resumed = pause == self._pause and now < self._measured_at + PROBE_TIMEOUT
-        if is_resumed and pause != START:
-            self._repaid_at = max(self._repaid_at, now) + (now - self._measured_at) / PAUSED_PART
-        self._measured_at = now
-        if not is_resumed:
-            self.is_due = False
-            if not (self._is_stale or self._probes.is_due()):
+        if pause != self._pause or now > self._probes.deadline + SURVEY_TIMEOUT:
+            self.is_due = self._is_checking = False
+            if not self._needs_survey():
                 return False
-            self._pause = pause
-            self._probes.begin(now, again=self._is_stale)
-        before = self._list_limits()
+            self._pause, self._began_at = pause, now
+            self._probes.begin(Survey.measure)
         timeouts = (worker.report.timeout for worker in self._members.workers.values())
-        if self._probes.advance(now, PAUSE_PART * min([timeout, *filter(None, timeouts)])):
+        limit, elapsed = PAUSE_PART * min([timeout, *filter(None, timeouts)]), now - self._began_at
+        self._probes.deadline = min(self._probes.deadline, self._began_at + limit)
+        may_send = elapsed < min(SURVEY_TIMEOUT, limit / 2)
+        if self._probes.advance(now, is_quiet=True, may_send=may_send):
             return True
-        self._pause, self._is_stale = None, False
-        self._recheck_due = now + RECHECK_INTERVAL
-        self._is_alarm &= self._list_limits() == before
-        if self._probes.is_due():  # the next fence continues it
-            return False
-        self._best_pace = self._explained_pace = self._alarm_pace if self._is_alarm else 0.0
-        if self._is_alarm:
-            has_calmed = now > self._rest_end + LONGEST_REST
-            self._rest = FIRST_REST if has_calmed else min(2 * self._rest, LONGEST_REST)
-            self._rest_end = now + self._rest
-        self._is_alarm = False
+        if self._needs_survey() and may_send:  # machines have come or gone meanwhile
+            self._probes.begin(Survey.measure)
+            return self.measure(pause, now, timeout)
+        self._pause = None
+        self._repaid_at += 2 * elapsed / BUDGET  # so that the next pause is paid in advance
+        limits = {name: 0.0 for survey in self._surveys for name in survey.rates}
+        limits |= {name: survey.rates[name] for survey in self._surveys for name in survey.slow}
+        if limits != self._limits:  # the pause has paid for itself
+            rest = 0.0 if self._limits is None else CHECK_INTERVAL
+            self._repaid_at = min(self._repaid_at, now + rest)
+            self._limits, self._changed_at, self._has_checked_all = limits, now, False
+            self._undone_until, self._check_at = 0.0, now + CHECK_INTERVAL / 4
         return False
 
     def observe(self, plan: PlanMessage, workers: list[Member], nbytes: int, now: float) -> None:
@@ -135,160 +129,156 @@ class ShareController:
 
         ``workers`` are those that are training, and ``nbytes`` is the size of the job's tensors.
         """
-        if now < self._look_due:
+        if self._is_checking:
+            self._continue_check(now)
+        if self._is_checking or now < self._look_at:
             return
-        self._look_due = now + INTERVAL
+        self._look_at = now + 1
         if any(member.closed is not None for member in self._members.everyone()):
             return
-        self.is_due |= self._is_stale or self._probes.is_due()
-        known = self._members.servers
+        self.is_due |= self._needs_survey()
         named = [info for info in plan.servers if info.incarnation]
-        top = self._probes.surveys[TOP]
-        if not (top.usual or top.unmeasured) or any(info.number not in known for info in named):
+        has_links = self._known.surveys[TOP].samples or not self._probe_links
+        if not has_links or any(info.number not in self._members.servers for info in named):
             return
+        servers = [self._members.servers[info.number] for info in named]
         if plan.epoch != self._epoch:
-            self._epoch, self._traffic = plan.epoch, TrafficMeter()
-            self._log_limits(plan)
+            self._follow_plan(plan, servers, tuple(info.weight for info in named))
         if self.is_due:
             return
-        self._recheck(now)
-        servers, shares = [known[info.number] for info in named], [info.weight for info in named]
+        if 0 < self._undone_until < now:
+            self._undone_until, self.is_due = 0.0, True
         if (nbytes, plan.slice_bytes) != (self._known.nbytes, self._known.slice_bytes):
             self._known = self._known._replace(nbytes=nbytes, slice_bytes=plan.slice_bytes)
-            self._follow_sizes(servers, tuple(shares))
-        if not top.usual:
-            return
+            model = self._model(self._known, servers)
+            self.is_due |= model.fit_memory(self._shares) != self._shares
+            if not model.is_equal:
+                self._adopt(self._known, servers)
         senders = self._members.relays.senders(plan, workers)
         groups: defaultdict[str, list[Member]] = defaultdict(list)
         for sender, site in zip(senders, locate(senders, servers)[0], strict=True):
             groups[site].append(sender)
-        if groups and self._traffic.add_sample(groups, servers) and self._traffic.is_complete:
-            if self._can_pause(now):
-                self._follow_processors(servers, shares)
-            self._follow_sums(servers, shares)
-            self._follow_pace(servers, shares, now)
+        if groups and self._traffic.add_sample(groups, servers):
+            self._judge_change(now)
+            self._follow_sums(servers)
+            if self._known.surveys[TOP].usual:
+                self._follow_processors(servers)
+        if self._probe_links and not self.is_due:
+            self._begin_check(servers, now)
+
+    def _needs_survey(self) -> bool:
+        """End any running probes, and return whether a machine has yet to be measured."""
+        if self._probe_links:
+            self._probes.update_places()
+        return any(survey.due for survey in self._surveys)
 
     def _model(self, known: Knowledge, servers: Sequence[Member]) -> ShareModel:
         return ShareModel(known, list_participants(self._members), servers)
 
-    def _can_pause(self, now: float) -> bool:
-        """Return whether the surveys so far leave time for another one."""
-        return (self._repaid_at - now) * PAUSED_PART < PAUSE_CREDIT
+    def _adopt(self, known: Knowledge, servers: Sequence[Member]) -> None:
+        """Change the shares if they would be clearly better by this knowledge."""
+        model = self._model(known, servers)
+        if model.predict_step_time(self._shares) > MIN_GAIN * model.predict_step_time(
+            model.weigh()
+        ):
+            self._known, self._undone_until, self.is_due = known, 0.0, True
 
-    def _list_limits(self) -> dict[str, float]:
-        surveys = self._probes.surveys.values()
-        return {name: survey.rates[name] for survey in surveys for name in survey.slow}
-
-    def _log_limits(self, plan: PlanMessage) -> None:
+    def _follow_plan(
+        self, plan: PlanMessage, servers: Sequence[Member], shares: tuple[float, ...]
+    ) -> None:
+        """Prepare to judge a new plan's shares, and log them. Usual shares need no proof."""
+        workers = list_participants(self._members)
+        layout = [member.incarnation for member in (*workers, *servers)]
+        if layout != self._layout:
+            self._pace = self._earlier_pace = self._undone_until = 0.0
+        elif shares != self._shares and not self._undone_until:
+            is_usual = shares == weigh_equal_links(workers, servers)
+            self._earlier_shares, self._earlier_pace = self._shares, 0.0 if is_usual else self._pace
+            self._pace = 0.0
+        self._epoch, self._layout, self._shares = plan.epoch, layout, shares
+        self._traffic = TrafficMeter()
         machines = [each for each in self.report(plan).machines if each.limit or each.reason]
         found = sorted((each.machine, f"{each.limit} {each.share:.2f}") for each in machines)
         if found != self._logged:
-            self._logged = found
-            shown = machines[:SHOWN_MACHINES]
-            text = "; ".join(
-                f"{each.host} sums {each.share:.0%}, as {each.reason}" for each in shown
-            )
+            self._logged, shown = found, machines[:SHOWN_MACHINES]
+            text = "; ".join(f"{it.host} sums {it.share:.0%}, as {it.reason}" for it in shown)
             self._outbox.log("info", f"rebalancing servers by bandwidth: {text or 'all are equal'}")
 
-    def _recheck(self, now: float) -> None:
-        """Probe the slow machines if that is due, and act on the last such probes."""
-        if recovered := self._probes.find_recovered(now):
-            self.is_due = self._is_stale = True
-            if recovered & self._slow_processors:
-                self._known, self._slow_processors = self._known._replace(processors={}), set()
-        elif now >= self._recheck_due and self._can_pause(now):
-            trip = max(member.trip for member in self._members.everyone())
-            self._recheck_due = now + RECHECK_INTERVAL + RECHECK_TRIPS * min(trip, 1.0)
-            failed = self._probes.surveys[TOP].list_failed()
-            if slow := self._list_limits().keys() | self._slow_processors | failed:
-                self._probes.recheck(slow, now)
+    def _judge_change(self, now: float) -> None:
+        paces = [period.pace for period in self._traffic.periods]
+        if max(paces) < MIN_SPARE_GAIN * self._earlier_pace:
+            self._outbox.log("info", "restoring the servers' shares: the new ones were no faster")
+            self._undone_until, self.is_due = now + UNDO_SECONDS, True
+        self._pace, self._earlier_pace = median(paces), 0.0
 
-    def _follow_pace(self, servers: Sequence[Member], shares: Sequence[float], now: float) -> None:
-        """Ask for a survey if the job has slowed down, or is faster than its links should allow."""
-        traffic = self._traffic
-        model = self._model(self._known._replace(sum_ratio=traffic.sum_ratio), servers)
-        time = model.predict_time(shares)
-        if not time:  # no byte crosses a link
-            return
-        expected = 0.0 if self._explained_pace else EXPECTED / time
-        # Senders that share a link take turns, so the sum of their paces can exceed its rate.
-        self._best_pace = max(self._best_pace, min(traffic.steady_pace, 1 / time))
-        is_slower = traffic.peak_pace * SLOWER < max(self._best_pace, expected)
-        is_faster = traffic.least_pace > FASTER * max(1 / time, self._explained_pace)
-        is_resting = now < self._rest_end and traffic.peak_pace * MUCH_SLOWER > self._explained_pace
-        if (is_slower or is_faster) and not (is_resting or self.is_due) and self._can_pause(now):
-            self._outbox.log("debug", f"the pace is now {traffic.steady_pace:.3g} B/s: probing")
-            self._alarm_pace = traffic.least_pace if is_faster else traffic.steady_pace
-            self.is_due = self._is_stale = self._is_alarm = True
-
-    def _follow_sizes(self, servers: Sequence[Member], shares: tuple[float, ...]) -> None:
-        """Let the shares follow the sizes of tensors and slices, for memory and for slow spares."""
-        model = self._model(self._known, servers)
-        self.is_due |= model.fit_memory(shares) != shares
-        if not model.is_equal:
-            best = model.predict_step_time(model.weigh())
-            self.is_due |= model.predict_step_time(shares) > MIN_GAIN * best
-
-    def _follow_sums(self, servers: Sequence[Member], shares: Sequence[float]) -> None:
-        """Let the shares follow the size of sums. On equal links, only if spares would do harm."""
-        ratio = self._traffic.sum_ratio
-        ratio = ratio if ratio >= RATIO_STEP else 1.0
-        if self._judged_ratio / RATIO_STEP < ratio < self._judged_ratio * RATIO_STEP:
-            return
-        self._judged_ratio, known = ratio, self._known._replace(sum_ratio=ratio)
-        model = self._model(known, servers)
-        time = model.predict_time(shares)
-        if model.is_equal and self._known.sum_ratio == 1:
-            alone = model.weigh_without_spares()
-            is_better = alone is not None and time > MIN_GAIN * model.predict_time(alone)
+    def _begin_check(self, servers: Sequence[Member], now: float) -> None:
+        """Check all links if the job has slowed down, and otherwise the unusual ones if due."""
+        periods, reached = self._traffic.periods, 1.0
+        if len(periods) == periods.maxlen and self._known.surveys[TOP].usual:
+            known = self._known._replace(sum_ratio=periods[-1].sum_ratio)
+            if time := self._model(known, servers).predict_time(self._shares):
+                reached = time * max(period.pace for period in periods)
+                self._best = max(self._best, min(1, *(time * period.pace for period in periods)))
+        is_settled = now >= self._changed_at + CHECK_INTERVAL
+        is_idle = all(server.load <= IDLE_CORES for server in servers)
+        if not self._has_checked_all and (is_settled or is_idle):
+            # A link may have slowed down before the job has shown its pace.
+            self._best = max(self._best, SLOWER if is_settled else FAR_BELOW)
+        is_affordable, self._alarm = now >= self._repaid_at, None
+        is_new_low = self._pace < SLOWER * self._lowest_pace
+        if reached < SLOWER * self._best and (is_affordable or is_new_low):
+            self._alarm, self._lowest_pace = reached, min(self._pace, self._lowest_pace)
+            names = suspects = {name for survey in self._surveys for name in survey.samples}
+        elif is_affordable and now >= self._check_at:
+            names = {name for survey in self._surveys for name in survey.slow | survey.failed}
+            doubtful = set()
+            if is_settled or is_idle:
+                doubtful = {name for survey in self._surveys for name in survey.doubtful}
+            names |= doubtful | self._known.processors.keys()
+            suspects = doubtful if reached < SLOWER else set()
         else:
-            is_better = time > MIN_GAIN * model.predict_time(model.weigh())
-        if is_better:
-            self._known, self.is_due, self._best_pace = known, True, 0.0
+            return
+        if names:
+            self._began_at, self._check_at = now, now + min(now - self._changed_at, CHECK_INTERVAL)
+            self._probes.begin(lambda survey: survey.check(names, suspects))
+            self._continue_check(now)
 
-    def _follow_processors(self, servers: Sequence[Member], shares: Sequence[float]) -> None:
-        """Rate all processors by their work if one is the limit, and stop once it has recovered."""
-        loads, rated = self._traffic.loads, self._known.processors
-        if any(
-            loads[m].rate > SLOW_PROCESSOR * rated[m] for m in self._slow_processors & loads.keys()
-        ):
-            self._known, self._slow_processors = self._known._replace(processors={}), set()
-            self.is_due = self._is_stale = True
+    def _continue_check(self, now: float) -> None:
+        if self._has_result:  # the job keeps about half of a link that is being probed
+            self._repaid_at += (now - self._began_at) / 2 / BUDGET
+            self._began_at, self._has_result = now, False
+        self._is_checking = self._probes.advance(now, is_quiet=False)
+        if any(survey.due for survey in self._surveys):
+            self._probes.pairs.clear()
+            for survey in self._surveys:
+                survey.restart()
+            self._is_checking, self.is_due = False, True
+        if self._alarm is not None and not self._is_checking:
+            self._best, self._has_checked_all = self._alarm, True
+
+    def _follow_sums(self, servers: Sequence[Member]) -> None:
+        """Let the shares follow the size of sums. On equal links, only if spares would do harm."""
+        ratio = median(period.sum_ratio for period in self._traffic.periods)
+        if 1 / MIN_GAIN < ratio / self._known.sum_ratio < MIN_GAIN or self._undone_until:
             return
-        homes = {worker.machine for worker in list_participants(self._members)}
-        slow = _find_slow_processors(loads, homes)
-        if not slow:
-            return
-        slow |= self._slow_processors
-        others = [
-            load.rate / load.servers for machine, load in loads.items() if machine not in slow
-        ]
-        usual = median(others or [load.rate / load.servers for load in loads.values()])
-        rates: defaultdict[str, float] = defaultdict(float)
-        for server in servers:
-            rates[server.machine] += usual
-        for machine in slow:
-            rates[machine] = loads[machine].rate if machine in loads else rated[machine]
-        known = self._known._replace(processors=dict(rates))
+        known = self._known._replace(sum_ratio=ratio)
         model = self._model(known, servers)
-        if model.predict_time(shares) > MIN_PROCESSOR_GAIN * model.predict_time(model.weigh()):
-            self._known, self._slow_processors = known, slow
-            self.is_due = self._is_stale = True  # rechecks need a probe to compare with
+        without_spares = model.predict_time(model.weigh_without_spares())
+        is_harmful = model.predict_time(self._shares) > MIN_GAIN * without_spares
+        if is_harmful or not model.is_equal or self._known.sum_ratio > 1:
+            self._adopt(known, servers)
 
-
-def _find_slow_processors(loads: dict[str, ServerLoad], homes: set[str]) -> set[str]:
-    """Return the machines whose saturated servers limit the job, rather than a general load.
-
-    Those are much slower than the others, or else spares that carry too much for their processes.
-    """
-    slow = set()
-    for machine, load in loads.items():
-        if load.is_saturated and len(loads) > 1:
-            others = (
-                other.rate / other.servers for name, other in loads.items() if name != machine
-            )
-            is_slower = load.rate / load.servers * SLOW_PROCESSOR < median(others)
-            is_overloaded = load.has_idle_cores and machine not in homes and homes & loads.keys()
-            if is_slower or is_overloaded:
-                slow.add(machine)
-    return slow
+    def _follow_processors(self, servers: Sequence[Member]) -> None:
+        """Rate a machine by its work while its processor is the limit."""
+        periods, rated = self._traffic.periods, self._known.processors
+        for machine, rate in rated.items():
+            echoed = self._probes.checked.pop(machine, 0.0) / SLOW_PROCESSOR  # if it sums nothing
+            if min(it.processors.get(machine, echoed) for it in periods) > SLOW_PROCESSOR * rate:
+                self._known, self.is_due = self._known._replace(processors={}), True
+                return
+        slow = set.intersection(*(period.overloaded for period in periods))
+        rates = {name: median(period.processors[name] for period in periods) for name in slow}
+        if any(rate < SLOWER * rated.get(name, math.inf) for name, rate in rates.items()):
+            known = self._known._replace(server_rate=periods[-1].server_rate)
+            self._probes.checked.clear()
+            self._adopt(known._replace(processors={**rated, **rates}), servers)

@@ -11,7 +11,8 @@ from gradsum.scheduler.changes.next_plan import locate
 from gradsum.scheduler.changes.registry import room
 from gradsum.scheduler.changes.survey import Survey
 from gradsum.scheduler.members.member import Member
-from gradsum.scheduler.plan.placement import balance, slowest, weights
+from gradsum.scheduler.members.reachability import listens_on_loopback
+from gradsum.scheduler.plan.placement import balance, divide_shares, slowest, weights
 
 HEADROOM: Final = 0.8
 """The part of a slow spare's rate that is used. A slice takes long there, and so ends a step late
@@ -25,7 +26,8 @@ class Knowledge(NamedTuple):
 
     Attributes:
         surveys: By the ID of a named site, and ``TOP``.
-        processors: The bytes/s of pushes that each machine can sum, if any processor is a limit.
+        processors: The bytes/s of pushes that a machine can sum, where that has limited the job.
+        server_rate: The same for each server of the other machines.
         sum_ratio: The bytes of a sum on the link, divided by those of a push.
         nbytes: The size of the job's tensors, as far as they are registered.
         slice_bytes: The size of their slices.
@@ -33,6 +35,7 @@ class Knowledge(NamedTuple):
 
     surveys: Mapping[str, Survey]
     processors: Mapping[str, float]
+    server_rate: float = 0.0
     sum_ratio: float = 1.0
     nbytes: int = 0
     slice_bytes: int = 0
@@ -46,6 +49,7 @@ class ShareModel:
     Attributes:
         homes: The site or machine of each worker.
         hosts: That of each server.
+        is_equal: Whether all of them are measured, and none is slower than the others.
     """
 
     def __init__(
@@ -54,29 +58,26 @@ class ShareModel:
         self.homes, self.hosts = locate(workers, servers)
         self._known = known
         self._servers = servers
-        self._top = top = known.surveys.get(TOP) or Survey()
+        self._top = top = known.surveys[TOP]
         self._rates = {
             place: top.rates[place] if place in top.slow else top.usual or 1.0
             for place in (*self.homes, *self.hosts)
         }
-        places = {server.machine: host for server, host in zip(servers, self.hosts, strict=True)}
         self._processors: defaultdict[str, float] = defaultdict(float)
-        for machine in places.keys() & known.processors.keys():
-            self._processors[places[machine]] += known.processors[machine]
+        counts = Counter(zip((server.machine for server in servers), self.hosts, strict=True))
+        if any(machine in known.processors for machine, _ in counts):
+            for (machine, host), count in counts.items():
+                self._processors[host] += known.processors.get(machine, count * known.server_rate)
         self._slow = top.slow & self._rates.keys()
-
-    @property
-    def is_equal(self) -> bool:
-        """Whether no site or machine is slower than the others."""
-        return not (self._slow or self._processors or self._list_withheld())
+        unmeasured = top.hosts.keys() - top.rates.keys() - set(self.homes)
+        hosts = list(dict.fromkeys(self.hosts))
+        self._usable = [host for host in hosts if host not in unmeasured] or hosts
+        self.is_equal = not (self._slow or self._processors) and self._usable == hosts
 
     def weigh(self) -> tuple[float, ...]:
         """Return the share of each server."""
         is_usual = self.is_equal and not (self._known.sum_ratio > 1 or self._can_sum_alone())
-        if is_usual or not self.homes:
-            shares = weights(self.homes, self.hosts)
-        else:
-            shares = self._divide(self._balance())
+        shares = weights(self.homes, self.hosts) if is_usual or not self.homes else self._balance()
         return self.fit_memory(self._relieve_slow_machines(shares))
 
     def fit_memory(self, shares: tuple[float, ...]) -> tuple[float, ...]:
@@ -96,25 +97,17 @@ class ShareModel:
 
     def _can_sum_alone(self) -> bool:
         """Return whether there is one training machine, with as much memory as the spares."""
-        if len(set(self.homes)) > 1 or not self._top.usual:
-            return False
         pairs = list(zip(self._servers, self.hosts, strict=True))
         own = [server.hello for server, host in pairs if host in self.homes]
         spares = [server.hello for server, host in pairs if host not in self.homes]
-        return bool(own and spares) and room(own) >= room(spares)
+        if len(set(self.homes)) > 1 or all(map(listens_on_loopback, spares)):
+            return False
+        return bool(own) and room(own) >= room(spares)
 
-    def _list_withheld(self) -> set[str]:
-        """Return the spares that are not measured, if any other machine can sum."""
-        spares = self._top.unmeasured.intersection(self.hosts).difference(self.homes)
-        return spares if len(spares) < len(set(self.hosts)) else set()
-
-    def weigh_without_spares(self) -> tuple[float, ...] | None:
-        """Return the shares if only training machines sum, or None if they have no server."""
-        homes = list(dict.fromkeys(self.homes))
-        hosts = [home for home in homes if home in self.hosts]
-        if not hosts:
-            return None
-        return self._divide(balance(homes, hosts, self._rates, self._known.sum_ratio))
+    def weigh_without_spares(self) -> tuple[float, ...]:
+        """Return the shares if only training machines sum, provided that they have a server."""
+        hosts = [host for host in self._usable if host in self.homes]
+        return self._solve(hosts or self._usable)
 
     def predict_time(self, shares: Sequence[float]) -> float:
         """Return the seconds in which each site or machine pushes a byte, with these shares."""
@@ -139,48 +132,39 @@ class ShareModel:
         delay = copies / min(rates) - copies / self._top.usual
         return self.predict_time(shares) + delay / known.nbytes
 
-    def _balance(self) -> dict[str, float]:
-        """Return each host's share, without the slow spares that would gain next to nothing."""
-        homes, hosts = list(dict.fromkeys(self.homes)), list(dict.fromkeys(self.hosts))
-        withheld = self._list_withheld()
-        hosts = [host for host in hosts if host not in withheld]
-        rates, limits, ratio = dict(self._rates), dict(self._processors), self._known.sum_ratio
-        spares = set(hosts).difference(homes)
-        for spare in spares & self._slow:
-            rates[spare] *= HEADROOM
-        for spare in spares & limits.keys():
-            limits[spare] *= HEADROOM
-        best = balance(homes, hosts, rates, ratio, limits)
-        limit = MIN_SPARE_GAIN * self.predict_step_time(self._divide(best))
-        doubtful = spares & (self._slow | limits.keys())
-        for spare in sorted(doubtful, key=lambda name: (best[name], name))[: len(hosts) - 1]:
+    def _balance(self) -> tuple[float, ...]:
+        """Return the shares, without the slow spares that would gain next to nothing."""
+        hosts = list(self._usable)
+        best = self._solve(hosts)
+        limit = MIN_SPARE_GAIN * self.predict_step_time(best)
+        parts = dict(zip(self.hosts, best, strict=True))
+        spares = (self._slow | self._processors.keys()).intersection(hosts).difference(self.homes)
+        for spare in sorted(spares, key=lambda name: (parts[name], name))[: len(hosts) - 1]:
             hosts.remove(spare)
-            found = balance(homes, hosts, rates, ratio, limits)
-            if (time := self.predict_step_time(self._divide(found))) <= limit:
+            found = self._solve(hosts)
+            if (time := self.predict_step_time(found)) <= limit:
                 best, limit = found, min(limit, MIN_SPARE_GAIN * time)
         return best
 
-    def _divide(self, parts: Mapping[str, float]) -> tuple[float, ...]:
-        counts = Counter(self.hosts)
-        return tuple(parts.get(host, 0.0) / counts[host] for host in self.hosts)
+    def _solve(self, hosts: Sequence[str]) -> tuple[float, ...]:
+        """Return the share of each server if only these places sum."""
+        rates, limits, homes = dict(self._rates), dict(self._processors), set(self.homes)
+        for spare in self._slow - homes:
+            rates[spare] *= HEADROOM
+        for spare in limits.keys() - homes:
+            limits[spare] *= HEADROOM
+        parts = balance(list(homes), hosts, rates, self._known.sum_ratio, limits)
+        return divide_shares(parts, self.hosts)
 
     def _relieve_slow_machines(self, shares: tuple[float, ...]) -> tuple[float, ...]:
         """Move the shares of a site's slow machines to its other ones."""
-        found = list(shares)
+        known, found = self._known, list(shares)
+        slow = set(known.processors).union(*(survey.slow for survey in known.surveys.values()))
         for site in set(self.hosts):
             indices = [index for index, host in enumerate(self.hosts) if host == site]
-            machines = {self._servers[index].machine for index in indices}
-            slow = self._find_slow_machines(site, machines)
             kept = [index for index in indices if self._servers[index].machine not in slow]
             if 0 < len(kept) < len(indices):
                 each = sum(shares[index] for index in indices) / len(kept)
                 for index in indices:
                     found[index] = each if index in kept else 0.0
         return tuple(found)
-
-    def _find_slow_machines(self, site: str, machines: set[str]) -> set[str]:
-        survey, processors = self._known.surveys.get(site), self._known.processors
-        rates = {machine: processors[machine] for machine in machines & processors.keys()}
-        half = max(rates.values(), default=0.0) / 2
-        slow = {machine for machine, rate in rates.items() if rate < half}
-        return slow | (survey.slow if survey else set())

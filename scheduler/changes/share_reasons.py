@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Mapping
-from typing import Final
+from collections.abc import Mapping
 
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.link_probes import TOP, Host, list_hosts
 from gradsum.scheduler.changes.next_plan import list_participants
 from gradsum.scheduler.changes.share_model import Knowledge
-from gradsum.scheduler.changes.survey import SIMILAR, Survey
+from gradsum.scheduler.changes.survey import SIMILAR
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.monitoring.bottleneck import format_rate
 from gradsum.scheduler.transfer.link_report import (
@@ -21,15 +20,9 @@ from gradsum.scheduler.transfer.link_report import (
     PairRate,
 )
 
-USELESS: Final = "; the job would be no faster with it"
-
 
 def explain_shares(
-    plan: PlanMessage,
-    members: Membership,
-    known: Knowledge,
-    pairs: Mapping[tuple[str, str], float],
-    slow_processors: Container[str],
+    plan: PlanMessage, members: Membership, known: Knowledge, pairs: Mapping[tuple[str, str], float]
 ) -> LinkReport:
     """Return the report of a job. ``pairs`` has the rates of probes, by their two machines."""
     shares: defaultdict[str, float] = defaultdict(float)
@@ -39,7 +32,7 @@ def explain_shares(
     workers = list_participants(members)
     hellos = {member.machine: member.hello for member in (*members.servers.values(), *workers)}
     homes = {worker.machine for worker in workers}
-    hosts, top = list_hosts(members), known.surveys.get(TOP) or Survey()
+    hosts, top = list_hosts(members), known.surveys[TOP]
     pairs = {ends: rate for ends, rate in pairs.items() if all(end in hellos for end in ends)}
     best: defaultdict[str, float] = defaultdict(float)
     for ends, rate in pairs.items():
@@ -48,10 +41,10 @@ def explain_shares(
     machines = []
     for host in hosts:
         machine, is_spare = host.machine, host.machine not in homes
-        limit, rate, reason = _find_limit(host, known, machine in slow_processors)
+        limit, rate, reason = _find_limit(host, known)
         share = shares.get(machine, 0.0)
         if limit and is_spare and machine in shares and not share:
-            reason += USELESS
+            reason += "; the job would be no faster with it"
         elif not limit and machine in shares:
             reason = _explain_fast_machine(host, known, share, is_spare, len(homes))
         elif not limit and not host.servers:
@@ -69,33 +62,32 @@ def explain_shares(
     return LinkReport(tuple(machines), tuple(sorted(rated, key=lambda pair: pair.rate)), usual)
 
 
-def _find_limit(host: Host, known: Knowledge, has_slow_processor: bool) -> tuple[str, float, str]:
+def _find_limit(host: Host, known: Knowledge) -> tuple[str, float, str]:
     """Return what makes a machine slower than others, its rate, and a phrase with both."""
-    if has_slow_processor:
+    if host.machine in known.processors:
         rate = known.processors[host.machine]
         return PROCESSOR, rate, f"its processor sums only {format_rate(rate)}"
     survey = known.surveys.get(TOP if host.site == host.machine else host.site)
     if survey is None or host.machine not in survey.slow:
         return "", 0.0, ""
-    limit, rate = PROCESSOR if host.machine in survey.busy else LINK, survey.rates[host.machine]
-    others = format_rate(survey.usual)
-    return limit, rate, f"its {limit} carries {format_rate(rate)}, and others {others}"
+    rate, others = survey.rates[host.machine], format_rate(survey.usual)
+    return LINK, rate, f"its link carries {format_rate(rate)}, and others {others}"
 
 
 def _explain_fast_machine(
     host: Host, known: Knowledge, share: float, is_spare: bool, homes: int
 ) -> str:
     """Return why a machine that is not slow itself has an unusual share, or ""."""
-    top = known.surveys.get(TOP)
-    if top is None or not host.servers:
+    top = known.surveys[TOP]
+    if not host.servers:
         return ""
-    if is_spare and not share and host.site in top.unmeasured:
+    if is_spare and not share and host.site in top.hosts and host.site not in top.rates:
         return "no probe has measured its link yet; check that the workers can reach its ports"
     if host.site in top.slow:
         rate, others = format_rate(top.rates[host.site]), format_rate(top.usual)
         return f"the link of its site carries {rate}, and others {others}"
     if is_spare and known.sum_ratio > 1:
         return f"the sums that it sends are {known.sum_ratio:.1f} times as large as the gradients"
-    if is_spare and homes == 1 and not share and top.usual:
+    if is_spare and homes == 1 and not share:
         return "the only training machine sums without a link"
     return ""

@@ -7,9 +7,9 @@ nobody, and so still shows the pace of the links.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from statistics import median
+from statistics import median_high
 from typing import Final, NamedTuple
 
 from gradsum.scheduler.changes.slice_meter import IDLE_CORES, MIN_PUSHING
@@ -19,23 +19,8 @@ from gradsum.scheduler.monitoring.tcp_ceilings import read_amount
 PERIODS: Final = 3  # that must all show a change; each has at least a second
 MIN_BYTES: Final = 256 << 10  # that the senders of each machine or site push in a period
 SATURATED: Final = 0.75  # fraction of the transfers' time from which a server is busy
+SLOW_PROCESSOR: Final = 2.0  # factor from which two servers' processors differ
 MAX_SUM_RATIO: Final = 4.0
-
-
-class ServerLoad(NamedTuple):
-    """The work of one machine's servers.
-
-    Attributes:
-        rate: The bytes of pushes that they sum in a second of being busy.
-        servers: Their number.
-        is_saturated: Whether one of them was busy for as long as the transfers took.
-        has_idle_cores: Whether more processes would have helped.
-    """
-
-    rate: float
-    servers: int
-    is_saturated: bool
-    has_idle_cores: bool
 
 
 class _Counters(NamedTuple):
@@ -49,11 +34,22 @@ class _Counters(NamedTuple):
     bytes_out_shared: float
 
 
-class _Period(NamedTuple):
-    slowest: float
-    fastest: float
+class Traffic(NamedTuple):
+    """A period of transfers.
+
+    Attributes:
+        pace: The bytes/s at which the fastest machine or site has pushed.
+        sum_ratio: The bytes of a sum on the link, divided by those of a push; at least 1.
+        processors: The bytes of pushes that each machine's servers sum in a second of being busy.
+        server_rate: The same for a typical server.
+        overloaded: The machines whose servers have limited the job.
+    """
+
+    pace: float
     sum_ratio: float
-    loads: dict[str, ServerLoad]
+    processors: dict[str, float]
+    server_rate: float
+    overloaded: set[str]
 
 
 def _read(member: Member) -> _Counters:
@@ -62,56 +58,16 @@ def _read(member: Member) -> _Counters:
 
 
 class TrafficMeter:
-    """Keeps the last periods of a job's transfers. Its properties need ``is_complete``."""
+    """Keeps the last periods of a job's transfers."""
 
     def __init__(self) -> None:
         self._start: dict[int, _Counters] = {}  # by incarnation
-        self._periods: deque[_Period] = deque(maxlen=PERIODS)
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether enough periods have been measured."""
-        return len(self._periods) == PERIODS
-
-    @property
-    def least_pace(self) -> float:
-        """The bytes/s at which every machine or site has pushed in every period."""
-        return min(period.slowest for period in self._periods)
-
-    @property
-    def steady_pace(self) -> float:
-        """The bytes/s that some machine or site has reached in every period."""
-        return min(period.fastest for period in self._periods)
-
-    @property
-    def peak_pace(self) -> float:
-        """The highest bytes/s of any machine or site in any period."""
-        return max(period.fastest for period in self._periods)
-
-    @property
-    def sum_ratio(self) -> float:
-        """The bytes of a sum on the link, divided by those of a push; at least 1."""
-        return min(max(median(period.sum_ratio for period in self._periods), 1.0), MAX_SUM_RATIO)
-
-    @property
-    def loads(self) -> dict[str, ServerLoad]:
-        """The work of each machine that has summed in every period."""
-        found = {}
-        for machine, latest in self._periods[-1].loads.items():
-            loads = [period.loads[machine] for period in self._periods if machine in period.loads]
-            if len(loads) == PERIODS:
-                found[machine] = ServerLoad(
-                    median(load.rate for load in loads),
-                    latest.servers,
-                    all(load.is_saturated for load in loads),
-                    all(load.has_idle_cores for load in loads),
-                )
-        return found
+        self.periods: deque[Traffic] = deque(maxlen=PERIODS)
 
     def add_sample(
         self, senders: Mapping[str, Sequence[Member]], servers: Sequence[Member]
     ) -> bool:
-        """Read the counters, and return whether they complete a period. Call it once a second.
+        """Read the counters, and return whether ``periods`` is new and full. Call it every second.
 
         ``senders`` has the workers and relays that push to the servers, by machine or site.
         """
@@ -119,7 +75,7 @@ class TrafficMeter:
         end = {member.incarnation: _read(member) for member in members}
         if end.keys() != self._start.keys():
             self._start = end
-            self._periods.clear()
+            self.periods.clear()
             return False
         gains = {
             life: _Counters(*(b - a for a, b in zip(self._start[life], end[life], strict=True)))
@@ -137,25 +93,30 @@ class TrafficMeter:
         summed = [gains[server.incarnation] for server in servers]
         pushes = sum(gain.bytes_in - gain.bytes_in_shared for gain in summed)
         sums = sum(gain.bytes_out - gain.bytes_out_shared for gain in summed)
-        loads = _measure_loads(servers, summed, max(sending, MIN_PUSHING))
-        self._periods.append(_Period(min(paces), max(paces), sums / max(pushes, 1.0), loads))
-        return True
+        ratio = min(max(sums / max(pushes, 1.0), 1.0), MAX_SUM_RATIO)
+        homes = {sender.machine for group in senders.values() for sender in group}
+        work = _rate_processors(servers, summed, homes, max(sending, MIN_PUSHING))
+        self.periods.append(Traffic(max(paces), ratio, *work))
+        return len(self.periods) == PERIODS
 
 
-def _measure_loads(
-    servers: Sequence[Member], gains: Sequence[_Counters], sending: float
-) -> dict[str, ServerLoad]:
-    """Return the work of each machine, where transfers took ``sending`` of the time."""
-    machines: defaultdict[str, list[tuple[Member, _Counters]]] = defaultdict(list)
+def _rate_processors(
+    servers: Sequence[Member], gains: Sequence[_Counters], homes: set[str], sending: float
+) -> tuple[dict[str, float], float, set[str]]:
+    """Return the last fields of ``Traffic``, where transfers took ``sending`` of the time."""
+    rates: dict[str, float] = {}
+    saturated = set()
     for server, gain in zip(servers, gains, strict=True):
         if gain.bytes_in > 0 and gain.busy_seconds > 0 and gain.heard > 0:
-            machines[server.machine].append((server, gain))
-    return {
-        machine: ServerLoad(
-            sum(gain.bytes_in / gain.busy_seconds for _, gain in found),
-            len(found),
-            any(gain.busy_seconds / gain.heard >= SATURATED * sending for _, gain in found),
-            all(server.load <= IDLE_CORES for server, _ in found),
-        )
-        for machine, found in machines.items()
-    }
+            rates[server.machine] = rates.get(server.machine, 0) + gain.bytes_in / gain.busy_seconds
+            if gain.busy_seconds / gain.heard >= SATURATED * sending:
+                saturated.add(server.machine)
+    idle = {server.machine for server in servers if server.load <= IDLE_CORES}
+    if not (rates and idle):  # under a general load, servers differ only by chance
+        return rates, 0.0, set()
+    counts = Counter(server.machine for server in servers)
+    usual = median_high(rate / counts[machine] for machine, rate in rates.items())
+    overloaded = {name for name in saturated if SLOW_PROCESSOR * rates[name] < usual * counts[name]}
+    if homes & rates.keys():
+        overloaded |= (saturated & idle) - homes  # spares that carry too much for their processes
+    return rates, usual, overloaded

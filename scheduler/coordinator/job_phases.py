@@ -65,7 +65,7 @@ class JobPhases:
         self.failure: Failed | None = None
         self.ended = JobEnd("", False)  # the last job
         self.rollout = Rollout(members, outbox, config.resend)
-        self.shares = ShareController(members, outbox)
+        self.shares = ShareController(members, outbox, probe_links=config.probe_links)
         self._fence = 0  # highest fence number used, over all jobs
         self._end_by = 0.0  # deadline for the workers of a failed job to exit
         self._restarted: set[int] = set()  # incarnations of workers that their launchers will stop
@@ -338,7 +338,9 @@ class JobPhases:
         self._members.reset(failed=failed, preempted=outcome.failure in (INTERRUPTED, EXPIRED))
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
-        self.shares = ShareController(self._members, self._outbox)
+        self.shares = ShareController(
+            self._members, self._outbox, probe_links=self._config.probe_links
+        )
         self._withheld, self._restarted = None, set()
         self._outbox.add(JobOver(failed, outcome))
 

@@ -10,9 +10,7 @@ needs sums in forward order can be faster.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final
 
 from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
@@ -154,9 +152,3 @@ def all_reduce(profile: Profile, workers: int, servers: int, rate: float) -> flo
     """
     cost = ring_cost(workers, rate)
     return iteration(profile, cost, urgent=False, barrier=True, buckets=True)
-
-
-Model = Callable[[Profile, int, int, float], float]
-POLICIES: Final[Mapping[str, Model]] = MappingProxyType(
-    {"optimum": optimum, "fifo": fifo, "all-reduce": all_reduce}
-)

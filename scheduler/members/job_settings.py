@@ -57,6 +57,7 @@ class Config:
     min_workers_wait: float = 0.0  # seconds that a job below its minimum waits for workers
     is_lease_given: bool = False  # by the user, so workers cannot extend it
     needs_all_to_start: bool = False  # even an elastic job, as up to release 0.3
+    probe_links: bool = True  # otherwise all links count as equal
 
     @property
     def elastic(self) -> bool:
@@ -151,6 +152,7 @@ def config_of(
         auto_slices=settings.slice_bytes is None and fixed is None,
         pack_bytes=settings.pack_bytes,
         tune=settings.tune,
+        probe_links=settings.probe_links,
         learnt={key: record.setting for key, record in learnt.items()},
         deterministic=settings.deterministic,
         heartbeat=settings.heartbeat,

@@ -469,28 +469,6 @@ TABLE_SERVER_METRICS: Final = (
     ),
 )
 
-ALL: Final = (
-    STATE,
-    EPOCH,
-    EVICTIONS,
-    REFUSED,
-    *METRICS,
-    AWAITED,
-    MISSING,
-    EXPERT_TOKENS,
-    EXPERT_DROPS,
-    BOTTLENECK,
-    SLOW_LINK,
-    SUGGESTED_SITES,
-    *MACHINE_METRICS,
-    POOL,
-    JOBS,
-    FINISHED,
-    TABLE_SERVERS,
-    TABLE_BYTES,
-    *TABLE_SERVER_METRICS,
-)
-
 
 def families(snapshot: Snapshot) -> Iterator[Family]:
     """Convert a status snapshot to Prometheus metrics. Only a coordinator's has job-level ones."""

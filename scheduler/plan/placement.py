@@ -5,47 +5,37 @@ server carries 2(n-1)/D of the bytes and a co-located one (n-k)/D (BytePS, secti
 all-reduce and k = n a pure parameter server, so neither needs a mode of its own. For k > n
 co-located servers would only slow down the machine they share, so they carry nothing.
 
-With unequal links of B_h bytes/s each machine gets what its link can carry in the same time T. A
-CPU machine with the share w carries n copies of it: T*B = n*w. A worker's machine carries what it
-pushes to others and n - 1 copies of its own share: T*B = 1 + (n-2)*w. All shares sum to 1.
-
-That closed form assumes a server on every machine, and sums of the size of pushes. ``balance``
-searches for T without these assumptions. With sums s times as large, a CPU machine sends n*w*s,
-and a worker's machine sends 1 - w + (n-1)*w*s and receives (n-1)*w + (1-w)*s.
+``balance`` finds these shares, and those of any other layout, by searching for the least time in
+which all links carry their bytes. With the share w, and sums s times as large as pushes, a CPU
+machine sends n*w*s. A worker's machine sends 1 - w + (n-1)*w*s and receives (n-1)*w + (1-w)*s.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from math import inf
+from math import fsum, inf
 from typing import Final
 
-BISECTIONS: Final = 40
-NEGLIGIBLE: Final = 0.02  # a share below this fraction of the largest one is rounded to none
+BISECTIONS: Final = 64
+NEGLIGIBLE: Final = 1e-12  # a smaller share is a rounding error
 
 
-def weights(
-    worker_hosts: Sequence[str],
-    server_hosts: Sequence[str],
-    rates: Mapping[str, float] | None = None,
-) -> tuple[float, ...]:
-    """Return the fraction of all bytes that each server should sum, in the order given.
+def weights(worker_hosts: Sequence[str], server_hosts: Sequence[str]) -> tuple[float, ...]:
+    """Return the fraction of all bytes that each server should sum on equal links.
 
-    A server on a worker's host is co-located; any other host is a CPU machine. Servers on one
-    machine split its share equally. ``rates`` are the hosts' link rates in any unit, equal by
-    default.
+    A server on a worker's host is co-located; any other host is a CPU machine. A single worker
+    machine leaves the sums to the CPU machines, if there are any.
     """
     homes, extras = _machines(worker_hosts, server_hosts)
-    given = rates or dict.fromkeys((*homes, *extras), 1.0)
-    own, extra = shares([given[host] for host in homes], [given[host] for host in extras])
-    parts = dict(zip((*homes, *extras), (*own, *extra), strict=True))
-    shards = Counter(server_hosts)
-    raw = [parts[host] / shards[host] for host in server_hosts]
-    total = sum(raw)
-    if total <= 0:
-        return tuple(1.0 / len(server_hosts) for _ in server_hosts)
-    return tuple(weight / total for weight in raw)
+    hosts = extras if extras and len(homes) == 1 else list(dict.fromkeys(server_hosts))
+    return divide_shares(balance(homes, hosts, dict.fromkeys(homes + extras, 1.0)), server_hosts)
+
+
+def divide_shares(parts: Mapping[str, float], server_hosts: Sequence[str]) -> tuple[float, ...]:
+    """Split each machine's share equally among its servers."""
+    counts = Counter(server_hosts)
+    return tuple(parts.get(host, 0.0) / counts[host] for host in server_hosts)
 
 
 def slowest(
@@ -87,47 +77,53 @@ def balance(
         sum_ratio: The bytes of a sum, divided by those of a push.
         processors: The bytes/s of pushes that a machine's servers can sum, where that is a limit.
     """
-    n, limits, is_home = len(homes), processors or {}, set(homes).__contains__
+    n, limits, training = len(homes), processors or {}, set(homes)
+    if not (homes and hosts):
+        return {host: 1 / len(hosts) for host in hosts}
     if n == 1 and homes[0] in hosts:  # no byte has to leave the machine
         return {host: float(host == homes[0]) for host in hosts}
+    kinds = {host: (host in training, rates[host], limits.get(host, inf)) for host in hosts}
+    counts = Counter(kinds.values())
 
-    def find_ranges(time: float) -> list[tuple[float, float]]:
-        """Return the least and the most that each host can sum in that time."""
-        ranges = []
-        for host in hosts:
-            least, most = 0.0, min(time * limits[host] / n, 1.0) if host in limits else 1.0
-            for fixed, slope in _list_loads(n, is_home(host), sum_ratio):
-                room = time * rates[host] - fixed
-                if slope > 0:
-                    most = min(most, room / slope)
-                elif slope < 0:
-                    least = max(least, room / slope)
-                elif room < 0:
-                    most = -1.0
-            ranges.append((least, most))
-        return ranges
+    def find_range(time: float, is_home: bool, rate: float, limit: float) -> tuple[float, float]:
+        """Return the least and the most that a host can sum in that time."""
+        least, most = 0.0, min(time * limit / n, 1.0)
+        for fixed, slope in _list_loads(n, is_home, sum_ratio):
+            room = time * rate - fixed
+            if slope > 0:
+                most = min(most, room / slope)
+            elif slope < 0:
+                least = max(least, room / slope)
+            elif room < 0:
+                most = -1.0
+        return least, most
 
     def is_enough(time: float) -> bool:
-        ranges = find_ranges(time)
-        is_valid = all(least <= most for least, most in ranges)
-        return is_valid and sum(r[0] for r in ranges) <= 1 <= sum(r[1] for r in ranges)
+        needed = possible = 0.0
+        for kind, count in counts.items():
+            least, most = find_range(time, *kind)
+            if least > most:
+                return False
+            needed, possible = needed + count * least, possible + count * most
+        return needed <= 1 <= possible
 
-    others = set(homes).difference(hosts)
-    low = max((max(sum_ratio, 1.0) / rates[home] for home in others), default=0.0)
-    high = low + 2 * n * max(sum_ratio, 1.0) / min(
-        *(rates[h] for h in hosts), *limits.values(), inf
-    )
+    size = max(sum_ratio, 1.0)
+    low = max((size / rates[home] for home in training.difference(hosts)), default=0.0)
+    high = low + 2 * n * size / min(min(rate, limit) for _, rate, limit in counts)
     for _ in range(BISECTIONS):
         middle = (low + high) / 2
         low, high = (low, middle) if is_enough(middle) else (middle, high)
-    ranges = find_ranges(high)
-    needed, possible = (sum(each) for each in zip(*ranges, strict=True))
-    part = (1 - needed) / (possible - needed) if possible > needed else 0.0
-    found = [least + part * (most - least) for least, most in ranges]
-    smallest = NEGLIGIBLE * max(found)
-    found = [share if share >= smallest else 0.0 for share in found]
-    total = sum(found)
-    return {host: share / total for host, share in zip(hosts, found, strict=True)}
+    ranges = {host: find_range(high, *kind) for host, kind in kinds.items()}
+    found = {host: least for host, (least, _) in ranges.items()}
+    # Two workers' links carry the same with any share, so CPU machines relieve their processors.
+    first = [host for host in hosts if n == 2 and host not in training]
+    for group in (first, hosts):
+        missing, room = 1 - fsum(found.values()), fsum(ranges[h][1] - found[h] for h in group)
+        for host in group if room > 0 else ():
+            found[host] += min(missing / room, 1.0) * (ranges[host][1] - found[host])
+    found = {host: share if share > NEGLIGIBLE else 0.0 for host, share in found.items()}
+    total = fsum(found.values())
+    return {host: share / total for host, share in found.items()}
 
 
 def _list_loads(n: int, is_home: bool, sum_ratio: float) -> tuple[tuple[float, float], ...]:
@@ -159,33 +155,8 @@ def shares(
 
     ``workers`` and ``extras`` are the link rates of these two kinds of machine.
     """
-    n = len(workers)
-    if n == 1:
-        own, extra = [float(not extras)], list(extras)
-    else:
-        time = _time(workers, extras)
-        extra = [time * rate / n for rate in extras]
-        if n == 2:  # a worker's link load does not depend on its share, so split by link rate
-            own = [max(1 - sum(extra), 0.0) * rate / sum(workers) for rate in workers]
-        else:
-            own = [max(time * rate - 1, 0.0) / (n - 2) for rate in workers]
-    whole = sum(own) + sum(extra)
-    return tuple(part / whole for part in own), tuple(part / whole for part in extra)
-
-
-def _time(workers: Sequence[float], extras: Sequence[float]) -> float:
-    """Return the minimum time in seconds to sum one byte from every worker."""
-    n, floor = len(workers), 1 / min(workers)  # every worker's own pushes
-    if n == 2:
-        return floor
-    parts = sum(extras) / n + sum(workers) / (n - 2)
-    return max((1 + n / (n - 2)) / parts, floor)
-
-
-def seconds(workers: Sequence[float], extras: Sequence[float], parts: Sequence[float]) -> float:
-    """Return the time to sum one byte from every worker with shares ``parts``, co-located first."""
-    n = len(workers)
-    own, extra = parts[:n], parts[n:]
-    loads = [(1 + (n - 2) * part) / rate for part, rate in zip(own, workers, strict=True)]
-    loads += [n * part / rate for part, rate in zip(extra, extras, strict=True)]
-    return max(loads)
+    rates = {str(index): rate for index, rate in enumerate((*workers, *extras))}
+    n, names = len(workers), list(rates)
+    hosts = names[n:] if extras and n == 1 else names
+    parts = divide_shares(balance(names[:n], hosts, rates), names)
+    return parts[:n], parts[n:]

@@ -72,8 +72,9 @@ def test_closed_machines_are_left_out_with_one_warning_each(is_new, seconds):
     assert "agent1" in HostedJob("job", job.core, job.core.step).agents  # else it offers another
 
 
-def test_a_restarted_server_is_probed_and_the_next_job_has_all_servers():
-    job = Job()
+@pytest.mark.parametrize("probe_links", [True, False])
+def test_a_restarted_server_is_probed_and_the_next_job_has_all_servers(probe_links):
+    job = Job(probe_links=probe_links)
     job.miss(0, 1, is_new=True)
     job.run(5)
     job.close(b"s1")

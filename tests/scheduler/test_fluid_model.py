@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from gradsum.scheduler.estimator.fluid_model import (
-    POLICIES,
     all_reduce,
     fifo,
     iteration,
@@ -66,7 +65,7 @@ def test_bounds(name: str, busy: float) -> None:
     rate = shape.nbytes / busy if busy else float("inf")
     best = optimum(shape, 4, 4, rate)
     assert best >= max(shape.seconds, busy) * (1 - 1e-9)
-    for other in POLICIES.values():
+    for other in (optimum, fifo, all_reduce):
         assert other(shape, 4, 4, rate) >= best * (1 - 1e-9)
     if not busy:
         assert best == pytest.approx(shape.seconds)

@@ -53,6 +53,28 @@ SERVER = {
     "awaited": {"1": 3},
 }
 
+ALL = (
+    metrics.STATE,
+    metrics.EPOCH,
+    metrics.EVICTIONS,
+    metrics.REFUSED,
+    *metrics.METRICS,
+    metrics.AWAITED,
+    metrics.MISSING,
+    metrics.EXPERT_TOKENS,
+    metrics.EXPERT_DROPS,
+    metrics.BOTTLENECK,
+    metrics.SLOW_LINK,
+    metrics.SUGGESTED_SITES,
+    *metrics.MACHINE_METRICS,
+    metrics.POOL,
+    metrics.JOBS,
+    metrics.FINISHED,
+    metrics.TABLE_SERVERS,
+    metrics.TABLE_BYTES,
+    *metrics.TABLE_SERVER_METRICS,
+)
+
 
 def beat(driver: CoreDriver, peer: bytes, info: dict[str, Any], step: int = 0) -> None:
     token = driver.tokens[peer]
@@ -255,11 +277,11 @@ def test_the_dashboard_asks_for_metrics_and_labels_that_exist(driver: CoreDriver
 def test_the_manual_has_every_metric_and_no_other() -> None:
     text = (DASHBOARD.parents[3] / "docs" / "monitoring.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(gradsum_\w+)` \| (\w+) \| [\w, ]+ \| (.*) \|$", text, re.MULTILINE)
-    assert rows == [(metric.name, metric.kind, metric.doc) for metric in metrics.ALL]
+    assert rows == [(metric.name, metric.kind, metric.doc) for metric in ALL]
 
 
 def test_no_metric_is_listed_twice() -> None:
-    names = [row.name for row in metrics.ALL]
+    names = [row.name for row in ALL]
     assert len(set(names)) == len(names)
-    for row in metrics.ALL:
+    for row in ALL:
         assert row.name.endswith("_total") == (row.kind == "counter")

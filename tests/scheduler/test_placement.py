@@ -6,7 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.scheduler.plan.placement import seconds, shares, weights
+from gradsum.scheduler.plan.placement import shares, weights
+
+
+def seconds(workers, extras, parts) -> float:
+    """The time to sum one byte from every worker with shares ``parts``, co-located first."""
+    n = len(workers)
+    loads = [(1 + (n - 2) * part) / rate for part, rate in zip(parts[:n], workers, strict=True)]
+    loads += [n * part / rate for part, rate in zip(parts[n:], extras, strict=True)]
+    return max(loads)
 
 
 def split(machines: int, extra: int) -> tuple[float, float]:
@@ -117,9 +125,13 @@ def test_a_slow_machine_carries_less() -> None:
     )
 
 
-def test_rates_are_of_hosts() -> None:
-    rates = {"a": 1.0, "b": 1.0, "c": 1.0, "x": 2.0}
-    own, cpu = shares([1.0, 1.0, 1.0], [2.0])
-    assert weights("abca", "abxcx", rates) == pytest.approx(
-        (own[0], own[1], cpu[0] / 2, own[2], cpu[0] / 2)
-    )
+@pytest.mark.parametrize("n", [2, 3, 4, 7, 16, 64])
+def test_equal_layouts_have_the_shares_of_the_paper(n: int) -> None:
+    for k in range(n + 1):
+        hosts, whole = [str(index) for index in range(n + k)], n * n + k * n - 2 * k
+        wanted = [(n - k) / whole] * n + [2 * (n - 1) / whole] * k
+        assert weights(hosts[:n], hosts) == pytest.approx(wanted, rel=1e-12, abs=0)
+
+
+def test_training_machines_without_a_server_do_not_overload_the_spare() -> None:
+    assert weights("abcd", "ax") == pytest.approx((0.5, 0.5))

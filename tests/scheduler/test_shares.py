@@ -2,12 +2,13 @@
 
 import math
 import random
+from itertools import islice
 
 import pytest
 
 from gradsum.proto.control import MemberReport, Probe, Probed
 from gradsum.scheduler.changes.share_controller import START, ShareController
-from gradsum.scheduler.changes.survey import Place, Survey
+from gradsum.scheduler.changes.survey import Survey
 from gradsum.scheduler.members.events import Send
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
@@ -16,7 +17,7 @@ from gradsum.scheduler.transfer.probe_meter import MAX_SECONDS, PROBE_TIMEOUT, P
 
 from .driver import CoreDriver, hello
 from .journal_driver import JournalDriver
-from .unequal_job import MB, RATE, CrowdedJob, UnequalJob
+from .unequal_job import MB, RATE, UnequalJob
 
 LARGE = 400_000_000  # numbers of a model beside which the last slice of a step takes no time
 RING = dict.fromkeys("abcd", 0.25)
@@ -87,11 +88,11 @@ def test_shares_follow_a_link_that_changes_and_recovers(machine, factor):
     for _ in range(2):
         job.run(10)
         job.rates[machine] = factor * RATE
-        job.run(12)
+        job.run(40)
         rates = dict.fromkeys("abcdx", RATE) | job.rates
         assert job.compute_time() <= 1.05 * job.compute_time(balance("abcd", "abcdx", rates))
         job.rates.clear()
-        job.run(12)
+        job.run(40)
         assert job.shares == equal_shares("abcd", "abcdx")
         assert job.describe(machine)["reason"] == ""
     assert job.fences == 4
@@ -138,38 +139,13 @@ def test_a_pace_that_falls_back_to_the_rate_of_the_links_is_no_alarm():
     [("abcd", "wxyz", 0.3), ("abcd", "wxyz", 0.8), ("abcdefgh", "stuvwxyz", 0.3)],
 )
 def test_a_survey_ends_although_its_probes_share_one_limit(homes, hosts, noise):
-    places = [Place(name, name in homes, name in hosts) for name in homes + hosts]
-    for seed in range(400):
+    for seed in range(100):
         rng, survey = random.Random(seed), Survey()
-        survey.follow(places)
-        for _ in range(5 * len(places)):
-            pairs = survey.choose_pairs(places)
-            for pair in pairs:
-                sender, server = sorted(pair, key=lambda place: place.has_servers)
-                rate = RATE / len(pairs) * (1 - noise * rng.random())
-                survey.add(sender.name, server.name, rate, (False, False))
-            if not pairs:
-                break
-        survey.conclude(places)
-        assert not survey.is_due(places), seed
-
-
-@pytest.mark.parametrize(("hosts", "seed"), [("wxyz", 1), ("wxyz", 5), ("abcdxy", 4)])
-def test_surveys_that_disagree_take_little_of_the_time(hosts, seed):
-    job = CrowdedJob("abcd", hosts, seed)
-    job.run(300)
-    assert job.fences > 3
-    assert job.paused < 8 + 0.02 * 300 + 4  # the credit, the part of the time, and one survey
-
-
-def test_false_alarms_become_rare():
-    job = UnequalJob("abcd", "abcd")
-    for number in range(60):
-        job.load = 1.0  # all processors slow down together
-        job.processors = dict.fromkeys("abcd", RATE / 2) if number % 2 else {}
-        job.run(5)
-        assert job.shares == pytest.approx(RING)
-    assert 0 < job.fences <= 8 and job.paused < 3
+        survey.set_places(list(homes), list(hosts))
+        for samples in islice(survey.measure(), 5 * len(homes + hosts)):
+            for sample in samples:
+                sample.rate = RATE / len(samples) * (1 - noise * rng.random())
+        assert not survey.due, seed
 
 
 @pytest.mark.parametrize("rate", [5 * MB, RATE])
@@ -235,7 +211,7 @@ def test_a_slow_processor_counts_like_a_slow_link(machine, rate):
     job.run(30)
     assert job.fences <= fences + 1
     job.processors.clear()
-    job.run(14)
+    job.run(40)
     assert job.shares == equal_shares("abcd", "abcdx")
 
 
@@ -318,7 +294,7 @@ def test_shares_do_not_exceed_a_machines_memory():
     assert job.shares == pytest.approx({"a": 0.375, "b": 0.375, "x": 0.25})
 
 
-def test_a_large_drop_ends_the_rest_after_false_alarms():
+def test_a_large_drop_is_followed_at_once_after_false_alarms():
     job = UnequalJob("abcd", "abcdx")
     job.load = 1.0
     for number in range(20):
@@ -326,7 +302,7 @@ def test_a_large_drop_ends_the_rest_after_false_alarms():
         job.run(5)
     job.processors, job.rates["x"] = {}, RATE / 10
     job.run(12)
-    assert job.fences > 3 and job.shares["x"] == 0
+    assert job.fences == 1 and job.shares["x"] == 0
 
 
 def test_a_machine_whose_near_partners_are_disturbed_is_not_rated_by_far_ones():

@@ -32,6 +32,11 @@ class UnequalJob:
         between: Returns the rate of the path between two machines.
         noise: A probe or a heartbeat loses up to this part of its rate.
         late: Seconds by which the first rank computes for longer than the others.
+        busy: Whether a probe's sender and its server report a busy processor.
+        ceiling: The bytes/s that any probe reaches at most.
+        beside: The part of its rate that a probe reaches beside the job's traffic.
+        paused: The seconds for which the ranks have waited at fences.
+        disturbed: The seconds for which probes have run beside the job's traffic.
     """
 
     def __init__(self, homes, hosts, rates=None, *, driver=CoreDriver, seed=0, name="", **options):
@@ -39,7 +44,10 @@ class UnequalJob:
         self.between = options.pop("between", lambda one, other: float("inf"))
         self.noise, self.late, self.sum_ratio = options.pop("noise", 0.0), 0.0, 1.0
         self.unreachable = options.pop("unreachable", "")
-        self.load, self.report = 0.5, options.pop("report", MemberReport())
+        self.busy, self.ceiling = options.pop("busy", (False, False)), options.pop("ceiling", 1e12)
+        self.beside, self.disturbed = options.pop("beside", 1.0), 0.0
+        self.load = 1.0 if any(self.busy) else 0.5
+        self.report = options.pop("report", MemberReport())
         self.probe_seconds, self.memory = (
             options.pop("probe_seconds", 0.0),
             options.pop("memory", {}),
@@ -74,6 +82,15 @@ class UnequalJob:
             if server.incarnation:
                 found[server.machine] += server.weight
         return dict(found)
+
+    @property
+    def cost(self):
+        """The seconds that probes have cost since the start. One takes half of a used link."""
+        return self.paused + self.disturbed / 2
+
+    @property
+    def _is_training(self):
+        return self.plan is not None and (self._fence is None or self.step < self._fence.step)
 
     def describe(self, machine):
         entries = self.driver.core.status()["shares"]["machines"]
@@ -111,6 +128,8 @@ class UnequalJob:
     def run(self, seconds):
         for _ in range(round(seconds / TICK)):
             self.driver.wait(TICK)
+            if self._probing and self._is_training:
+                self.disturbed += TICK
             if self.driver.now >= self._probed_at + self.probe_seconds:
                 probing, self._probing = self._probing, []
                 for peer, result in probing:
@@ -133,7 +152,7 @@ class UnequalJob:
                             self._receive(peer, message)
 
     def _train(self):
-        if self._fence is not None and self.step >= self._fence.step:
+        if not self._is_training:
             self.paused += TICK
             for peer in self.workers:
                 self.driver.send(peer, AtFence(self._fence.number, {0: self.step}))
@@ -164,9 +183,11 @@ class UnequalJob:
                 ends = self.machines[peer], message.server.machine
                 link = min(*(self.rates.get(end, RATE) for end in ends), self.between(*ends))
                 echo = 2.5 * self.processors.get(ends[1], float("inf"))
-                rate = min(link, echo) * self._draw_noise()
+                rate = min(link, echo, self.ceiling) * self._draw_noise()
+                rate *= self.beside if self._is_training else 1.0
+                busy = self.busy[0], self.busy[1] or echo < link
                 if ends[1] not in self.unreachable:
-                    self._probing.append((peer, Probed(message.token, rate, False, echo < link)))
+                    self._probing.append((peer, Probed(message.token, rate, *busy)))
             case PlanMessage() if not is_worker:
                 send(peer, PlanAck(message.epoch))
             case PlanMessage():
@@ -184,8 +205,8 @@ class UnequalJob:
 class CrowdedJob(UnequalJob):
     """All links share one limit, so a probe is the faster the fewer others run with it."""
 
-    def __init__(self, homes, hosts, seed):
-        super().__init__(homes, hosts, seed=seed, noise=0.6, probe_seconds=0.25)
+    def __init__(self, homes, hosts, seed, **options):
+        super().__init__(homes, hosts, seed=seed, noise=0.6, probe_seconds=0.25, **options)
 
     def compute_time(self, shares=None):
         return len(self.workers) * super().compute_time(shares)

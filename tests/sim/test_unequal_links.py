@@ -17,6 +17,7 @@ from gradsum.proto import data, peer
 from gradsum.proto.control import Probe
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.handshake import Terms
+from gradsum.scheduler.changes import share_controller
 from gradsum.scheduler.transfer.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT
 from gradsum.server.network.echo import Echo
 from gradsum.worker.network import server_connections
@@ -117,6 +118,7 @@ def run_unequal(seed):
         service.simulate_sessions(job.coordinator, **job.common),
         patch.multiple(service, IOPort=IOPort, Dialer=Dialer),
         patch.object(server_connections.busy_time, "read_thread_busy_time", float),
+        patch.object(share_controller, "CHECK_INTERVAL", 8.0),
         patch.object(elastic, "GRADIENT", spec("gradient", ELEMENTS)),
         patch.object(elastic.Worker, "_sum", sum_and_check),
     ):
