@@ -33,6 +33,7 @@ T = TypeVar("T")
 
 GRANT_DELAY: Final = 0.004  # seconds that a grant waits for a data frame, if none is expected
 RELEASE_DELAY: Final = 0.05  # the same for other grants, and for releases
+STREAM_DELAY: Final = 0.25  # the most for both within a tensor, where frames are further apart
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
 ASSUMED_RATE: Final = 32e6  # bytes/s of a link that is not measured yet
@@ -119,13 +120,8 @@ class Links(Generic[T]):
         self.resize(0)
 
     @property
-    def bytes_sent(self) -> int:
-        """The bytes of all payloads, as they were sent."""
-        return self.savings.totals[0]
-
-    @property
     def plain_bytes_sent(self) -> int:
-        """The bytes of the same payloads before condensing."""
+        """The bytes of all sent payloads before condensing."""
         return self.savings.totals[1]
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
@@ -460,14 +456,14 @@ class Links(Generic[T]):
             elif seen > told_seen:
                 is_expected = self._is_server or link.lane.heap or link.lane.unanswered.nbytes
                 is_lazy = is_expected and self._schedule.slices is None and not self._skewed
-                delay = RELEASE_DELAY if is_lazy else GRANT_DELAY
+                delay = self._choose_delay(link) if is_lazy else GRANT_DELAY
                 link.grant_due = min(link.grant_due, now + delay)
             if link.records or now >= link.grant_due or (link.releases and now >= link.release_due):
                 envelopes[number] = self._fill_envelope(link, grant)
             if not link.releases:
                 link.release_due = math.inf
             elif link.release_due == math.inf:
-                link.release_due = now + RELEASE_DELAY
+                link.release_due = now + self._choose_delay(link)
             due = now if link.records else min(link.grant_due, link.release_due)
             if hold < limit:  # the hold expires without any event (F2)
                 due = min(due, now + ACTIVE)
@@ -475,6 +471,17 @@ class Links(Generic[T]):
                 timers[number] = due
         self.due = min((self.queue.due, *timers.values()))
         return envelopes
+
+    def _choose_delay(self, link: Link[T]) -> float:
+        """Return for how long feedback waits for a frame to carry it.
+
+        The more peers share the link, the rarer are the frames to each. With a fixed delay, every
+        frame would then cause a control message, which costs as much CPU time as the frame.
+        """
+        is_streaming = self.expected > 0 if self._is_server else bool(link.lane.heap)
+        if not is_streaming or link.local or not self.uplink.rate:
+            return RELEASE_DELAY
+        return min(max(self.uplink.cycle / self.uplink.rate, RELEASE_DELAY), STREAM_DELAY)
 
     def _plan_batch(self, now: float) -> Batch:
         """Return a wait for the expected frames, but for at most half of the sums that can come."""

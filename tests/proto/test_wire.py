@@ -99,6 +99,7 @@ def test_timers_are_those_of_the_code() -> None:
         "grant delay": [links.GRANT_DELAY, links.RELEASE_DELAY],
         "overdue": [window.OVERDUE],
         "release delay": [links.RELEASE_DELAY],
+        "stream delay": [links.RELEASE_DELAY, links.STREAM_DELAY],
         "pull": [sender.PULL_FIRST, sender.PULL_LATEST],
     }
     for name, seconds in timers.items():

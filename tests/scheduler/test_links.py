@@ -20,6 +20,7 @@ from gradsum.scheduler.transfer.links import (
     RECORDS_PER_ENVELOPE,
     RELEASE_DELAY,
     RELEASES_PER_FRAME,
+    STREAM_DELAY,
     Links,
 )
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE
@@ -143,6 +144,36 @@ def test_f2_a_hold_ends_without_any_event():
     assert grants == [(COST, COST + WINDOW, COST + WINDOW)]
 
 
+@pytest.mark.parametrize("is_server", [False, True])
+@pytest.mark.parametrize(
+    ("peers", "rate", "is_streaming", "delay"),
+    [
+        (8, 1e6, True, 0.16),  # two slices to each peer
+        (2, 1e6, True, RELEASE_DELAY),
+        (64, 1e6, True, STREAM_DELAY),
+        (8, 1e6, False, RELEASE_DELAY),
+        (8, 0.0, True, RELEASE_DELAY),
+    ],
+)
+def test_f4_feedback_waits_for_the_rarer_frames_of_many_peers(
+    is_server, peers, rate, is_streaming, delay
+):
+    links = Links(build, Bounds(WINDOW), DEFAULT_SCHEDULE, is_server=is_server)
+    for number in range(peers):
+        connect(links, number)
+    links.uplink.rate = rate
+    links.resize(10_000)
+    if is_server or is_streaming:
+        links.receive(build(0, PAYLOAD), 1.0)
+    if is_server:
+        links.expected = int(is_streaming)
+    elif is_streaming:
+        links.queue.push(0, 0, PAYLOAD)
+    links.release((0,), ENTRY, False)
+    assert (links.drain(1.0), links.due) == ({}, pytest.approx(1.0 + delay))
+    assert links.drain(links.due)[0][1:] == [peer.Release(ENTRY)]
+
+
 def test_f4_releases_wait_for_a_frame_until_their_delay_unless_urgent():
     links = make_links()
     for now in (1.0, 1.0 + RELEASE_DELAY / 2):
@@ -206,7 +237,7 @@ def test_a_sum_is_condensed_once_for_all_readers_and_never_in_shared_memory(loca
     first, *others = (frame.condensed for frame in links.transmit(1.0))
     assert others[0] is others[1] is first
     assert first is None if local else len(first) == 4
-    assert links.bytes_sent == (3 * len(payload) if local else 12)
+    assert links.savings.totals[0] == (3 * len(payload) if local else 12)
     assert links.plain_bytes_sent == 3 * len(payload)
 
 
@@ -233,7 +264,7 @@ def run_link(payload, rate):
 def test_the_rate_and_the_ratio_count_the_bytes_on_the_link():
     links = run_link(draw_gradient(1 << 20), 25e6)
     assert links.uplink.rate == pytest.approx(25e6)
-    assert links.bytes_sent / links.plain_bytes_sent == pytest.approx(11.3 / 32, rel=0.01)
+    assert links.savings.totals[0] / links.plain_bytes_sent == pytest.approx(11.3 / 32, rel=0.01)
     assert links.describe()["ratio"] == pytest.approx(11.3 / 32, rel=0.03)
 
 
@@ -265,11 +296,11 @@ def test_the_window_has_the_size_of_a_push_once_it_is_known():
     links = Links(build_push, Bounds(WINDOW), DEFAULT_SCHEDULE, is_server=False)
     connect(links)
     (frame,) = send(links, draw_gradient(8192))
-    assert (links.queue.unanswered, links.bytes_sent) == (8192 + FRAME_COST, 0)
+    assert (links.queue.unanswered, links.savings.totals[0]) == (8192 + FRAME_COST, 0)
     size = len(frame.condensed)
     links.transmit(1.0)
     assert links.queue.unanswered == links.queue.in_flight == size + FRAME_COST
-    assert (links.bytes_sent, links.by_peer[0].lane.sent) == (size, 8192 + FRAME_COST)
+    assert (links.savings.totals[0], links.by_peer[0].lane.sent) == (size, 8192 + FRAME_COST)
 
 
 def time_until_fault(links):
