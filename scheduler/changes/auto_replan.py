@@ -8,6 +8,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.fence import Change, Fences
 from gradsum.scheduler.changes.slice_controller import SliceController
@@ -18,6 +20,7 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.table import Table
+from gradsum.scheduler.transfer.link_report import LinkReport
 from gradsum.scheduler.tuning.tune_record import fingerprint
 
 
@@ -32,6 +35,7 @@ class AutoReplan:
         fences: Fences,
         table: Table,
         outbox: Outbox,
+        report_links: Callable[[], LinkReport],
     ) -> None:
         self.tuning = TunerDriver(config.learnt, plan) if config.tune else None
         self._config = config
@@ -40,6 +44,8 @@ class AutoReplan:
         self._table = table
         self._outbox = outbox
         self._slices = SliceController()
+        self._report_links = report_links
+        self._probed_epoch, self._probed_rate = -1, 0.0
 
     def advance(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
         """Request any worthwhile plan change. ``workers`` are those that are still training."""
@@ -75,8 +81,11 @@ class AutoReplan:
         servers = [known[it.number] for it in plan.servers if it.weight and it.number in known]
         nbytes, has_sites = self._table.nbytes, any(shard.machine for shard in plan.machines)
         places = [sender.site if has_sites else sender.machine for sender in senders]
+        if plan.epoch != self._probed_epoch and not self._config.deterministic:
+            self._probed_epoch = plan.epoch  # links are probed between plans
+            self._probed_rate = self._report_links().find_slowest_rate()
         size = slices.propose_size(
-            senders, servers, plan.slice_bytes, nbytes, now, places, has_sites
+            senders, servers, plan.slice_bytes, nbytes, now, places, has_sites, self._probed_rate
         )
         if size is not None:
             self._outbox.log(

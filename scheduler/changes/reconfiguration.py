@@ -93,7 +93,9 @@ class Reconfiguration:
         self.current = plan
         self.proposal: PlanMessage | None = None
         self.fences = Fences(last_fence)
-        self.auto_replan = AutoReplan(config, plan, members, self.fences, table, outbox)
+        self.auto_replan = AutoReplan(
+            config, plan, members, self.fences, table, outbox, self.report_links
+        )
         self.reopening: Reopening | None = None  # requested by all ranks after join()
         self._abandoned = 0  # number of the fence that a forced epoch has abandoned
         self._needs_rebalance = False  # members were lost since the last rebalancing

@@ -16,7 +16,8 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.transfer.slice_size import LARGEST, LOCAL, START
+from gradsum.scheduler.transfer.link_report import LinkReport
+from gradsum.scheduler.transfer.slice_size import LARGEST, LOCAL, START, choose_first_size
 
 
 def _first_slices(config: Config, members: Membership) -> int:
@@ -60,6 +61,15 @@ def first_plan(
         tokens=(),
         machines=members.relays.machines(workers),
     )
+
+
+def fit_first_slices(plan: PlanMessage, config: Config, links: LinkReport) -> PlanMessage:
+    """Return a job's initial plan with larger slices, if probes have found all links fast."""
+    probed = links.find_slowest_rate()
+    if not probed or not config.auto_slices or config.deterministic:
+        return plan
+    size = choose_first_size(probed, sum(not machine.is_spare for machine in links.machines))
+    return plan._replace(slice_bytes=max(size, plan.slice_bytes))
 
 
 class Rollout:

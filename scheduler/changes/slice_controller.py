@@ -3,6 +3,7 @@
 - The window keeps all senders at one pace, so the fastest measurement is the one that has waited
   least for late ranks. Slices grow at once, and shrink only when no recent measurement needs them.
 - A rate that processors limit understates the link, and smaller slices would lower it further.
+  Probes tell by how much.
 - A change that has lowered the rate is undone, and waits ever longer for another try.
 """
 
@@ -24,6 +25,7 @@ from gradsum.scheduler.transfer.slice_size import (
     LOADED,
     LOADED_FACTOR,
     START,
+    compute_headroom,
     compute_site_slice_size,
     compute_slice_size,
     is_similar,
@@ -92,11 +94,12 @@ class SliceController:
         now: float,
         machines: Sequence[str] = (),
         has_sites: bool = False,
+        probed: float = 0.0,
     ) -> int | None:
         """Return a better slice size than ``current``, or None. The tensors have ``nbytes``.
 
         ``machines`` has the machine of each sender. By default, no two of them share one. With
-        ``has_sites``, it has their sites.
+        ``has_sites``, it has their sites. ``probed`` is the bytes/s of the slowest link, or 0.
         """
         is_sustained = any(sender.uplink for sender in senders)
         rates = [sender.uplink if is_sustained else sender.send_rate for sender in senders]
@@ -107,12 +110,13 @@ class SliceController:
             meter = self._choose_meter(current)
             if found := meter.add_sample(senders, servers, rate / ratio, self.rate / ratio, now):
                 self._judge(found, now)
+        headroom = compute_headroom(self.rate, probed)
         size = compute_slice_size(
-            rate,
+            headroom * rate,
             len(senders),
             nbytes,
             servers=len(servers),
-            link=self.rate,
+            link=headroom * self.rate,
             busy=self._was_busy,
             # Larger slices relieve the thread, so only a link that has slowed down ends this.
             busy_thread=self.rate / ratio * HYSTERESIS >= self._thread_rate,

@@ -56,6 +56,15 @@ class LinkReport(NamedTuple):
     pairs: tuple[PairRate, ...] = ()
     usual_rate: float = 0.0
 
+    def find_slowest_rate(self) -> float:
+        """Return the bytes/s of the slowest link in use, or 0 if one of them is not measured."""
+        used = [machine for machine in self.machines if machine.share or not machine.is_spare]
+        names = {machine.machine for machine in used}
+        rates = [machine.rate for machine in used]
+        rates += [machine.site_rate for machine in used if machine.site_rate]
+        rates += [pair.rate for pair in self.pairs if {pair.sender, pair.server} <= names]
+        return min(rates, default=0.0)
+
     def describe(self) -> dict[str, Any]:
         """Return the report as the status has it."""
         return {

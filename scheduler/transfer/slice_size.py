@@ -21,11 +21,15 @@ BUSY_FACTOR: Final = 4  # by which a slice may then take longer
 BURST_FACTOR: Final = 2  # the same if the rate is that of short bursts, which understates a link
 LOADED_FACTOR: Final = 2  # the same on a loaded machine, for slices that would otherwise shrink
 SITE_FACTOR: Final = 2  # the same in a site, where a slice costs CPU time on two networks
+PUSHED_PART: Final = 0.5  # of a link's probed rate that is left for pushes beside a server's sums
+PROBED_FACTOR: Final = 2  # by which that may raise a measured rate; the link may have slowed down
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
 
 SMALLEST: Final = 16 << 10
 LARGEST: Final = 4 << 20
 START: Final = 256 << 10  # bytes of a slice until links are measured
+LARGEST_START: Final = 2 << 20  # the same if probes have found fast links
+ASSUMED_STEP: Final = 25 << 20  # bytes of a step until tensors are known: one bucket of DDP
 LOCAL: Final = 16 << 20  # bytes of a slice in shared memory, where only the work per slice counts
 
 
@@ -72,6 +76,17 @@ def compute_site_slice_size(
     """Return the same for a job with sites, from each of which one copy leaves at ``uplink``."""
     usual = min(SITE_FACTOR * compute_slice_size(uplink, sites, nbytes, ratio=ratio), LARGEST)
     return max(usual, compute_slice_size(uplink, sites, nbytes, busy=busy, ratio=ratio))
+
+
+def choose_first_size(probed: float, machines: int) -> int:
+    """Return the slice size of a job's first plan, for links of ``probed`` bytes/s."""
+    size = round_slice_size(compute_slice_size(probed, max(machines, 1), ASSUMED_STEP))
+    return min(max(size, START), LARGEST_START)
+
+
+def compute_headroom(measured: float, probed: float) -> float:
+    """Return the factor by which a machine could push faster, if only its link limited it."""
+    return min(max(PUSHED_PART * probed / measured, 1.0), PROBED_FACTOR)
 
 
 def round_slice_size(nbytes: float) -> int:
