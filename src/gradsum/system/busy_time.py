@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from pathlib import Path
@@ -48,16 +49,13 @@ class BusyTime:
         """Return each thread's seconds on a core and in the run queue, if the kernel has them."""
         found = {}
         try:
-            folders = list(self._tasks.iterdir())
+            threads = os.listdir(self._tasks)
         except OSError:
             return {}
-        for folder in folders:
-            try:
-                ran, queued, _ = map(int, (folder / "schedstat").read_bytes().split())
-            except (OSError, ValueError):  # the thread has ended
-                continue
-            if ran:
-                found[folder.name] = (ran + queued) / 1e9 + _delegated.get(folder.name, 0.0)
+        for thread in threads:
+            times = read_numbers(f"{self._tasks}/{thread}/schedstat")[:2]  # none if it has ended
+            if len(times) == 2 and times[0]:
+                found[thread] = sum(times) / 1e9 + _delegated.get(thread, 0.0)
         return found
 
 

@@ -28,7 +28,7 @@ class TcpLimits(NamedTuple):
 def read_limits(folder: Path | None = None) -> TcpLimits | None:
     """Return this machine's TCP limits, or None if the kernel does not show them."""
     names = ("tcp_wmem", "tcp_rmem", "tcp_slow_start_after_idle")
-    send, receive, restarts = (sum(read_numbers((folder or SYSCTLS) / n)[-1:]) for n in names)
+    send, receive, restarts = (sum(read_numbers(f"{folder or SYSCTLS}/{n}")[-1:]) for n in names)
     return parse_limits((send, receive, restarts > 0))
 
 
