@@ -78,29 +78,37 @@ INLINE void write_scaled_block(Writer *writer, const char *const *rows, uint32_t
 }
 
 #if HAS_AVX512
-/* Append blocks of up to `row_count` rows, until a row is zero or the data exceed `limit`.
- * Return the number of rows. */
+WIDE_INLINE void split_scaled_block(SplitBlock *block, const char *from, uint32_t divisor,
+                                    unsigned *usual) {
+    _Alignas(WIDE_BYTES) char values[4 * ROW];
+    unsigned scaling = UNSCALED;
+    if (divisor > 1 && looks_scaled(from)) {
+        for (int attempt = 0; attempt < 2 && !scaling; attempt++) {
+            if (unscale_wide_block(values, from, *usual, divisor)) scaling = *usual;
+            else *usual = *usual == MULTIPLIED ? DIVIDED : MULTIPLIED;
+        }
+    }
+    split_wide_block(block, scaling ? values : from, 4, scaling, from);
+}
+
+/* Append blocks of up to `row_count` rows, until a row is zero, and return the number of rows.
+ * Give up once the data exceed `limit`.
+ *
+ * A block is written after the next one is split, so that neither step waits for its input. */
 WIDE size_t write_wide_blocks(Writer *writer, const char *limit, const char *from, size_t row_count,
                               int width, uint32_t divisor, unsigned *usual) {
-    _Alignas(WIDE_BYTES) char values[4 * ROW];
+    SplitBlock blocks[2], *previous = &blocks[0], *next = &blocks[1];
     Writer own = *writer; /* which no store can change, so it stays in registers */
     size_t done = 0;
-    for (; done + width <= row_count && own.data <= limit; done += width, from += width * ROW) {
-        prefetch_ahead(own.data, 6 * LINE);
-        if (width == 2) {
-            if (has_zero_row(from, 2)) break;
-            write_wide_block(&own, from, 2, UNSCALED, from);
-            continue;
-        }
-        if (has_zero_row(from, 4)) break;
-        unsigned scaling = UNSCALED;
-        if (divisor > 1 && looks_scaled(from)) {
-            for (int attempt = 0; attempt < 2 && !scaling; attempt++) {
-                if (unscale_wide_block(values, from, *usual, divisor)) scaling = *usual;
-                else *usual = *usual == MULTIPLIED ? DIVIDED : MULTIPLIED;
-            }
-        }
-        write_wide_block(&own, scaling ? values : from, 4, scaling, from);
+    for (; own.data <= limit; done += width, from += width * ROW) {
+        bool has_next = done + width <= row_count &&
+                        !(width == 4 ? has_zero_row(from, 4) : has_zero_row(from, 2));
+        if (has_next && width == 4) split_scaled_block(next, from, divisor, usual);
+        else if (has_next) split_wide_block(next, from, 2, UNSCALED, from);
+        if (done) write_wide_block(&own, previous);
+        if (!has_next) break;
+        SplitBlock *written = previous;
+        previous = next, next = written;
     }
     *writer = own;
     return done;
@@ -118,7 +126,6 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
     unsigned usual = MULTIPLIED;
     for (const char *end = from + row_count * ROW; from < end;) {
         size_t step = width ? width : 1;
-        prefetch_ahead(from, step * ROW);
         if (!waiting && from + step * ROW <= end && runs.stored + step <= MAX_RUN &&
             !has_zero_row(from, step)) { /* the usual case */
 #if HAS_AVX512
@@ -132,9 +139,11 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
             }
 #endif
             for (size_t i = 0; i < step; i++, from += ROW) rows[i] = from;
+            if (!width) prefetch_ahead(rows[0], ROW);
             runs.stored += step;
         } else {
             const char *row = from;
+            prefetch_ahead(row, ROW);
             from += ROW;
             if (!count_row(&runs, is_zero_row(row))) continue;
             rows[waiting++] = row;
@@ -142,6 +151,7 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
         }
         if ((size_t)(writer.data - out) > most) return 0;
         waiting = 0;
+        if (width) prefetch_ahead(writer.data, 6 * LINE);
         if (width == 4) write_scaled_block(&writer, rows, divisor, &usual);
         else if (width == 2) write_block(&writer, rows, 2, UNSCALED);
         else writer.data = (char *)memcpy(writer.data, rows[0], ROW) + ROW;
@@ -287,6 +297,11 @@ typedef struct {
     size_t stored, offset;
 } Expansion;
 
+/* Return the bytes of the target for each byte of the payload. */
+INLINE size_t find_growth(const Target *target) {
+    return target->operation == QUOTIENT && target->type != FLOAT32 ? 2 : 1;
+}
+
 INLINE void emit_row(const Expansion *state, size_t offset, const char *row) {
     const Target *target = &state->target;
     char *to = target->out + offset;
@@ -311,7 +326,12 @@ INLINE void emit_row(const Expansion *state, size_t offset, const char *row) {
 /* Emit rows of zeros up to the offset `end`. A sum needs them too: -0 + 0 is 0. */
 KERNEL void emit_zeros(Expansion *state, size_t end) {
     static const char zeros[ROW];
-    for (; state->offset < end; state->offset += ROW) emit_row(state, state->offset, zeros);
+    Expansion own = *state; /* which no store can change, so it stays in registers */
+    for (; own.offset < end; own.offset += ROW) {
+        prefetch_ahead(own.target.out + own.offset * find_growth(&own.target), ROW);
+        emit_row(&own, own.offset, zeros);
+    }
+    state->offset = own.offset;
 }
 
 /* Advance to the next stored row, which must exist. */
@@ -346,7 +366,7 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, Reader reader,
                           int width) {
     _Alignas(COLUMNS) char block[4 * ROW];
     bool is_direct = state->target.operation == COPY;
-    size_t growth = state->target.operation == QUOTIENT ? 4 / SIZE(state->target.type) : 1;
+    size_t growth = find_growth(&state->target);
     for (size_t i = 0; i < count; i++) {
         size_t offsets[4];
         char *rows[4];
@@ -355,8 +375,7 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, Reader reader,
             rows[row] = is_direct ? state->target.out + offsets[row] : block + row * ROW;
         }
         prefetch_ahead(reader.data, width * ROW / 2);
-        prefetch_ahead(state->target.out + offsets[0] * growth, width * ROW);
-        read_block(&reader, rows, width, layout->divisor);
+        read_block(&reader, rows, width, layout->divisor, state->target.out + offsets[0] * growth);
         for (int row = 0; !is_direct && row < width; row++) emit_row(state, offsets[row], rows[row]);
     }
 }
@@ -367,7 +386,7 @@ KERNEL void expand_wide_blocks(Expansion *state, const Layout *layout, Reader re
     _Alignas(WIDE_BYTES) char block[4 * ROW];
     const Target *target = &state->target;
     size_t width = layout->width;
-    size_t growth = target->operation == QUOTIENT ? 4 / SIZE(target->type) : 1;
+    size_t growth = find_growth(target);
     bool is_direct = target->operation == COPY || (width == 4 && growth == 1);
     while (left) {
         find_run(state);
@@ -427,8 +446,12 @@ ROUNDING void expand_part(const Layout *layout, Target target, int part, int par
 
     Share plain = find_share(layout->plain_rows, part, parts);
     skip_rows(&state, (layout->block_count - before - count) * layout->width + plain.first);
-    for (size_t i = plain.first; i < plain.end; i++)
-        emit_row(&state, find_row(&state), layout->plain + i * ROW);
+    for (size_t i = plain.first; i < plain.end; i++) {
+        size_t offset = find_row(&state);
+        prefetch_ahead(layout->plain + i * ROW, ROW);
+        prefetch_ahead(target.out + offset * find_growth(&target), ROW);
+        emit_row(&state, offset, layout->plain + i * ROW);
+    }
     skip_rows(&state, layout->plain_rows - plain.end);
 
     size_t rest = layout->nbytes % ROW, end = layout->nbytes - rest;
@@ -446,8 +469,4 @@ ROUNDING void expand_part(const Layout *layout, Target target, int part, int par
     else
         divide_elements(target.out + end / SIZE(target.type) * 4, from, target.type,
                         rest / SIZE(target.type), target.divisor, false);
-}
-
-static inline void expand_payload(const Layout *layout, Target target) {
-    expand_part(layout, target, 0, 1);
 }

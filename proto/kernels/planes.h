@@ -2,7 +2,8 @@
  *
  * A block is 8 lines of 32 numbers. Each byte of their fields becomes 8 lines of 32 bytes, which a
  * transposition turns into 8 planes. The 32 columns are independent, so one vector covers them on
- * AVX2 and two on NEON. Nothing here checks bounds: condense.h does.
+ * AVX2 and two on NEON. Nothing here checks bounds: condense.h does. At least 16 bytes of the
+ * directory follow the data of a block.
  */
 #define ROW 256
 #define COLUMNS 32
@@ -92,11 +93,12 @@ static void fill_shuffle_tables(void) {
     }
 }
 
-/* Exchange bit j of each byte of v[i] with bit i of v[j]. Doing it twice restores them. */
-INLINE void transpose_bits(Bits *v) {
-    UNROLLED for (int step = 4; step; step /= 2) {
+/* Exchange bit j of each byte of v[i] with bit i of v[j]. Doing it twice restores them.
+ * If `count` is 4 and not 8, this applies to each half of a byte. */
+INLINE void transpose_bits(Bits *v, int count) {
+    UNROLLED for (int step = count / 2; step; step /= 2) {
         uint32_t mask = step == 4 ? 0x0F0F0F0F : step == 2 ? 0x33333333 : 0x55555555;
-        UNROLLED for (int i = 0; i < 8; i++) {
+        UNROLLED for (int i = 0; i < count; i++) {
             if (i & step) continue;
             Bits difference = (v[i] >> step ^ v[i + step]) & mask;
             v[i + step] ^= difference;
@@ -126,6 +128,7 @@ INLINE bool unscale_block(char *out, const char *const *rows, unsigned scaling, 
     const uint32_t least = LEAST_SCALED, most = MOST_SCALED;
     for (int line = 0; line < 8; line++) {
         Bits wrong = {0};
+        prefetch_ahead(LINE_OF(rows, line, 4), 4 * COLUMNS);
         UNROLLED for (int at = 0; at < 4 * COLUMNS; at += VECTOR, out += VECTOR) {
             Bits given = load(LINE_OF(rows, line, 4) + at), magnitude = given & 0x7FFFFFFF;
             Bits value = ((Bits)((Floats)given * (float)divisor) + 4) & ~7u;
@@ -193,10 +196,10 @@ INLINE Depth write_tails(Writer *writer, const char *const *rows, unsigned used)
             swap_halves(&a, &c), swap_halves(&b, &d), swap_bytes(&a, &b);
             lower[line] = a, upper[line] = b;
         }
-        transpose_bits(upper);
+        transpose_bits(upper, 8);
         UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, 7 - bit, at, upper[bit]);
         if (used <= 8) continue;
-        transpose_bits(lower);
+        transpose_bits(lower, 8);
         UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, 15 - bit, at, lower[bit]);
     }
     return write_planes(writer, planes, used);
@@ -209,6 +212,7 @@ INLINE void write_block(Writer *writer, const char *const *rows, int width, unsi
     Bytes most = {0}, least = ~(Bytes){0};
     EACH_VECTOR(at) UNROLLED for (int line = 0; line < 8; line++) {
         const char *from = LINE_OF(rows, line, width) + at;
+        if (!at) prefetch_ahead(from, width * COLUMNS);
         Bits heads = load(from), exponents = load(from + 32);
         if (width == 4) {
             Bits a = heads, b = exponents;
@@ -234,7 +238,13 @@ INLINE void write_block(Writer *writer, const char *const *rows, int width, unsi
             Bytes exponents = (Bytes)load(planes[line].bytes + at);
             any_code |= codes[line] = (Bits)((first - exponents) & ~(Bytes)(exponents == 0));
         }
-        transpose_bits(codes);
+        if (VECTOR == COLUMNS && LIKELY(is_zero(any_code & 0xF0F0F0F0))) {
+            UNROLLED for (int i = 0; i < 4; i++) codes[i] |= codes[i + 4] << 4;
+            transpose_bits(codes, 4);
+            UNROLLED for (int bit = 0; bit < 4; bit++) put_plane(writer, planes, bit, at, codes[bit]);
+            continue;
+        }
+        transpose_bits(codes, 8);
         UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, bit, at, codes[bit]);
     }
     unsigned largest = largest_byte((Bytes)any_code), tail = merge_lanes(any) & 0xFFFF;
@@ -254,36 +264,84 @@ INLINE void read_whole_planes(Plane *planes, const char *from, int count, unsign
     }
 }
 
-/* Restore `count` planes. May read up to 8 bytes beyond their data. */
+/* Restore a masked plane, and return the end of its data. May read up to 16 bytes beyond it. */
+INLINE const char *scatter_plane(Plane *plane, const char *from, uint32_t mask) {
+#if defined(__x86_64__) /* in one store, since a load across several stalls */
+    const int64_t ones = 0x0101010101010101;
+    __m256i places = _mm256_setr_epi64x(0, ones, 2 * ones, 3 * ones);
+    Bytes bits = (Bytes)_mm256_set1_epi64x(0x8040201008040201);
+    Bytes parts = (Bytes)_mm256_shuffle_epi8(_mm256_set1_epi32(mask), places);
+    Bytes is_stored = (Bytes)((parts & bits) == bits), sums = is_stored; /* of -1, within 16 bytes */
+    sums += (Bytes)_mm256_slli_si256((__m256i)sums, 1);
+    sums += (Bytes)_mm256_slli_si256((__m256i)sums, 2);
+    sums += (Bytes)_mm256_slli_si256((__m256i)sums, 4);
+    sums += (Bytes)_mm256_slli_si256((__m256i)sums, 8);
+    const void *second = from + __builtin_popcount(mask << 16);
+    __m256i data = _mm256_setr_m128i(_mm_loadu_si128((const void *)from), _mm_loadu_si128(second));
+    store(plane->bytes, (Bits)_mm256_shuffle_epi8(data, (__m256i)~(sums & is_stored)));
+    return from + __builtin_popcount(mask);
+#else
+    UNROLLED for (int i = 0; i < 4; i++, mask >>= 8) {
+        shuffle8(plane->bytes + 8 * i, from, scatter_indices[mask & 255]);
+        from += __builtin_popcount(mask & 255);
+    }
+    return from;
+#endif
+}
+
+/* Restore `count` planes. */
 INLINE void read_planes(Reader *reader, Plane *planes, int count, Depth depth) {
     const char *from = reader->data + depth.whole * COLUMNS;
     read_whole_planes(planes, reader->data, count, depth.whole);
-    ROLLED for (unsigned p = depth.whole; p < depth.whole + depth.masked; p++) {
-        const uint8_t *masks = (const uint8_t *)(reader->words -= 4);
-        UNROLLED for (int i = 0; i < 4; i++) {
-            size_t mask = masks[i];
-            shuffle8(planes[p].bytes + 8 * i, from, scatter_indices[mask]);
-            from += __builtin_popcountl(mask);
-        }
-    }
+    ROLLED for (unsigned p = depth.whole; p < depth.whole + depth.masked; p++)
+        from = scatter_plane(&planes[p], from, read_word(reader));
     reader->data = from;
 }
 
+/* Restore the planes of codes, but only 4 if no more are used.
+ *
+ * The usual depths alternate at random, so they share one branch. */
+INLINE void read_codes(Reader *reader, Plane *planes, Depth depth) {
+    const char *from = reader->data;
+    if (!LIKELY(depth.whole >= 2 && depth.whole + depth.masked <= 4 &&
+                reader->words - from >= 4 * COLUMNS)) {
+        read_planes(reader, planes, 8, depth);
+        return;
+    }
+    UNROLLED for (int p = 0; p < 4; p++)
+        EACH_VECTOR(at) store(planes[p].bytes + at, load(from + p * COLUMNS + at));
+    Reader masks = *reader;
+    from += depth.whole * COLUMNS;
+    UNROLLED for (unsigned p = 0; p < 2; p++) {
+        uint32_t is_used = -(uint32_t)(p < depth.masked);
+        from = scatter_plane(&planes[depth.whole + p], from, read_word(&masks) & is_used);
+    }
+    reader->data = from, reader->words -= 4 * depth.masked;
+}
+
 INLINE void join_block(char *const *rows, int width, const char *heads, Descriptor descriptor,
-                       const Plane *code_planes, const Plane *tail_planes) {
+                       const Plane *code_planes, const Plane *tail_planes, const char *target) {
     Bytes top = (Bytes){0} + (uint8_t)descriptor.top;
     EACH_VECTOR(at) {
         Bits codes[8], lower[8] = {0}, upper[8] = {0};
-        UNROLLED for (int bit = 0; bit < 8; bit++) codes[bit] = load(code_planes[bit].bytes + at);
-        transpose_bits(codes);
+        if (LIKELY(descriptor.codes.whole + descriptor.codes.masked <= 4)) {
+            UNROLLED for (int i = 0; i < 4; i++) codes[i] = load(code_planes[i].bytes + at);
+            transpose_bits(codes, 4);
+            UNROLLED for (int i = 0; i < 4; i++)
+                codes[i + 4] = codes[i] >> 4 & 0x0F0F0F0F, codes[i] &= 0x0F0F0F0F;
+        } else {
+            UNROLLED for (int i = 0; i < 8; i++) codes[i] = load(code_planes[i].bytes + at);
+            transpose_bits(codes, 8);
+        }
         if (tail_planes) {
             UNROLLED for (int i = 0; i < 8; i++) upper[i] = load(tail_planes[7 - i].bytes + at);
-            transpose_bits(upper);
+            transpose_bits(upper, 8);
             UNROLLED for (int i = 0; i < 8; i++) lower[i] = load(tail_planes[15 - i].bytes + at);
-            transpose_bits(lower);
+            transpose_bits(lower, 8);
         }
         UNROLLED for (int line = 0; line < 8; line++) {
             char *to = LINE_OF(rows, line, width) + at;
+            if (!at) prefetch_lines(target, line * width / 2, width / 2);
             Bits a = lower[line], b = upper[line], c = load(heads + line * COLUMNS + at);
             Bits d = (Bits)subtract8(top, (Bytes)codes[line] - (uint8_t)descriptor.has_zeros);
             swap_bytes(&c, &d);
@@ -298,18 +356,19 @@ INLINE void join_block(char *const *rows, int width, const char *heads, Descript
     }
 }
 
-/* Restore the next block into `width` rows. */
-INLINE void read_block(Reader *reader, char *const *rows, int width, uint32_t divisor) {
+/* Restore the next block into `width` rows, and prefetch ahead of `target`, where they will go. */
+INLINE void read_block(Reader *reader, char *const *rows, int width, uint32_t divisor,
+                       const char *target) {
     Descriptor descriptor = decode_descriptor(read_word(reader));
     Plane codes[8], tails[16];
     const char *heads = reader->data;
     reader->data += HEAD_BYTES;
-    read_planes(reader, codes, 8, descriptor.codes);
+    read_codes(reader, codes, descriptor.codes);
     if (width == 4 && (descriptor.tails.whole || descriptor.tails.masked)) {
         read_planes(reader, tails, 16, descriptor.tails);
-        join_block(rows, width, heads, descriptor, codes, tails);
+        join_block(rows, width, heads, descriptor, codes, tails, target);
     } else {
-        join_block(rows, width, heads, descriptor, codes, NULL);
+        join_block(rows, width, heads, descriptor, codes, NULL, target);
     }
     for (int row = 0; width == 4 && descriptor.scaling && row < 4; row++)
         for (char *at = rows[row]; at < rows[row] + 8 * COLUMNS; at += VECTOR)

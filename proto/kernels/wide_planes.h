@@ -3,7 +3,8 @@
  * A vector holds two lines or two planes, so a field of a block stays in four registers. The rows
  * of a block are adjacent here. Only the instructions of Skylake are used.
  */
-#define WIDE static __attribute__((target("avx2,f16c,popcnt,bmi2,avx512f,avx512bw,avx512dq,avx512vl")))
+#define WIDE \
+    static __attribute__((target("avx2,f16c,popcnt,bmi2,avx512f,avx512bw,avx512dq,avx512vl")))
 #define WIDE_INLINE WIDE inline __attribute__((always_inline))
 #define WIDE_BYTES 64
 #define EACH(i, count) UNROLLED for (int i = 0; i < (count); i++)
@@ -143,45 +144,61 @@ WIDE_INLINE Depth find_depth(const uint32_t *masks, int count) {
     return (Depth){bit_length(dense), bit_length(used) - bit_length(dense)};
 }
 
-/* Append a field of `count` planes. May write them all whole, 8 more bytes, and a batch of words. */
-WIDE_INLINE Depth write_wide_planes(Writer *writer, const Wide *pairs, int count, int batch) {
-    enum { PLANES = 16 + TAIL_BATCH };
-    struct { /* for each 8 bytes: themselves, 0xFF for those that are not zero, and their number */
-        _Alignas(WIDE_BYTES) uint64_t bytes[4 * PLANES], kept[4 * PLANES], sizes[4 * PLANES];
-    } parts;
-    uint32_t masks[PLANES];
-    EACH(i, count / 2) store_wide(writer->data + i * WIDE_BYTES, pairs[i]);
-    uint32_t last = _mm512_test_epi8_mask(pairs[count / 2 - 1], pairs[count / 2 - 1]) >> 32;
-    if (count == 16 && __builtin_popcount(last) >= DENSE_BYTES) {
-        prefetch_ahead(writer->data, count * COLUMNS);
-        writer->data += count * COLUMNS;
-        return (Depth){count, 0};
-    }
+/* The planes of a field, followed by a batch of empty ones. */
+#define FIELD_PLANES (16 + TAIL_BATCH)
+typedef struct {
+    /* For each 8 bytes: themselves, 0xFF for those that are not zero, and the number of those. */
+    _Alignas(WIDE_BYTES) uint64_t bytes[4 * FIELD_PLANES];
+    uint64_t kept[4 * FIELD_PLANES], sizes[4 * FIELD_PLANES];
+    uint32_t masks[FIELD_PLANES];
+} Field;
+
+/* A block between split_wide_block and write_wide_block. */
+typedef struct {
+    Wide heads[4];
+    Field codes, tails;
+    uint32_t descriptor; /* without the depths */
+    bool has_long_codes; /* of more than 4 bits */
+    enum { NO_TAILS, MASKED_TAILS, WHOLE_TAILS } tail_kind;
+} SplitBlock;
+
+WIDE_INLINE void fill_field(Field *field, const Wide *pairs, int count, int batch) {
+    Wide zero = repeat32(0);
     EACH(i, count / 2) {
         uint64_t both = _mm512_test_epi8_mask(pairs[i], pairs[i]);
         Wide ones = _mm512_min_epu8(pairs[i], repeat32(0x01010101));
-        memcpy(&masks[2 * i], &both, 8);
-        store_wide(parts.bytes + 8 * i, pairs[i]);
-        store_wide(parts.kept + 8 * i, _mm512_sub_epi8(repeat32(0), ones));
-        store_wide(parts.sizes + 8 * i, _mm512_sad_epu8(ones, repeat32(0)));
+        memcpy(&field->masks[2 * i], &both, 8);
+        store_wide(field->bytes + 8 * i, pairs[i]);
+        store_wide(field->kept + 8 * i, _mm512_sub_epi8(zero, ones));
+        store_wide(field->sizes + 8 * i, _mm512_sad_epu8(ones, zero));
     }
+    memset(&field->masks[count], 0, 4 * batch);
     EACH(i, batch / 2) {
         int at = 4 * count + 8 * i;
-        memset(&masks[at / 4], 0, 8);
-        store_wide(parts.bytes + at, repeat32(0));
-        store_wide(parts.kept + at, repeat32(0));
-        store_wide(parts.sizes + at, repeat32(0));
+        store_wide(field->bytes + at, zero);
+        store_wide(field->kept + at, zero);
+        store_wide(field->sizes + at, zero);
     }
-    Depth depth = find_depth(masks, count);
+}
+
+WIDE_INLINE void copy_planes(void *to, const void *from, int count) {
+    EACH(i, count / 2)
+        store_wide((char *)to + i * WIDE_BYTES, load_wide((const char *)from + i * WIDE_BYTES));
+}
+
+/* Append a field of `count` planes. May write them all whole, 8 more bytes, and a batch of words. */
+WIDE_INLINE Depth write_field(Writer *writer, const Field *field, int count, int batch) {
+    Depth depth = find_depth(field->masks, count);
+    if (count == 16 && depth.whole <= 6) copy_planes(writer->data, field->bytes, 6); /* a sum */
+    else copy_planes(writer->data, field->bytes, count);
     Writer next = {writer->data + depth.whole * COLUMNS, writer->words};
     size_t p = depth.whole;
-    if (count == 16) prefetch_ahead(writer->data, 4 * LINE);
     ROLLED do {
-        EACH(i, batch) write_word(&next, masks[p + i]);
+        EACH(i, batch) write_word(&next, (field->masks + p)[i]);
         EACH(i, 4 * batch) {
-            uint64_t bytes = _pext_u64((parts.bytes + 4 * p)[i], (parts.kept + 4 * p)[i]);
+            uint64_t bytes = _pext_u64((field->bytes + 4 * p)[i], (field->kept + 4 * p)[i]);
             memcpy(next.data, &bytes, 8);
-            next.data += (parts.sizes + 4 * p)[i];
+            next.data += (field->sizes + 4 * p)[i];
         }
         p += batch;
     } while (p < depth.whole + depth.masked);
@@ -203,18 +220,32 @@ WIDE_INLINE void split_lines(Wide *low, Wide *high, const char *from, int width,
     swap_fields(low, high, 8, 0x00FF00FF);
 }
 
-/* Like write_block. `source` is the place in the payload, which `from` is unless it is scaled. */
-WIDE_INLINE void write_wide_block(Writer *writer, const char *from, int width, unsigned scaling,
+WIDE_INLINE void split_tails(SplitBlock *block, const char *from) {
+    Wide low[4], high[4], planes[8];
+    EACH(i, 4) split_lines(&low[i], &high[i], from + i * ROW, 4, false);
+    transpose_to_planes(planes, high, 8, TO_DESCENDING);
+    transpose_to_planes(planes + 4, low, 8, TO_DESCENDING);
+    uint32_t last_mask = _mm512_test_epi8_mask(planes[7], planes[7]) >> 32;
+    if (__builtin_popcount(last_mask) >= DENSE_BYTES) {
+        block->tail_kind = WHOLE_TAILS;
+        EACH(i, 8) store_wide(block->tails.bytes + 8 * i, planes[i]);
+    } else {
+        block->tail_kind = MASKED_TAILS;
+        fill_field(&block->tails, planes, 16, TAIL_BATCH);
+    }
+}
+
+/* Turn numbers into planes. `source` is their place in the payload: `from`, unless they are scaled. */
+WIDE_INLINE void split_wide_block(SplitBlock *block, const char *from, int width, unsigned scaling,
                                   const char *source) {
-    Wide lines[4], planes[8], any = repeat32(0), most = repeat32(0), least = repeat32(~0u);
+    Wide lines[4], planes[4], any = repeat32(0), most = repeat32(0), least = repeat32(~0u);
     EACH(i, 4) {
         const char *pair = from + i * width * WIDE_BYTES;
         Wide low, high, lowest = repeat32(0x01010101);
         prefetch_lines(source, i * width / 2, width / 2);
         EACH(k, width) any |= load_wide(pair + k * WIDE_BYTES);
         split_lines(&low, &high, pair, width, true);
-        store_wide(writer->data + i * WIDE_BYTES,
-                   select_bits(lowest, _mm512_srli_epi32(high, 7), _mm512_add_epi8(low, low)));
+        block->heads[i] = select_bits(lowest, _mm512_srli_epi32(high, 7), _mm512_add_epi8(low, low));
         lines[i] = select_bits(lowest, _mm512_srli_epi32(low, 7), _mm512_add_epi8(high, high));
         most = _mm512_max_epu8(most, lines[i]), least = _mm512_min_epu8(least, lines[i]);
     }
@@ -225,26 +256,38 @@ WIDE_INLINE void write_wide_block(Writer *writer, const char *from, int width, u
     Wide first = _mm512_set1_epi8(descriptor.top + descriptor.has_zeros);
     EACH(i, 4)
         lines[i] = _mm512_maskz_sub_epi8(_mm512_test_epi8_mask(lines[i], lines[i]), first, lines[i]);
-    Writer before = *writer;
-    writer->data += HEAD_BYTES, writer->words -= 4;
-    bool has_tails = width == 4 && has_bits(any, 0xFFFF);
+    block->descriptor = encode_descriptor(descriptor);
     prefetch_lines(source, 2 * width, width);
-    if (has_bits(lines[0] | lines[1] | lines[2] | lines[3], 0xF0F0F0F0)) {
+    block->tail_kind = NO_TAILS;
+    if (width == 4 && has_bits(any, 0xFFFF)) split_tails(block, from);
+    block->has_long_codes = has_bits(lines[0] | lines[1] | lines[2] | lines[3], 0xF0F0F0F0);
+    if (block->has_long_codes) {
         transpose_to_planes(planes, lines, 8, ASCENDING);
-        descriptor.codes = write_wide_planes(writer, planes, 8, CODE_BATCH);
+        fill_field(&block->codes, planes, 8, CODE_BATCH);
     } else {
         transpose_to_planes(planes, lines, 4, ASCENDING);
-        descriptor.codes = write_wide_planes(writer, planes, 4, CODE_BATCH);
+        fill_field(&block->codes, planes, 4, CODE_BATCH);
     }
     prefetch_lines(source, 3 * width, width);
-    if (has_tails) {
-        Wide low[4], high[4];
-        EACH(i, 4) split_lines(&low[i], &high[i], from + i * ROW, 4, false);
-        transpose_to_planes(planes, high, 8, TO_DESCENDING);
-        transpose_to_planes(planes + 4, low, 8, TO_DESCENDING);
-        descriptor.tails = write_wide_planes(writer, planes, 16, TAIL_BATCH);
+}
+
+WIDE_INLINE void write_wide_block(Writer *writer, const SplitBlock *block) {
+    Writer before = *writer;
+    Descriptor depths = {0};
+    copy_planes(writer->data, block->heads, 8);
+    writer->data += HEAD_BYTES, writer->words -= 4;
+    if (block->has_long_codes) depths.codes = write_field(writer, &block->codes, 8, CODE_BATCH);
+    else depths.codes = write_field(writer, &block->codes, 4, CODE_BATCH);
+    prefetch_lines(before.data, 0, 6);
+    if (block->tail_kind == MASKED_TAILS) {
+        depths.tails = write_field(writer, &block->tails, 16, TAIL_BATCH);
+        prefetch_lines(before.data, 6, 4);
+    } else if (block->tail_kind == WHOLE_TAILS) {
+        copy_planes(writer->data, block->tails.bytes, 16);
+        writer->data += 16 * COLUMNS, depths.tails.whole = 16;
+        prefetch_lines(before.data, 6, 8);
     }
-    write_word(&before, encode_descriptor(descriptor));
+    write_word(&before, block->descriptor | encode_descriptor(depths));
 }
 
 /* -- decoding ---------------------------------------------------------------------------------- */
@@ -380,7 +423,8 @@ WIDE_INLINE void read_wide_block(Reader *reader, Output output, int width, uint3
 }
 
 /* Restore the next `count` blocks. */
-WIDE void read_wide_blocks(Reader *reader, size_t count, const Output *first, int width, uint32_t divisor) {
+WIDE void read_wide_blocks(Reader *reader, size_t count, const Output *first, int width,
+                           uint32_t divisor) {
     Reader own = *reader; /* which no store can change, so it stays in registers */
     Output output = *first;
     for (; width == 2 && count; count--, output.out += 2 * ROW) read_wide_block(&own, output, 2, 1);

@@ -12,7 +12,7 @@ from tests.kernels import reference
 from tests.kernels.gradients import KINDS, ROW, ZEROS, draw_case, draw_payload
 from tests.kernels.payloads import condense, needs_kernels, payload
 
-pytestmark = needs_kernels
+pytestmark = [needs_kernels, pytest.mark.usefixtures("each_tuning")]
 
 WIDTHS = (0, 2, 4)
 

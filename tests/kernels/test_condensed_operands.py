@@ -10,7 +10,7 @@ from gradsum.proto import kernels
 from tests.kernels.gradients import ROW, draw_case, draw_payload
 from tests.kernels.payloads import condense, needs_kernels, payload
 
-pytestmark = needs_kernels
+pytestmark = [needs_kernels, pytest.mark.usefixtures("each_tuning")]
 
 F32, BF16, F16 = TYPES = 0, 1, 2  # as in kernels.TYPES
 SIZES = {F32: 4, BF16: 2, F16: 2}
