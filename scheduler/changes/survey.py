@@ -113,7 +113,7 @@ class Survey:
         most = max((sample.pairs for sample in fast), default=None)  # pairs may share a limit
         expected = median([sample.rate for sample in fast if sample.pairs == most] or [self.usual])
         attempts = {name: 0 for name in self.samples if name in names}
-        while ATTEMPTS not in attempts.values():
+        while max(attempts.values(), default=0) < ATTEMPTS:
             choices = {}
             for name, count in attempts.items():
                 partners = self._list_partners(name, self.slow | self.failed)
@@ -131,7 +131,9 @@ class Survey:
                         self.doubtful.add(name)
                         del attempts[name]
                     elif self._is_faster(name, sample):
-                        attempts[name] = ATTEMPTS
+                        # The job's pushes count toward the rate, and a heap of them flatters it.
+                        is_clear = FAR_BELOW * sample.rate > self.rates.get(name, 0.0)
+                        attempts[name] += ATTEMPTS if is_clear or name in self.failed else 1
                         self.failed.discard(name)
                     elif not is_slower:
                         del attempts[name]
@@ -187,7 +189,7 @@ class Survey:
             partners = [s.get_partner(name) for s in sorted(valid, key=lambda s: -s.rate)]
             partners += self._list_partners(name, self.samples.keys() - fast)
             probe = self._match({name: [other for other in partners if other not in self.failed]})
-            if busy >= 2 or not probe or name in self.failed:
+            if busy >= ATTEMPTS or not probe or name in self.failed:
                 self.doubtful.add(name)
                 return
             yield from self._run(probe)

@@ -17,7 +17,7 @@ from gradsum.errors import ConfigError, PeerLost
 from gradsum.proto.control import Dump, Failed, JobEnd, Left, Restarting, Stopped
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.changes.rollout import Rollout, first_plan
+from gradsum.scheduler.changes.rollout import Rollout, first_plan, fit_first_slices
 from gradsum.scheduler.changes.share_controller import START, ShareController
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -199,6 +199,7 @@ class JobPhases:
             plan = first_plan(
                 self._config, self._coordinator, self._members, workers, self.shares.weigh
             )
+            plan = fit_first_slices(plan, self._config, self.shares.report(plan))
             self.rollout.start(plan, now)
         job = self.job
         if job is None or self.phase is not JobPhase.RUNNING:

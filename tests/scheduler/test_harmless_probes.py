@@ -142,6 +142,16 @@ def test_a_change_that_does_not_help_is_undone_and_tried_again_later(monkeypatch
     assert job.shares["x"] == 0
 
 
+def test_one_check_that_overstates_a_slow_link_causes_no_pause():
+    job = UnequalJob("abcd", "abcdx", {"x": RATE / 10}, beside=1.6)
+    probes = job.probes
+    while job.probes == probes and job.step < 100:
+        job.run(0.125)
+    job.beside = 1.0
+    job.run(5)
+    assert (job.probes, job.fences) == (probes + 2, 0)
+
+
 def test_a_general_load_rates_no_processor():
     job = UnequalJob("abcd", "wxyz", busy=BUSY)
     job.processors["x"] = RATE / 2
