@@ -58,7 +58,8 @@ def compute_best_gain(plain: Timing) -> float:
 
 def _find_encoding(spec: Spec) -> Encoding:
     condense = dict(spec.settings).get("CONDENSE") not in ("0", "false")
-    return Encoding(dict(spec.options).get("precision", "fp32"), condense=condense)
+    precision = dict(spec.options).get("precision", "fp32")
+    return Encoding(precision, condense=condense, divide_last=("DIVIDE_LAST", "1") in spec.settings)
 
 
 def _read_layers(job: Timing) -> Profile:

@@ -69,6 +69,7 @@ def _gloo(
         SPEEDUP: "speedup",
         measures.PLANNED_SPEEDUP: "speedup",
         measures.LONGEST_STEP: "longest step / Gloo's mean",
+        measures.LINK_BYTES: "Gloo's bytes / ours",
         measures.KEPT_SPEED: "speed that the thread keeps",
     }[measure]
     contenders = {"gradsum": ours, "Gloo": ours.with_gloo()}
@@ -258,6 +259,23 @@ def _list_ddp_rows() -> Iterator[Row]:
                 title += f", {control.upper()}/{queue} ms"
             rows.append(_gloo(name, title, ours, target, measures.PLANNED_SPEEDUP))
         yield from _group(4 if mbit < 1000 else 8, *rows)
+
+
+def _list_division_rows() -> Iterator[Row]:
+    """Yield the rows of ``--divide-last``."""
+    ddp = Spec(workload="ddp_steps.DdpSteps", front_end="backend", keys=True, tcp=SHORT_QUEUES)
+    ddp = replace(ddp, servers=0, colocated=True).with_options(precision="amp")
+    ddp = ddp.with_settings(TRANSPORT="auto", DIVIDE_LAST="1")
+    for machines, mbit, target in (3, 200, None), (5, 200, None), (6, 120, None):
+        ours = replace(ddp, workers=machines, mbit=mbit)
+        title = f"{machines} + 0, {mbit} Mbit/s, autocast, divide-last"
+        yield from _group(
+            2,
+            _gloo(f"last-{machines}+0", title, ours, target),
+            _gloo(f"last-bytes-{machines}", title, ours, None, measures.LINK_BYTES),
+        )
+    ours = replace(ours, tcp=Tcp("bbr", 10, small_buffers=False))
+    yield replace(_gloo("last-6+0-bbr", f"{title}, BBR", ours, None), turns=2)
 
 
 def _list_unequal_rows() -> Iterator[Row]:
@@ -735,7 +753,7 @@ def _list_slice_rows() -> Iterator[Row]:
 
 
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
-    "Stock DDP": (*_list_condensing_rows(), *_list_ddp_rows()),
+    "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
     "Throughput": (

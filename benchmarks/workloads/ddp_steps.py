@@ -6,13 +6,15 @@ import math
 import time
 from dataclasses import dataclass
 from statistics import mean
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import torch
 from torch import nn
 
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
+from benchmarks.workloads.gradients import round_like_autocast
+from benchmarks.workloads.sent_bytes import count_sent_bytes
 from benchmarks.workloads.site_hook import BUCKET_MB, SiteHook
 
 WIDTH: Final = 192
@@ -31,6 +33,7 @@ class DdpSteps(Workload):
 
     steps: int = 5  # in a round
     layers: int = 8
+    precision: Literal["fp32", "amp"] = "fp32"  # amp only rounds the matrices' gradients
     site_hook: bool = False  # whether DDP sums within each site first; for Gloo
 
     def set_up(self) -> None:
@@ -39,6 +42,8 @@ class DdpSteps(Workload):
             nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, 0.0, "gelu") for _ in range(self.layers)
         )
         model = nn.Sequential(nn.Linear(WIDTH, WIDTH), *blocks, nn.Linear(WIDTH, VOCABULARY))
+        if self.precision == "amp":
+            round_like_autocast(model)
         self._weights = list(model.parameters())
         self._initial = [weight.detach().clone() for weight in self._weights]
         self.nbytes = self.steps * sum(weight.nbytes for weight in self._weights)
@@ -58,6 +63,7 @@ class DdpSteps(Workload):
         return sites
 
     def time_round(self) -> float:
+        self._sent = count_sent_bytes()
         self._seconds += [self._time_step() for _ in range(self.steps)]
         return mean(self._seconds[-self.steps :])
 
@@ -71,12 +77,16 @@ class DdpSteps(Workload):
 
     def check_round(self) -> int:
         """Count the parameters that have not moved."""
+        self._sent = count_sent_bytes() - self._sent  # all ranks have received theirs by now
         return sum(not 0 < distance < math.inf for distance in self.read_result())
 
     @torch.no_grad()
     def read_result(self) -> list[float]:
         """Return how far each parameter has moved."""
         return [float(a.dist(b)) for a, b in zip(self._weights, self._initial, strict=True)]
+
+    def read_details(self) -> dict[str, float]:
+        return {"link_bytes": self._sent / self.steps}
 
     def read_summary(self) -> dict[str, Any]:
         return {"steps": self.steps, "longest_step_s": max(self._seconds)}

@@ -7,7 +7,6 @@ import time
 from dataclasses import dataclass
 from typing import Any, Final
 
-import psutil
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -17,6 +16,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads.peers import import_deepspeed
+from benchmarks.workloads.sent_bytes import count_sent_bytes
 
 WIDTH: Final = 384
 HIDDEN: Final = 1280
@@ -115,7 +115,7 @@ class ShardedSteps(Workload):
         )
 
     def time_round(self) -> float:
-        self._sent, start = _count_sent_bytes(), time.perf_counter()
+        self._sent, start = count_sent_bytes(), time.perf_counter()
         if self.sharding == "zero3":
             self._model.backward(self._compute_loss())
             self._model.step()
@@ -132,7 +132,7 @@ class ShardedSteps(Workload):
         return self._loss
 
     def check_round(self) -> int:
-        self._sent = _count_sent_bytes() - self._sent  # all ranks have received theirs by now
+        self._sent = count_sent_bytes() - self._sent  # all ranks have received theirs by now
         return int(not math.isfinite(self._loss.item()))
 
     def read_details(self) -> dict[str, float]:
@@ -147,7 +147,3 @@ class ShardedSteps(Workload):
             return []
         pairs = zip(self._model.parameters(), self._initial, strict=True)
         return [math.hypot(*(float(now.detach().full_tensor().dist(old)) for now, old in pairs))]
-
-
-def _count_sent_bytes() -> int:
-    return sum(it.bytes_sent for name, it in psutil.net_io_counters(True).items() if name != "lo")

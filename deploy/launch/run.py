@@ -9,6 +9,7 @@ from gradsum.deploy.commands.local_jobs import PREFIX
 from gradsum.deploy.launch import preloaded
 from gradsum.deploy.launch.addresses import choose_site_address
 from gradsum.deploy.launch.child_processes import become_reaper
+from gradsum.deploy.launch.idle_relays import offer_threads
 from gradsum.deploy.launch.launcher import Launcher
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
@@ -61,6 +62,8 @@ def run(launch: Launch) -> int:
     elif launch.site_settings:
         plan = replace(plan, bind=choose_site_address(launch.site_settings))
     require_ports(launch.port_range, count_listeners(plan))
+    workers, launchers = launch.layout.host_workers, launch.layout.host_launchers
+    plan = offer_threads(plan, workers, launch.settings, launch.env, launchers)
     become_reaper()
     with scratch(PREFIX) as folder:
         if listing is None or launch.serve is None:

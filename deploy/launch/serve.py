@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.launch import addresses, network, outer_address, planning
+from gradsum.deploy.launch import addresses, idle_relays, network, outer_address, planning
 from gradsum.deploy.launch.listed_machines import Listing, locate
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.service import ServicePlan, fetch_status, is_coordinator_up
@@ -62,7 +62,10 @@ def plan_service(
         is_on_node_0 = bool((fetch_status(settings, named) or {}).get("launched"))
     bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
     launch = replace(launch, master_addr=master or (found if is_on_node_0 else None))
-    return _plan_members(launch, settings, replace(plan, coordinator=named), bind, note)
+    launch, plan = _plan_members(launch, settings, replace(plan, coordinator=named), bind, note)
+    if is_on_node_0:  # a separate coordinator may expect the usual number of servers
+        plan = idle_relays.add_servers(plan, layout.host_workers, settings, launch.env)
+    return launch, plan
 
 
 def plan_failover(
@@ -88,7 +91,9 @@ def plan_failover(
         plan = replace(plan, variables={RESERVED: str(listing.machines[index].port)})
     launch = replace(launch, env={**launch.env, FAILOVER_VARIABLE: "1"})
     # Machines that were started separately must be able to begin the job together.
-    return *_plan_members(replace(launch, run=""), settings, plan, listing.bind, note), listing
+    launch, plan = _plan_members(replace(launch, run=""), settings, plan, listing.bind, note)
+    plan = idle_relays.add_servers(plan, launch.layout.host_workers, settings, launch.env)
+    return launch, plan, listing
 
 
 def _plan_members(
@@ -108,8 +113,7 @@ def _plan_members(
     if is_worth_a_line and not _can_meet(launch, bind):
         for line in choice.describe():
             note(line)
-    workers = layout.workers * layout.host_launchers
-    return launch, choice.apply(plan, workers, settings)
+    return launch, choice.apply(plan, layout.host_workers, settings)
 
 
 def _can_meet(launch: Launch, bind: str) -> bool:
@@ -150,7 +154,7 @@ def agree_on_network(
         meeting.decline()
     for line in choice.describe():
         note(line)
-    workers = launch.layout.workers * launch.layout.host_launchers
+    workers = launch.layout.host_workers
     return replace(choice.apply(plan, workers, settings), servers=plan.servers, relays=plan.relays)
 
 

@@ -65,7 +65,7 @@ class ServicePlan:
     site: str | None = None  # if set, the relay shards listen where the servers do
     advertise: str | None = None  # of the servers, if the launcher has found it
     is_mapped: bool = False  # a gateway maps the servers' ports
-    variables: dict[str, str] = field(default_factory=dict)  # about the network, also for workers
+    variables: dict[str, str] = field(default_factory=dict)  # also for workers
     coordinator_hosts: tuple[str, ...] = ()  # on which the coordinator listens too
 
 
@@ -77,9 +77,13 @@ def count_processes(workers: int) -> int:
     return count_servers(machine_limits.cores() - workers)
 
 
-def count_servers(cores: float) -> int:
-    """Return the same for a machine whose workers leave this many cores."""
-    return max(1, int(min(cores / 8, 8)))
+def count_servers(cores: float, *, has_busy_relay: bool = True) -> int:
+    """Return the same for a machine whose workers leave this many cores.
+
+    Unless it ``has_busy_relay``, the servers get the relay's cores too.
+    """
+    cores_each, most = (8, 8) if has_busy_relay else (4, 16)
+    return max(1, int(min(cores / cores_each, most)))
 
 
 def fetch_status(

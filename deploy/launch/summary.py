@@ -11,6 +11,7 @@ from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.ranges import format_bytes
+from gradsum.system.division_note import has_early_division
 from gradsum.system.kept_backend import read_kept_calls
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.verdict_file import Verdict, read_verdict
@@ -20,6 +21,11 @@ _FLOW_HINT: Final = (
     "hint: if the network limits each TCP flow, as clouds do, raise --connections on all machines, "
     f"up to {MAX_CONNECTIONS}"
 )
+_DIVISION_HINT: Final = (
+    "hint: under autocast, --divide-last on all machines sends fewer bytes, since the number of "
+    "ranks is not a power of two; it changes the rounding of DDP's gradients"
+)
+_CONDENSED: Final = 0.95  # plain float32 shrinks to 0.85, unless the link is too fast for that
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
@@ -46,7 +52,18 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     bottleneck = _describe_bottleneck(job, verdict)
     if latest.carried > latest.served and not (job or {}).get("bottleneck"):
         bottleneck = "bottleneck: not measured for all-gathers and reduce-scatters"
-    return [*lines, bottleneck, *map(printable, _describe_slow(job or {}))]
+    lines += [bottleneck, *map(printable, _describe_slow(job or {}))]
+    if has_early_division(folder) and _gains_from_shorter_sums(job or {}):
+        lines.append(_DIVISION_HINT)
+    return lines
+
+
+def _gains_from_shorter_sums(job: Mapping[str, Any]) -> bool:
+    """Return whether the job condenses on a network, and may be waiting for it."""
+    network, kind = job.get("network"), (job.get("bottleneck") or {}).get("kind")
+    if not network or kind in ("computation", "straggler"):
+        return False
+    return bool(network["gradients_condensed"] < _CONDENSED * network["gradients"])
 
 
 def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -65,6 +65,10 @@ class Layout:
     def world(self) -> int:
         return self.workers * self.launchers
 
+    @property
+    def host_workers(self) -> int:
+        return self.workers * self.host_launchers
+
     def rank(self, local: int) -> int:
         """Return the global rank of this launcher's worker number ``local``."""
         return self.launcher * self.workers + local

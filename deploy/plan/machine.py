@@ -10,6 +10,7 @@ from gradsum.deploy.launch.service import count_servers
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.estimator.machine import RESOURCES, MachineModel, Sustained
+from gradsum.system.payload_threads import share_cores
 
 
 def estimate_machine(
@@ -23,13 +24,17 @@ def estimate_machine(
     machines, workers = len(cluster.workers), cluster.per_machine
     if min(machines, workers) == 1 or cluster.encoding.compression != "none":
         return ()
-    servers, rate = count_servers(network.cores or math.inf), min(cluster.workers)
+    rate, cores = min(cluster.workers), network.cores
     ratios = cluster.encoding.compute_ratios(machines * workers, workers)
-    models = (
-        MachineModel(machines, workers, servers, rate, nbytes, network, local, ratios, relayed)
-        for relayed in (False, True)
-    )
-    return tuple(model.sustain() for model in models)
+
+    def estimate_path(*, relayed: bool) -> Sustained:
+        servers = count_servers(cores or math.inf, has_busy_relay=relayed)
+        daemons = 2 * servers if relayed else servers
+        threads = share_cores(cores + workers, workers, daemons) if cores else 0
+        sizes = machines, workers, servers, rate, nbytes
+        return MachineModel(*sizes, network, local, ratios, relayed, threads).sustain()
+
+    return estimate_path(relayed=False), estimate_path(relayed=True)
 
 
 def describe_machine(found: Sequence[Sustained]) -> Iterator[str]:
@@ -43,6 +48,7 @@ def describe_machine(found: Sequence[Sustained]) -> Iterator[str]:
         ("sustains, Gbit/s each way", *(_show_rate(it.rate) for it in found)),
         ("limited by", *(it.limit for it in found)),
         ("gradients, GB/s", *(f"{it.gradient_rate / 1e9:.2f}" for it in found)),
+        ("servers", *(str(it.servers) for it in found)),
         ("slices, KiB", *(str(it.slice_bytes >> 10) for it in found)),
         ("condenses", *map(_name_condensed, found)),
         ("cores in use", *(f"{it.cores:.1f}" for it in found)),

@@ -182,11 +182,12 @@ def _describe_encoding(found: PlanReport) -> Iterator[str]:
     )
     yield f"gradients: {', '.join(forms)}"
     yield f"on the link: {push} for a push, {sum_} for a sum"
-    if encoding == Encoding():
+    if encoding == Encoding(divide_last=encoding.divide_last):
         yield "if you train under autocast, pass --precision amp: such gradients shrink much more"
     ranks = found.workers * found.workers_per_machine
     if encoding.compute_ratios(ranks).sum > encoding.compute_ratios(1 << ranks.bit_length()).sum:
         yield f"sums shrink little: DDP first divides by the ranks, and {ranks} is no power of two"
+        yield "--divide-last avoids that, here and in the job"
 
 
 def _describe_processors(found: PlanReport) -> Iterator[str]:

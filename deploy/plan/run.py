@@ -163,6 +163,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--no-condense", action="store_true", help="the job turns the setting condense off"
     )
+    parser.add_argument(
+        "--divide-last", action="store_true", help="the job divides gradients after their sum"
+    )
     parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
     parser.add_argument(
         "--cores",
@@ -364,7 +367,7 @@ def run(args: argparse.Namespace) -> int:
         {each: _choose_processors(args, encrypted=each) for each in (False, True)},
         args.workers_per_machine,
         encrypted=args.encrypted,
-        encoding=Encoding(args.precision, args.compression, not args.no_condense),
+        encoding=Encoding(args.precision, args.compression, not args.no_condense, args.divide_last),
     )
     if args.plot:
         _plot(figure, found, args.plot)
@@ -375,7 +378,7 @@ def run(args: argparse.Namespace) -> int:
 def _print_network(args: argparse.Namespace) -> None:
     network = read_topology(args, BYTES_PER_GBIT)
     shape, step = _read_model(args)
-    encoding = Encoding(args.precision, args.compression, not args.no_condense)
+    encoding = Encoding(args.precision, args.compression, not args.no_condense, args.divide_last)
     round_trip = max(2 * args.latency_us / 1e6, (args.site_rtt_ms or 0.0) / 1e3)
     shape = _resize(shape, encoding.gradient_bits)
     found = estimate_network(shape, network, encoding, step, round_trip)

@@ -25,6 +25,7 @@ _REMEDIES: Final = {
     "nodes": "pass the same --nnodes on all machines",
     "compare": "pass --compare on all machines or on none",
     "collectives": "pass the same --collectives on all machines",
+    "division": "pass --divide-last on all machines or on none",
 }
 
 

@@ -23,6 +23,7 @@ from gradsum import __version__
 from gradsum.deploy.commands.local_jobs import PREFIX
 from gradsum.deploy.launch import (
     addresses,
+    idle_relays,
     network,
     outer_address,
     planning,
@@ -164,6 +165,7 @@ class _LocalMachine:
             "nodes": f"--nnodes {nodes[0]}" + (f":{nodes[-1]}" if len(nodes) > 1 else ""),
             "compare": "--compare" if settings.compare else "no --compare",
             "collectives": f"--collectives {settings.collectives}",
+            "division": "--divide-last" if settings.divide_last else "no --divide-last",
         }
         sizes = self._workers, count_processes(self._workers)
         host = socket.gethostname()
@@ -211,6 +213,9 @@ class _LocalMachine:
         external = settings.coordinator if host is None else None  # it runs on another machine
         if choice.is_closed and not external:  # which may wait for a number of servers
             plan = replace(plan, servers=0)
+        if is_spread and not external:
+            plan = idle_relays.add_servers(plan, own.workers, settings, self._env)
+        plan = idle_relays.offer_threads(plan, own.workers, settings, self._env)
         require_ports(settings.port_range, planning.count_listeners(plan))
         if site:
             self._check_site(meeting, plan, is_new)

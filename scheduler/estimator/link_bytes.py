@@ -74,11 +74,13 @@ class Encoding:
         precision: A key of PRECISIONS.
         compression: "none", or a key of COMPRESSIONS.
         condense: The setting of that name.
+        divide_last: The same.
     """
 
     precision: str = "fp32"
     compression: str = "none"
     condense: bool = True
+    divide_last: bool = False
 
     @property
     def gradient_bits(self) -> int:
@@ -95,7 +97,8 @@ class Encoding:
         values = self.precision if self.compression == "none" else self.compression
         if not self.condense or values not in _BITS:
             return PLAIN
-        push, sum_ = (estimate_bits(values, summands, ranks) for summands in (pushed, ranks))
+        divisor = 1 if self.divide_last else ranks
+        push, sum_ = (estimate_bits(values, summands, divisor) for summands in (pushed, ranks))
         return Ratios(push / self.payload_bits, sum_ / self.payload_bits)
 
 

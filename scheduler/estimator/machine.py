@@ -6,6 +6,7 @@ the gradients, and the one that needs most sets the rate.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -74,6 +75,7 @@ class MachineModel:
         local: The CPU costs in shared memory, where nothing is encrypted.
         ratios: How pushes and sums shrink if they are condensed.
         relayed: Whether a relay sums the workers. Otherwise each sends its part of the GPUs' sum.
+        payload_threads: Of each process. They share its work for each byte, while it waits.
     """
 
     machines: int
@@ -85,6 +87,7 @@ class MachineModel:
     local: Processors
     ratios: Ratios
     relayed: bool
+    payload_threads: int = 0
 
     @property
     def senders(self) -> int:
@@ -127,6 +130,9 @@ class MachineModel:
         on_link = self._remote * sum(self.ratios)  # the workers' pushes and the servers' sums
         seconds = {LINK: on_link / self.rate, PCIE: 1 / BUS / (1 if self.relayed else self.workers)}
         seconds |= threads
+        if self.payload_threads:
+            for name, per_byte in self._count_cpu_seconds(math.inf)[0].items():
+                seconds[name] -= per_byte * (1 - 1 / self.payload_threads)
         if self.network.cores:
             seconds[CORES] = cpu / self.network.cores
         limit = max(seconds, key=seconds.__getitem__)
@@ -148,7 +154,7 @@ class MachineModel:
         """The fraction of the gradients that other machines sum."""
         return 1 - 1 / self.machines
 
-    def _count_cpu_seconds(self, size: int) -> tuple[dict[str, float], float]:
+    def _count_cpu_seconds(self, size: float) -> tuple[dict[str, float], float]:
         """Return the seconds for a byte of gradients: of one thread by role, and of all threads."""
         network, remote = self.network, self._remote
 

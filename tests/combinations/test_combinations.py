@@ -10,7 +10,7 @@ import psutil
 import pytest
 import torch
 
-from tests.combinations import comparison, pipelines, shards, sparse, tables
+from tests.combinations import comparison, division, pipelines, shards, sparse, tables
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -51,25 +51,25 @@ def run_scenario(tmp_path_factory):
         assert not runner.close()
 
 
-def compute_reference(case, history):
-    ranks, per_machine, _ = TOPOLOGIES[case.topology]
+def compute_reference(case, history, ranks):
+    per_machine = ranks if case.topology == "relay" else TOPOLOGIES[case.topology].per_machine
     scripts = [SCRIPTS[case.practice](case.problem, rank, 0) for rank in range(ranks)]
     network = case.effective_compression, per_machine, case.topology in ("relay", "site")
     with np.errstate(all="ignore"):
         return WAYS[case.way].reference(scripts, *network).run(history)
 
 
-def check_results(case, results):
+def check_results(case, results, is_order_free=False):
     refusals = [result.get("refusal", "") for result in results]
     if case.refusals:
         assert all(any(text in each for text in case.refusals) for each in refusals), results
         return
     assert not any(refusals), refusals
     (history,) = {History(*result["history"]) for result in results}
-    expected = compute_reference(case, history)
+    expected = compute_reference(case, history, len(results))
     assert all(weight.isfinite().all() for weight in expected[0].values())
     ranks = [torch.load(result["weights"], weights_only=True) for result in results]
-    tolerance = 1e-5 if case.problem.lossless else 0.0
+    tolerance = 1e-5 if case.problem.lossless or is_order_free else 0.0
     for runs, weights in zip(ranks, expected, strict=True):
         torch.testing.assert_close(runs, [weights] * (len(runs) or 1), rtol=0, atol=tolerance)
         for run in runs:
@@ -143,6 +143,17 @@ def test_compare(case, run_scenario):
 )
 def test_collectives(case, run_scenario):
     check_results(case, run_scenario(shards.make_scenario(case)))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c in division.QUICK else pytest.mark.long)
+        for c in division.CASES
+    ],
+)
+def test_divide_last(case, run_scenario):
+    check_results(case, run_scenario(division.make_scenario(case)), is_order_free=True)
 
 
 def test_the_quick_cases_cover_every_pair():

@@ -53,6 +53,13 @@ def test_the_table_agrees_with_the_encoder(encoding: Encoding, ranks: int, pushe
     assert encoding.compute_ratios(ranks, pushed) == pytest.approx(real, rel=0.03)
 
 
+@pytest.mark.parametrize(("ranks", "pushed"), [(3, 1), (5, 1), (6, 2), (24, 8)])
+def test_sums_shrink_if_the_job_divides_last(ranks: int, pushed: int) -> None:
+    real = [measure_ratio(AMP, summands, 32) for summands in (pushed, ranks)]
+    found = Encoding("amp", divide_last=True).compute_ratios(ranks, pushed)
+    assert found == pytest.approx(real, rel=0.03)
+
+
 def test_a_relay_pushes_a_sum_and_some_payloads_stay_plain() -> None:
     def ratios(machines: int, encoding: Encoding = AMP, **more: Any) -> Ratios:
         return Cluster.equal(machines, 0, 1e8, encoding=encoding, **more).ratios
@@ -122,3 +129,10 @@ def test_the_text_names_the_precision_and_servers_that_do_harm(
     odd = plan("--precision", "amp", "--workers", "3")
     assert "3 is no power of two" in odd and "power of two" not in amp
     assert max(map(len, (plain + amp + odd).splitlines())) <= 100
+
+
+def test_the_command_knows_a_job_that_divides_last(capsys: pytest.CaptureFixture[str]) -> None:
+    words = [*WORDS, "--workers=3", "--servers=0", "--precision=amp", "--divide-last", "--json"]
+    assert cli.main(words) == 0
+    (row,) = json.loads(capsys.readouterr().out)["rows"]
+    assert row["gain"] == pytest.approx(2.3, rel=0.05)

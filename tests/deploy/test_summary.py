@@ -6,6 +6,7 @@ import pytest
 
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.top.tracker import JobTracker
+from gradsum.system.division_note import record_early_division
 from gradsum.system.progress_file import ProgressFile, Totals
 from gradsum.system.verdict_file import Verdict, write_verdict
 from tests.deploy.statuses import member, status
@@ -65,3 +66,22 @@ def test_more_connections_are_suggested_if_tcp_links_are_the_limit(
     network = dict.fromkeys(("gradients", "gradients_condensed", "sums", "sums_condensed"), sent)
     job = {"bottleneck": {"kind": kind, "text": "why"}, "network": network}
     assert ("raise --connections" in describe_run(tmp_path, job)[-1]) == is_suggested
+
+
+@pytest.mark.parametrize(
+    "kind, plain, sent, is_suggested",
+    [
+        ("link", 9, 7, True),
+        ("link", 9, 9, False),
+        ("link", 0, 0, False),
+        ("computation", 9, 7, False),
+    ],
+)
+def test_dividing_last_is_suggested_where_it_would_pay(tmp_path, kind, plain, sent, is_suggested):
+    with closing(ProgressFile(str(tmp_path), 0)) as file:
+        file.write(Totals(2, 1.0, 2.0, 100, 0))
+    network = {"gradients": plain, "gradients_condensed": sent, "sums": 9, "sums_condensed": 8}
+    job = {"bottleneck": {"kind": kind, "text": "why"}, "network": network}
+    assert "--divide-last" not in describe_run(tmp_path, job)[-1]
+    record_early_division(str(tmp_path))
+    assert ("--divide-last" in describe_run(tmp_path, job)[-1]) == is_suggested

@@ -2,7 +2,7 @@
 # and the first one the coordinator, so it needs only the keys (see service.yaml). Edit the image,
 # the command, the resources, and the 4 in parallelism, completions and --nnodes. To rename the job,
 # replace every "train" that is a whole value.
-#   cores    one for each GPU, and eight for each server, up to eight servers: 8 + 64
+#   cores    one for each GPU, and four for each server, up to 16 servers: 8 + 64
 #   memory   1 GiB of staging for each GPU, and 8 bytes for each parameter, divided by the pods, for
 #            the servers: 8 + 15 GiB for 8B parameters. The rest is for the script and /dev/shm.
 # The relays stand by. A job that uses them, as with compression, needs two more copies of its

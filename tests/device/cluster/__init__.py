@@ -31,6 +31,7 @@ LAUNCHERS = {
     "group": f"run --local group {_TORCHRUN} -m",
     "relay": f"run --local relay {_TORCHRUN} -m",
     "fixed": f"run --deterministic {_TORCHRUN} -m",
+    "divide": f"run --divide-last {_TORCHRUN} -m",
     "gather": f"run --collectives gather {_TORCHRUN} -m",
     "all": f"run --collectives all {_TORCHRUN} -m",
     "attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",

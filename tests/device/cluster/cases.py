@@ -195,6 +195,23 @@ def extremes(place):
     return {"gradients": gradients}
 
 
+def means(place, name):
+    """Average gradients whose sum is exact, and count the calls of the last backward pass."""
+    model = place.wrap(torch.nn.Linear(1001, 1, bias=False).cuda(), **PRACTICES[name].ddp)
+    found, wanted, size = [], [], dist.get_world_size()
+    for step in range(WARM_UP + 2):
+        rows = torch.randint(256, (size, 1001), generator=torch.Generator().manual_seed(step))
+        model.zero_grad()
+        loss, first = model(rows[place.rank].float().cuda()).sum(), len(nccl.launches)
+        simulator.syncs.clear()
+        loss.backward()
+        syncs = sum(simulator.syncs.values())
+        found += _list_values([model.module.weight.grad])
+        wanted.append((rows.sum(0) / size).tolist())
+    scatters = sum("reduce_scatter" in each.operation for each in nccl.launches[first:])
+    return {"found": found, "wanted": wanted, "scatters": scatters, "syncs": syncs}
+
+
 # -- the capture of a graph ----------------------------------------------------------------------
 
 

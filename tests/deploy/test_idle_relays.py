@@ -1,0 +1,103 @@
+"""How a launcher spends a machine's cores on servers and payload threads."""
+
+from dataclasses import replace
+
+import pytest
+
+from gradsum.config import load
+from gradsum.deploy.launch import idle_relays, planning, serve
+from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.launch.outer_address import find_spare_port
+from gradsum.deploy.launch.service import ServicePlan
+from gradsum.deploy.launch.worker_environment import Layout
+from gradsum.settings.table import Settings
+from gradsum.system.payload_threads import OFFER_VARIABLE, count_payload_threads
+
+GPUS = {"CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7"}
+
+
+@pytest.fixture(autouse=True)
+def set_cores(monkeypatch, tmp_path):
+    def set_cores(cores):
+        monkeypatch.setattr("gradsum.system.machine_limits.cores", lambda: cores)
+
+    monkeypatch.setattr(idle_relays, "DEVICES", tmp_path)
+    monkeypatch.delenv(OFFER_VARIABLE, raising=False)
+    set_cores(96)
+    return set_cores
+
+
+def plan(env=GPUS, addresses="a", mapped_ports=0, **given):
+    settings = Settings(**given)
+    first = ServicePlan(relays=1, site=settings.site)
+    first = planning.plan_machine(first, 8, list(addresses), mapped_ports)
+    first = idle_relays.add_servers(first, 8, settings, env)
+    return idle_relays.offer_threads(first, 8, settings, env)
+
+
+@pytest.mark.parametrize(
+    ("cores", "servers", "relays", "threads"),
+    [(2, 1, 1, "0"), (32, 6, 3, "0"), (96, 16, 8, "2"), (128, 16, 8, "3")],
+)
+def test_servers_get_the_cores_of_an_idle_relay(set_cores, cores, servers, relays, threads):
+    set_cores(cores)
+    found = plan()
+    assert (found.servers, found.relays) == (servers, relays)
+    assert found.variables == {OFFER_VARIABLE: threads}
+
+
+def test_a_busy_relay_keeps_its_cores():
+    plans = [plan({}), plan({"CUDA_VISIBLE_DEVICES": "0,1"}), plan(site="east")]
+    plans += [plan(local="relay"), plan(deterministic=True), plan(compression="int8")]
+    assert {(each.servers, each.variables[OFFER_VARIABLE]) for each in plans} == {(8, "2")}
+
+
+@pytest.mark.parametrize("is_mapped", [False, True])
+@pytest.mark.parametrize("addresses", ["a", "abc"])
+def test_a_range_that_suffices_without_gpus_suffices_with_them(is_mapped, addresses):
+    for ports in range(2, 60):
+        given = {"port_range": f"7000-{6999 + ports}", "table_servers": 2}
+        plain, found = (plan(env, addresses, ports * is_mapped, **given) for env in ({}, GPUS))
+        assert found.servers >= plain.servers and found.servers % len(addresses) == 0
+        if found.servers > plain.servers:
+            listeners = planning.count_listeners(replace(found, table_servers=2))
+            assert find_spare_port(Settings(**given), listeners)
+    assert found.servers >= 15
+
+
+def test_gpus_are_counted_without_a_driver(tmp_path):
+    (tmp_path / "dri").mkdir()
+    names = {"dri/renderD128": 0, "kfd": 1, "nvidiactl": 1, "nvidia0": 1, "nvidia10": 2}
+    for name, count in names.items():
+        (tmp_path / name).touch()
+        assert idle_relays.count_gpus({}) == count
+    for hidden in "", "-1":
+        assert idle_relays.count_gpus({"CUDA_VISIBLE_DEVICES": hidden}) == 0
+
+
+@pytest.mark.parametrize(("node", "launched", "servers"), [(0, 1, 16), (1, 1, 16), (1, 0, 8)])
+def test_a_separate_coordinator_gets_no_further_servers(monkeypatch, node, launched, servers):
+    monkeypatch.setattr(serve, "is_coordinator_up", lambda *_: True)
+    monkeypatch.setattr(serve, "fetch_status", lambda *_: {"launched": launched})
+    launch = Launch(("true",), Layout(8, 2, node), GPUS, coordinator="127.0.0.1:7")
+    _, found = serve.plan_service(launch, load({}, {}), ServicePlan(relays=1), print)
+    assert found.servers == servers
+
+
+@pytest.mark.parametrize(
+    ("cores", "processes", "worker", "server"),
+    [(0.5, 1, 0, 0), (2, 1, 0, 0), (3, 1, 0, 2), (8, 1, 2, 3), (16, 8, 0, 0), (192, 8, 3, 3)],
+)
+def test_payload_threads_follow_the_free_cores(set_cores, cores, processes, worker, server):
+    set_cores(cores)
+    assert count_payload_threads(Settings(local_size=processes), is_worker=True) == worker
+    assert count_payload_threads(Settings(), is_worker=False, shards=processes) == server
+    for given in 0, 1, 16:
+        assert count_payload_threads(Settings(payload_threads=given), is_worker=True) == given
+
+
+def test_the_launcher_decides_unless_a_process_has_fewer_cores(set_cores, monkeypatch):
+    monkeypatch.setenv(OFFER_VARIABLE, "2")
+    for cores, threads in (96, 2), (2, 0):
+        set_cores(cores)
+        assert count_payload_threads(Settings(), is_worker=True) == threads
