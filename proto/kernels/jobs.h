@@ -18,6 +18,7 @@ typedef struct {
     Secret secret;
     int source;
     Condenser *condenser; /* SEND: it yields the body, which `count` does not include yet */
+    Loan *loan;           /* of a shared Condenser that needs no cipher, until libzmq has it */
     bool has_secret, seal_failed, lacks_body;
     bool is_refused;    /* by a ROUTER, so that it still has its route */
     bool is_delegated;  /* to a payload thread */
@@ -51,6 +52,16 @@ static bool finish_body(Job *job, void *aes) {
     return true;
 }
 
+/* Hand a shared body to libzmq without a copy. */
+static bool lend_body(Job *job) {
+    void *body = (void *)run_condenser(job->condenser);
+    if (zmq.msg_init_data(&job->parts[job->count], body, job->condenser->size, return_loan, job->loan))
+        return false;
+    job->loan = NULL;
+    job->count++;
+    return true;
+}
+
 /* Do all of a job except sending, on any thread. */
 static void process_job(Task *task, void *aes) {
     Job *job = (Job *)task;
@@ -62,6 +73,8 @@ static void process_job(Task *task, void *aes) {
                                       buffers[2].buf, buffers[2].len, buffers[0].buf);
     else if (job->kind == CONDENSE)
         run_condenser(job->condenser);
+    else if (job->loan)
+        job->lacks_body = !lend_body(job);
     else if (job->condenser)
         job->lacks_body = !finish_body(job, aes);
 }
@@ -105,7 +118,8 @@ static bool plan_jobs(Job *jobs, Py_ssize_t count) {
     bool delegates = false;
     for (Py_ssize_t i = 0; i < count; i++) {
         Job *job = &jobs[i];
-        job->is_delegated = Py_MAX(find_input(job).nbytes, find_output(job).nbytes) >= TASK_BYTES;
+        size_t nbytes = Py_MAX(find_input(job).nbytes, find_output(job).nbytes);
+        job->is_delegated = nbytes >= TASK_BYTES && !job->loan;
         if (!job->is_delegated) continue;
         delegates = true;
         Py_ssize_t oldest = Py_MAX(i - JOB_WINDOW, 0);

@@ -283,6 +283,7 @@ static Source *find_source(Pump *pump, int index) {
 
 static void release_job(Job *job) {
     if (job->kind == WRITE) release_write(&job->write);
+    if (job->loan) return_loan(NULL, job->loan);
     Py_XDECREF((PyObject *)job->condenser);
     for (int i = 0; i < job->count; i++)
         if (job->kind == SEND) zmq.msg_close(&job->parts[i]);
@@ -425,6 +426,8 @@ static PyObject *pump_finish_writes(Pump *pump, PyObject *Py_UNUSED(args)) {
 static bool take_condenser(Pump *pump, Job *job, Condenser *condenser) {
     job->condenser = (Condenser *)Py_NewRef((PyObject *)condenser);
     job->secret = condenser->secret, job->has_secret = condenser->has_secret;
+    if (condenser->is_shared && !job->has_secret && (job->loan = malloc(sizeof(Loan))))
+        PyBuffer_FillInfo(&job->loan->buffer, (PyObject *)condenser, NULL, 0, 1, PyBUF_SIMPLE);
     if (condenser->is_shared && !condenser->is_queued && pump->defers) {
         Job first = {.kind = CONDENSE, .condenser = (Condenser *)Py_NewRef((PyObject *)condenser)};
         if (!queue_job(pump, &first)) return false;

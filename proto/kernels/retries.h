@@ -21,10 +21,11 @@
 
 #define UNSENT_BYTES_IOCTL 0x894B /* SIOCOUTQNSD, whose header is not always installed */
 #define RETRY_BYTES 1024          /* smaller messages, such as pings, do not wake the thread */
-#define RETRY_SHORTEST_US 4000    /* the pause after a retry has helped: less than a queue holds */
+#define RETRY_SHORTEST_US 8000    /* the pause after a retry has helped: less than a queue holds */
 #define RETRY_LONGEST_US 32000    /* to which it grows otherwise */
 #define RETRY_GROWTH 16           /* by one part in this many */
 #define RETRY_CONNECTION_US 20    /* added for each connection, which bounds the thread's load */
+#define RETRY_CLEANUP_TURNS 64    /* between two searches for closed connections */
 #define RETRY_IDLE_US 100000      /* without traffic, after which the thread sleeps */
 
 typedef struct {
@@ -54,25 +55,32 @@ static int read_queue_bytes(int fd, int request) {
     return ioctl(fd, request, &nbytes) == 0 ? nbytes : 0;
 }
 
-static RetryResult retry_connection(int fd) {
-    int unsent = read_queue_bytes(fd, UNSENT_BYTES_IOCTL), on = 1;
-    if (!unsent) return NOTHING_UNSENT;
+static bool is_still_open(Watched watched) {
+    return read_socket_inode(watched.fd) == watched.inode;
+}
+
+static RetryResult retry_connection(Watched watched) {
+    int fd = watched.fd, unsent = read_queue_bytes(fd, UNSENT_BYTES_IOCTL), on = 1;
+    if (!unsent || !is_still_open(watched)) return NOTHING_UNSENT;
     bool is_in_flight = read_queue_bytes(fd, TIOCOUTQ) > unsent;
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
     if (is_in_flight) return HAS_UNSENT;
     return read_queue_bytes(fd, UNSENT_BYTES_IOCTL) < unsent ? WAS_RESTING : HAS_UNSENT;
 }
 
-/* Retry all connections and forget the closed ones. `first` gets the queue's free room first. */
-static RetryResult retry_connections(size_t first) {
+static void forget_closed_connections(void) {
     size_t open = 0;
     for (size_t i = 0; i < retries.count; i++)
-        if (read_socket_inode(retries.list[i].fd) == retries.list[i].inode)
-            retries.list[open++] = retries.list[i];
+        if (is_still_open(retries.list[i])) retries.list[open++] = retries.list[i];
     retries.count = open;
+}
+
+/* Retry all connections. Each in turn is the first to get the queue's free room. */
+static RetryResult retry_connections(size_t turn) {
+    if (turn % RETRY_CLEANUP_TURNS == 0) forget_closed_connections();
     RetryResult worst = NOTHING_UNSENT;
-    for (size_t i = 0; i < open; i++) {
-        RetryResult result = retry_connection(retries.list[(first + i) % open].fd);
+    for (size_t i = 0; i < retries.count; i++) {
+        RetryResult result = retry_connection(retries.list[(turn + i) % retries.count]);
         if (result > worst) worst = result;
     }
     return worst;

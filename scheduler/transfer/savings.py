@@ -85,7 +85,7 @@ class Savings:
             size = length if frame.condensed is None else frame.condensed.size or length
             frame.saved = length - size
             saved += frame.saved
-            if frame.condensed is not None:
+            if frame.condensed is not None and (frame.saved or not self.defers):  # as if at once
                 tried += length
             if size >= SPARSE * length > 0:
                 self.ratio += (size - self.ratio * length) / (length + MEMORY * self.slice_bytes)

@@ -251,13 +251,13 @@ class Shard:
 
     def _turn(self) -> None:
         now, listeners = time.monotonic(), self._listeners
+        while self._poller.refused:
+            self._workers.handle_refusal(*self._poller.refused.pop(), now)
         beat = self._protocol.next_deadline()
         due = min(self._flush(now), beat, listeners.guard.due)
         batch = (self._servers or self._engine.links).batch
         events = self._poller.poll(math.ceil(max(due - now, 0) * 1000), *batch)
         now = time.monotonic()
-        while self._poller.refused:
-            self._workers.handle_refusal(*self._poller.refused.pop(), now)
         if listeners.control in events:
             events.remove(listeners.control)
             self._workers.receive_control(now)

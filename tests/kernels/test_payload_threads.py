@@ -5,6 +5,7 @@ import random
 import resource
 import subprocess
 import sys
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
@@ -14,11 +15,15 @@ import pytest
 import zmq
 
 from gradsum.proto import kernels, sealing
+from gradsum.proto.condensing import EVERYTHING
+from gradsum.proto.data import SUM, Frame, Header
+from gradsum.proto.dtypes import CODES
 from gradsum.proto.kernels import FLOAT32
 from gradsum.proto.sealing import Checksum, Cipher, CorruptFrame
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.pump import create_poller
 from gradsum.proto.transport.sockets import DATA_LIMIT, bind_router, new_context
+from gradsum.scheduler.transfer.savings import Savings
 from gradsum.system import busy_time
 from tests.kernels.gradients import ZEROS, draw_payload
 from tests.kernels.payloads import FORMATS, condense, needs_kernels, payload, random_bits
@@ -171,6 +176,32 @@ def test_each_reader_of_a_shared_body_gets_it_with_its_own_protection(server, ki
         message = (b"head", plain) if route == unprotected else theirs[route].seal(b"head", plain)
         assert peer.recv_multipart() == list(map(bytes, message))
     assert body.size == len(plain)
+
+
+def test_readers_without_a_cipher_borrow_one_body_until_it_is_sent(server):
+    bits = draw_payload(np.random.default_rng(0), 300_000, 4, "autocast")
+    body, source = kernels.native.Condenser(bits, 4, 1, bits.size - 1, True), weakref.ref(bits)
+    for route in server.peers:
+        server.pipe.send(b"head", body, route)
+    del bits, body
+    server.poller.poll(0)
+    frames = [peer.recv_multipart(copy=False)[1] for peer in server.peers.values()]
+    assert len(set(map(kernels.native.locate, frames))) == 1 and source() is not None
+    del frames
+    server.poller.poll(0)
+    assert source() is None
+
+
+@pytest.mark.parametrize("defers", [False, True])
+def test_a_sum_that_does_not_shrink_leaves_the_next_ones_condensed(defers):
+    savings, noise = Savings({}, "bytes_out"), memoryview(random.Random(0).randbytes(100_000))
+    savings.defers = defers
+    header = Header(SUM, 1, 0, 0, 1, 0, CODES["float32"], 0, len(noise), 1, 1, b"")
+    frame = Frame(0, header, noise)
+    frame.condensed = savings.condense_sum(frame, EVERYTHING)[1]
+    assert len(frame.condensed or noise) == len(noise)
+    savings.count_frames([frame], (), 25e6)
+    assert (savings.level, savings.totals) == (EVERYTHING, [100_000, 100_000, 0])
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
