@@ -33,6 +33,9 @@ class Inbox:
         messages, self._messages = self._messages, []
         return messages
 
+    def find_descriptor(self, route=b""):
+        raise LookupError("a simulated connection has no descriptor")
+
 
 class Router(Inbox):
     def __init__(self, port):
