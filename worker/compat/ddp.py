@@ -110,7 +110,7 @@ def divides_by_world_size(ddp: Any) -> bool:
 def set_reducer_group(ddp: Any, group: Any) -> None:
     """Give the reducer alone another group, in which it sums, and by whose size it divides."""
     ddp.reducer._update_process_group(group)
-    if divides_by_world_size(ddp) and not is_inside_join(ddp):
+    if divides_by_world_size(ddp):
         # It keeps the divisor of an earlier join(). With True, it never reads the Work.
         ddp.reducer._set_forward_pass_work_handle(torch.distributed.Work(), True)
 

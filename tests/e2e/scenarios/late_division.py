@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import gradsum.torch
@@ -118,6 +119,43 @@ def divide_last_with_uneven_inputs(stage: Stage) -> None:
                     equal(compute_gradients(model, draw(stage.rank, step))[0], expected)
         with model.join(enable=False):
             check_steps(stage, model)
+        model = DDP(Weights())  # rank 0 joins before its first forward pass
+        for is_static in True, False:
+            with model.join(divide_by_initial_world_size=is_static):
+                if stage.rank:
+                    expected = add([1, 2]) / (3 if is_static else 2)
+                    equal(compute_gradients(model, draw(stage.rank))[0], expected)
+        with Join([first := DDP(Weights()), model]):  # only the first gets a new divisor
+            for each in first, model:
+                equal(compute_gradients(each, draw(stage.rank))[0], add(range(3)) / 3)
+
+
+@scenario(ranks=(3,))
+def divide_last_with_passes_outside_of_the_reducer(stage: Stage) -> None:
+    values, mean = draw(stage.rank), add(range(3)) / 3
+    with dividing_last(stage):
+        model, hooked = DDP(Weights()), DDP(Weights())
+        if stage.rank == 0:
+            with hooked.no_sync():
+                hooked(values)
+        hooked.register_comm_hook(None, allreduce_hook)
+        for rank in range(3):  # buckets of one size, of which every other divides last
+            close(compute_gradients(hooked, values)[0], mean, 2e-5)
+            if stage.rank == rank:
+                with torch.no_grad():
+                    model(values)
+                equal(compute_gradients(model.module, values)[0], values)
+            model.zero_grad()
+            model.forward(values).backward()
+            equal(model.module.parts[0].grad, mean)
+        first, second = (weights := Weights()).parts
+        delayed = [("parts.1", second)]
+        model = DDP(weights, delay_all_reduce_named_params=delayed, param_to_hook_all_reduce=first)
+        for _ in range(2):
+            compute_gradients(model, values)
+            dist.barrier()  # DDP does not wait for the delayed sum
+            equal(first.grad, mean)
+            close(second.grad, mean, 2e-5)
 
 
 @scenario(ranks=(3,))
@@ -125,6 +163,9 @@ def divide_last_leaves_hooks_to_the_script(stage: Stage) -> None:
     def count(calls, bucket):
         calls.append(bucket.index())
         return allreduce_hook(None, bucket)
+
+    def sum_in_reducer(model, bucket):  # as torch's hook for optimizers in the backward pass
+        return model.reducer._run_allreduce_hook(bucket).then(lambda done: done.value()[0] / 3)
 
     with dividing_last(stage):
         for is_late in False, True:
@@ -139,6 +180,13 @@ def divide_last_leaves_hooks_to_the_script(stage: Stage) -> None:
             close(gradient, add(range(3)) / 3, 2e-5)
             gradsum.torch.attach(attached)
             check_steps(stage, attached)
+        check_steps(stage, model := DDP(Weights()))
+        model.register_comm_hook(weakref.proxy(model), sum_in_reducer)
+        check_steps(stage, model)
+        check_steps(stage, model := DDP(Weights()))
+        if stage.rank == 1:  # this hook takes the reducer's group
+            model._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE)
+        check_steps(stage, model)
 
 
 @scenario(ranks=(4,))
@@ -188,3 +236,33 @@ def divide_last_with_a_hook_on_some_ranks_is_refused(stage: Stage) -> None:
         text = "rank 1 has a DDP model with a communication hook"
         with pytest.raises((GradsumError, RuntimeError), match=text):
             compute_gradients(model, draw(stage.rank))
+
+
+def check_late_hook_is_refused(stage, model, first_steps):
+    """Each rank registers the hook between the two passes of its step in ``first_steps``."""
+
+    def train():
+        for step in range(3):
+            loss = model(draw(stage.rank))
+            if step == first_steps[stage.rank]:
+                model.register_comm_hook(None, allreduce_hook)
+            loss.backward()
+            assert step == 0 and stage.rank != 1
+
+    stage.meet()
+    text = "rank 1 has a DDP model with a communication hook"
+    with pytest.raises((GradsumError, RuntimeError), match=text):
+        train()
+
+
+@scenario(ranks=(3,), fails_job=True)
+def divide_last_with_a_late_hook_on_some_ranks_is_refused(stage: Stage) -> None:
+    with dividing_last(stage):
+        check_steps(stage, model := DDP(Weights()))
+        check_late_hook_is_refused(stage, model, [1, 0, None])
+
+
+@scenario(ranks=(3,), fails_job=True)
+def divide_last_with_a_hook_within_the_first_step_is_refused(stage: Stage) -> None:
+    with dividing_last(stage):
+        check_late_hook_is_refused(stage, DDP(Weights()), [None, 0, None])

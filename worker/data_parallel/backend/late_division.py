@@ -7,6 +7,7 @@ division is then exact, and no sum overflows unless the mean does.
 
 A communication hook could do the same, but a reducer accepts only one, and never gives it up. This
 way the script can register its own at any time, and buckets keep the path of model_calls.py.
+same_scales.py refuses a sum in which only some ranks divide last.
 """
 
 from __future__ import annotations
@@ -22,10 +23,14 @@ from torch.distributed import ProcessGroup, ReduceOp
 from gradsum.system.division_note import record_early_division
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, Store, list_group_arguments
-from gradsum.worker.compat.ddp import divides_by_world_size, read_reducer, set_reducer_group
+from gradsum.worker.compat.ddp import (
+    divides_by_world_size,
+    get_comm_hooks,
+    read_reducer,
+    set_reducer_group,
+)
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.backend.devices import NAME
-from gradsum.worker.data_parallel.backend.same_choices import require_same_choice
 from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
 from gradsum.worker.steps.parallel_models import ParallelModels
 
@@ -56,11 +61,11 @@ class _ReducerGroup(ProcessGroup):
     @untraced
     def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> Any:  # type: ignore[override]
         """Sum a bucket, or the integers with which DDP finds unused parameters."""
-        work = self._group.allreduce(tensors, opts)
         is_bucket = tensors[0].is_floating_point() or tensors[0].is_complex()
         if is_bucket and opts.reduceOp == ReduceOp.SUM:
+            work = self._group.allreduce(tensors, opts, divides_last=True)
             return adapt_work(ChainedWork(work, partial(_divide, tensors, self._divisor)))
-        return work
+        return self._group.allreduce(tensors, opts)
 
 
 def _divide(tensors: list[torch.Tensor], divisor: float) -> list[torch.Tensor]:
@@ -87,21 +92,24 @@ class LateDivision:
         self._groups = weakref.WeakKeyDictionary()
         self._samples_left = 0
 
-    def begin_forward(self, ddp: Any, position: str) -> None:
-        """Prepare a model's next backward pass. ``position`` names this point on all ranks."""
+    def begin_forward(self, ddp: Any) -> None:
+        """Prepare a model's next backward pass."""
         if ddp not in self._groups:
-            self._groups[ddp] = self._choose_group(ddp, position)
+            self._groups[ddp] = self._choose_group(ddp)
         if (group := self._groups[ddp]) is None:
             return
-        if divides_by_world_size(ddp):
+        if get_comm_hooks(ddp) and read_reducer(ddp)[1]:  # a copy lists hooks that it lacks
+            set_reducer_group(ddp, ddp.process_group)  # some of torch's hooks sum in it
+            self._explain(ddp, "a communication hook")
+        elif divides_by_world_size(ddp):
             set_reducer_group(ddp, group)  # for each pass, since the reducer may be new
         else:
             set_reducer_group(ddp, ddp.process_group)
             self._explain(ddp, "join(divide_by_initial_world_size=False)")
 
-    def _choose_group(self, ddp: Any, position: str) -> _ReducerGroup | None:
+    def _choose_group(self, ddp: Any) -> _ReducerGroup | None:
         """Return the group for a new model's reducer, or None if it keeps its own."""
-        total, hook = read_reducer(ddp)
+        _, hook = read_reducer(ddp)
         obstacle = ""
         if hook:
             obstacle = "a communication hook"
@@ -111,14 +119,6 @@ class LateDivision:
             if not obstacle and divides_by_world_size(ddp):
                 self._samples_left = _SAMPLED_BUCKETS
             return None
-        name = f"division of {total} bytes at {position}"
-        require_same_choice(
-            self._client.session,
-            self._store,
-            f"{name} #{self._client.turn(name)}",
-            f"a DDP model with {obstacle or '--divide-last'}",
-            "register a communication hook on all ranks or on none, or omit --divide-last",
-        )
         if obstacle:
             self._explain(ddp, obstacle)
             return None

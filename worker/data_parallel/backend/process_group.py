@@ -79,6 +79,7 @@ from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_choices import require_same_settings
+from gradsum.worker.data_parallel.backend.same_scales import SameScales
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls, create_sharded_calls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
@@ -211,6 +212,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.nccl_links: NcclLinks | None = None
         self._models: ModelCalls | None = None
         self._division: LateDivision | None = None
+        self._scales: SameScales | None = None
         self._rank_count: Any = None  # the Work with which join() has last counted active ranks
         self._divisors: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self._training_thread = threading.current_thread()
@@ -249,6 +251,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             watch_forwards(self, _prepare_division)
             if self.size().bit_count() > 1:
                 self._division = LateDivision(client, self._store, self.size())
+                if session.settings.divide_last:
+                    self._scales = SameScales(session, self._store, self.size(), self.has_nccl)
         if self.size() > 1:
             is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
             is_strict = session.settings.drop_in or is_debugged
@@ -267,8 +271,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Choose when a DDP model divides the gradients of the pass that it starts."""
         if self._rank_count is not None and is_inside_join(ddp):
             self._divisors[ddp] = self._rank_count  # the reducer keeps only its C++ part alive
-        if self._division is not None and self._sums is not None and ddp.process_group is self:
-            self._division.begin_forward(ddp, f"sum {self._pending.count} of {self._sums.name}")
+        if self._division is not None and ddp.process_group is self:
+            self._division.begin_forward(ddp)
 
     def _is_between_passes(self) -> bool:
         """Return whether the caller is the thread that trains, outside of a backward pass."""
@@ -312,7 +316,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     @untraced
     @raises_runtime_errors
-    def allreduce(self, *args: Any, **kwargs: Any) -> Any:
+    def allreduce(self, *args: Any, divides_last: bool = False, **kwargs: Any) -> Any:
         """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
         given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
         tensors = given.get("tensors", given.get("tensor", []))
@@ -334,6 +338,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._division is not None and is_in_backward() and is_called_by_autograd():
             self._division.inspect_bucket(listed[0])
         traffic.count_all_reduce(listed)
+        change = None
+        if self._scales is not None and len(listed) == 1 and not self._coalescing:
+            change = self._scales.announce_sum(listed[0], divides_last)
         # Several tensors in one call are also added to each other.
         work = self._start_single_sum(listed[0], op, timeout) if len(listed) == 1 else None
         if work is None and any(op == each for each in _SUMS):
@@ -343,6 +350,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             work = _call(group.allreduce, "allreduce", args, kwargs)
             if group is self._plain:
                 self._follow_nccl(work, listed)
+        if self._scales is not None and change is not None:
+            _, limit = self._find_timeout(listed).choose_limits(timeout)
+            self._scales.confirm_change(change, work, limit)
         if len(listed) == 1 and listed[0].shape == (1,) and find_collective_caller() == JOIN:
             self._rank_count = work
         if is_called_by_powersgd():
