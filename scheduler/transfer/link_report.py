@@ -8,6 +8,7 @@ LINK: Final = "link"
 PROCESSOR: Final = "processor"
 
 SHOWN: Final = 256  # machines, and pairs, in a status; the slowest come first
+CROWDING: Final = 4  # factor by which other probes and busy processors may lower a pair's rate
 
 
 class MachineShare(NamedTuple):
@@ -62,7 +63,10 @@ class LinkReport(NamedTuple):
         names = {machine.machine for machine in used}
         rates = [machine.rate for machine in used]
         rates += [machine.site_rate for machine in used if machine.site_rate]
-        rates += [pair.rate for pair in self.pairs if {pair.sender, pair.server} <= names]
+        crowded = min(rates, default=0.0) / CROWDING
+        for pair in self.pairs:  # a slow link between two racks shows only here
+            if pair.rate < crowded and {pair.sender, pair.server} <= names:
+                rates.append(pair.rate)
         return min(rates, default=0.0)
 
     def describe(self) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from gradsum.scheduler.changes.rollout import fit_first_slices
 from gradsum.scheduler.changes.slice_controller import SliceController
 from gradsum.scheduler.transfer.slice_size import START
 
@@ -18,6 +19,13 @@ def find_first_kib(rate, slow="", **options):
 @pytest.mark.parametrize(("rate", "kib"), [(5, 256), (119, 256), (1190, 1024), (40_000, 2048)])
 def test_the_first_slices_follow_the_probes(rate, kib):
     assert find_first_kib(rate, auto_slices=True) == kib
+
+
+def test_a_slow_link_between_racks_keeps_them_small():
+    def between(one, other):
+        return 1e12 if (one in "ab") == (other in "ab") else 10 * MB
+
+    assert find_first_kib(1190, auto_slices=True, between=between) == 256
 
 
 def test_one_slow_training_machine_keeps_them_small_but_an_unused_spare_does_not():
@@ -42,3 +50,12 @@ def test_a_link_that_is_much_faster_than_the_job_at_most_doubles_the_slices(prob
     senders = [SimpleNamespace(uplink=119 * MB, send_rate=119 * MB, **counters)] * 4
     found = SliceController().propose_size(senders, [], START, 320 << 20, 0.0, probed=probed * MB)
     assert (found or START) >> 10 == kib
+
+
+@pytest.mark.parametrize(("ranks", "kib"), [(2, 256), (4, 256), (16, 2048)])
+def test_relays_whose_sums_are_reproducible_keep_their_first_slices(ranks, kib):
+    plan = UnequalJob("ab", "ab").plan
+    plan = plan._replace(slice_bytes=START, machines=("a", "b"), members=((0, 0),) * ranks)
+    config = SimpleNamespace(auto_slices=True, deterministic=False)
+    links = SimpleNamespace(find_slowest_rate=lambda: 40_000 * MB, machines=())
+    assert fit_first_slices(plan, config, links).slice_bytes >> 10 == kib
