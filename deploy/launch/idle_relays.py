@@ -11,10 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from gradsum.deploy.launch.planning import count_listeners
 from gradsum.deploy.launch.service import ServicePlan, count_servers
 from gradsum.settings.table import Settings
-from gradsum.settings.values import port_numbers
 from gradsum.system import machine_limits
 from gradsum.system.payload_threads import OFFER_VARIABLE, share_cores
 
@@ -46,25 +44,15 @@ def expect_gpu_sums(
 def add_servers(
     plan: ServicePlan, workers: int, settings: Settings, env: Mapping[str, str]
 ) -> ServicePlan:
-    """Return ``plan`` with more servers if its GPUs sum first, as far as ports are left over."""
-    if not plan.servers or not expect_gpu_sums(plan, workers, settings, env):
+    """Return ``plan`` with more servers if its GPUs sum first.
+
+    A port range gets none, since other commands may need the ports that this one leaves.
+    """
+    if not plan.servers or settings.port_range or not expect_gpu_sums(plan, workers, settings, env):
         return plan
     most = count_servers(machine_limits.cores() - workers, has_busy_relay=False)
     addresses = max(len(plan.spread), 1)
-    while plan.servers + addresses <= most:
-        larger = replace(plan, servers=plan.servers + addresses)
-        if not _has_ports(larger, settings):
-            break
-        plan = larger
-    return plan
-
-
-def _has_ports(plan: ServicePlan, settings: Settings) -> bool:
-    """Return whether the range has room for ``plan``, even if the coordinator moves here."""
-    if settings.port_range is None:
-        return True
-    listeners = count_listeners(replace(plan, table_servers=settings.table_servers)) + 1
-    return 2 * listeners <= len(port_numbers(settings.port_range))
+    return replace(plan, servers=max(plan.servers, most - most % addresses))
 
 
 def offer_threads(

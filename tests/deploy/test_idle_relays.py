@@ -1,13 +1,10 @@
 """How a launcher spends a machine's cores on servers and payload threads."""
 
-from dataclasses import replace
-
 import pytest
 
 from gradsum.config import load
 from gradsum.deploy.launch import idle_relays, planning, serve
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.outer_address import find_spare_port
 from gradsum.deploy.launch.service import ServicePlan
 from gradsum.deploy.launch.worker_environment import Layout
 from gradsum.settings.table import Settings
@@ -58,11 +55,10 @@ def test_a_range_that_suffices_without_gpus_suffices_with_them(is_mapped, addres
     for ports in range(2, 60):
         given = {"port_range": f"7000-{6999 + ports}", "table_servers": 2}
         plain, found = (plan(env, addresses, ports * is_mapped, **given) for env in ({}, GPUS))
-        assert found.servers >= plain.servers and found.servers % len(addresses) == 0
-        if found.servers > plain.servers:
-            listeners = planning.count_listeners(replace(found, table_servers=2))
-            assert find_spare_port(Settings(**given), listeners)
-    assert found.servers >= 15
+        assert planning.count_listeners(found) == planning.count_listeners(
+            plain
+        )  # it may be shared
+    assert plan(GPUS, addresses).servers == {"a": 16, "abc": 15}[addresses]
 
 
 def test_gpus_are_counted_without_a_driver(tmp_path):
