@@ -57,7 +57,7 @@ def test_a_range_that_suffices_without_gpus_suffices_with_them(is_mapped, addres
         plain, found = (plan(env, addresses, ports * is_mapped, **given) for env in ({}, GPUS))
         assert planning.count_listeners(found) == planning.count_listeners(
             plain
-        )  # it may be shared
+        )
     assert plan(GPUS, addresses).servers == {"a": 16, "abc": 15}[addresses]
 
 
