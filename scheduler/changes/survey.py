@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain, islice
-from statistics import median
+from statistics import median, median_high
 from typing import Final
 
 SIMILAR: Final = 0.8  # a rate of at least this fraction of another counts as equal to it
 FAR_BELOW: Final = 0.4  # fraction of the usual rate below which two probes are proof
 ATTEMPTS: Final = 4  # partners that a slow place must try, and probes that are proof otherwise
+MANY_PAIRS: Final = 8  # in a round, from which its fastest probes are likely to be bursts
 
 
 @dataclass(slots=True)
@@ -208,6 +209,13 @@ class Survey:
 
     def _run(self, samples: list[Sample]) -> Rounds:
         yield samples
+        rates = [sample.rate for sample in samples if sample.rate]
+        earlier = self._list_samples()
+        is_large = len(rates) >= MANY_PAIRS or any(s.pairs >= MANY_PAIRS for s in earlier)
+        if is_large and len(rates) > 1:  # one burst would put all other places in doubt
+            most = max(median_high(rates), self.usual, *(sample.rate for sample in earlier))
+            for sample in samples:
+                sample.rate = min(sample.rate, most)
         for sample in samples:
             sample.pairs = len(samples)
             if sample.rate:
