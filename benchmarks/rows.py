@@ -352,10 +352,13 @@ def _list_condensing_rows() -> Iterator[Row]:
         yield compare(f"4+0-{name}", f"4 + 0, {rate}, autocast", ours, target, 8)
     fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
     fast = replace(fast, busiest_thread=True).with_options(precision="amp")
+    threaded, title_3 = fast.with_settings(PAYLOAD_THREADS="3"), f"{title}, 3 payload threads"
     yield from _group(
         10,
         _gloo("amp-cpu", title, fast, 1.3, measures.CPU_PER_RANK),
         _gloo("amp-thread", title, fast, 0.7, measures.BUSIEST_THREAD),
+        _gloo("amp-cpu-3", title_3, threaded, None, measures.CPU_PER_RANK),
+        _gloo("amp-thread-3", title_3, threaded, None, measures.BUSIEST_THREAD),
     )
     rounded = in_one_process("bits.GradientBits", needs=TRANSFORMERS)
     jobs = {"rounded": rounded, "autocast": rounded.with_options(autocast=True)}
