@@ -55,9 +55,7 @@ def test_a_range_that_suffices_without_gpus_suffices_with_them(is_mapped, addres
     for ports in range(2, 60):
         given = {"port_range": f"7000-{6999 + ports}", "table_servers": 2}
         plain, found = (plan(env, addresses, ports * is_mapped, **given) for env in ({}, GPUS))
-        assert planning.count_listeners(found) == planning.count_listeners(
-            plain
-        )
+        assert planning.count_listeners(found) == planning.count_listeners(plain)
     assert plan(GPUS, addresses).servers == {"a": 16, "abc": 15}[addresses]
 
 
