@@ -352,7 +352,7 @@ def _list_condensing_rows() -> Iterator[Row]:
         yield compare(f"4+0-{name}", f"4 + 0, {rate}, autocast", ours, target, 8)
     fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
     fast = replace(fast, busiest_thread=True).with_options(precision="amp")
-    threaded, title_3 = fast.with_settings(PAYLOAD_THREADS="3"), f"{title}, 3 payload threads"
+    threaded, title_3 = fast.with_settings(PAYLOAD_THREADS="3"), f"{title}, 3 threads"
     yield from _group(
         10,
         _gloo("amp-cpu", title, fast, 1.3, measures.CPU_PER_RANK),

@@ -204,5 +204,7 @@ class NativePoller(Poller):
         self._pump.flush()
 
     def close(self) -> None:
+        if self.threads:
+            record_delegated_time(0.0)  # another thread may get this one's ID
         self._indices.clear()
         self._pump.close()

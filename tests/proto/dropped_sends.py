@@ -62,15 +62,25 @@ def connect(poller, host):
     return worker, server, route
 
 
+def limit_queue(nbytes, action="change"):
+    """While a queue is added or deleted, Linux loses packets without telling TCP."""
+    run(*f"tc qdisc {action} dev lo root handle 1: bfifo limit {nbytes}".split())
+
+
+def count_drops():
+    return json.loads(run(*"tc -j -s qdisc show dev lo".split()))[0]["drops"]
+
+
 def check_retries(poller):
     worker, server, route = connect(poller, SERVER)
     assert count_threads() == 1
     for sender, receiver, to in (worker, server, b""), (server, worker, route):
         time.sleep(0.2)  # the thread falls asleep
-        run(*"tc qdisc add dev lo root bfifo limit 1000".split())  # acknowledgments still pass
+        limit_queue(1000)  # acknowledgments still pass
+        before = count_drops()
         assert sender.send(b"head", memoryview(BODY), to)
-        wait_for(lambda: json.loads(run(*"tc -j -s qdisc show dev lo".split()))[0]["drops"])
-        run(*"tc qdisc del dev lo root".split())
+        wait_for(lambda before=before: count_drops() > before)
+        limit_queue(1 << 30)
         assert receive(poller, receiver)[1:] == (b"head", BODY)
 
 
@@ -86,6 +96,7 @@ def reuse_descriptor():
 
 
 def main():
+    limit_queue(1 << 30, "add")
     for host in (SERVER, WORKER):
         run("ip", "addr", "add", host, "dev", "lo")
     for host in (SERVER, WORKER):

@@ -89,6 +89,7 @@ def test_secrets_are_not_printed():
 def test_only_the_proof_of_a_redeemed_ticket_binds_a_connection(seed):
     """Runs random calls against a model that has the state of each ticket."""
     rng, pipe, routes = random.Random(seed), Mock(), itertools.count()
+    pipe.find_descriptor.return_value = -1
     acceptor, states, dialers, bound = Acceptor(pipe, None), {}, {}, {}
     for step in range(300):
         if not dialers or rng.random() < 0.1:
