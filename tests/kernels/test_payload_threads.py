@@ -261,8 +261,8 @@ def test_other_threads_may_add_while_the_payload_threads_start_and_stop():
     assert [result.result() for result in results] == [{100.0}] * 2
 
 
-def test_waiting_for_the_threads_counts_as_busy_time(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(busy_time, "_delegated", {})
+def test_waiting_for_the_threads_counts_as_busy_time(server, tmp_path):
+    busy_time.record_delegated_time(0.0)
     (tmp_path / "schedstat").write_text("2000000000 1000000000 7")
 
     def is_counted():
