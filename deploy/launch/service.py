@@ -80,10 +80,11 @@ def count_processes(workers: int) -> int:
 def count_servers(cores: float, *, has_busy_relay: bool = True) -> int:
     """Return the same for a machine whose workers leave this many cores.
 
-    Unless it ``has_busy_relay``, the servers get the relay's cores too.
+    Unless it ``has_busy_relay``, the servers get the relay's cores too. Beyond eight servers the
+    workers are the limit, so further cores serve better as payload threads.
     """
-    cores_each, most = (8, 8) if has_busy_relay else (4, 16)
-    return max(1, int(min(cores / cores_each, most)))
+    cores_each = 8 if has_busy_relay else 4
+    return max(1, int(min(cores / cores_each, 8)))
 
 
 def fetch_status(

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Final
 
 from gradsum.errors import ConfigError
+from gradsum.scheduler.estimator.closed_form import shares
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.estimator.link_bytes import PLAIN, UNCONDENSED, Encoding, Ratios
-from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, compute_slice_size, round_slice_size
 
 EXACT: Final = 16  # workers up to which every machine is simulated

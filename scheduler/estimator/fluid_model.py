@@ -13,9 +13,9 @@ import heapq
 from dataclasses import dataclass
 from typing import Final
 
+from gradsum.scheduler.estimator.closed_form import shares
 from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
 from gradsum.scheduler.estimator.profiles import Profile
-from gradsum.scheduler.plan.placement import shares
 
 BUCKET: Final = 25 << 20  # bytes of a bucket of DistributedDataParallel
 FIRST_BUCKET: Final = 1 << 20  # bytes of its first bucket

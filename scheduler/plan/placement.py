@@ -146,17 +146,3 @@ def _machines(
     """Return the distinct hosts that run workers, and those that run only servers."""
     homes = list(dict.fromkeys(worker_hosts))
     return homes, [host for host in dict.fromkeys(server_hosts) if host not in homes]
-
-
-def shares(
-    workers: Sequence[float], extras: Sequence[float]
-) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return the optimal fractions of all bytes to sum on each worker and server-only machine.
-
-    ``workers`` and ``extras`` are the link rates of these two kinds of machine.
-    """
-    rates = {str(index): rate for index, rate in enumerate((*workers, *extras))}
-    n, names = len(workers), list(rates)
-    hosts = names[n:] if extras and n == 1 else names
-    parts = divide_shares(balance(names[:n], hosts, rates), names)
-    return parts[:n], parts[n:]

@@ -34,7 +34,7 @@ def plan(env=GPUS, addresses="a", mapped_ports=0, **given):
 
 @pytest.mark.parametrize(
     ("cores", "servers", "relays", "threads"),
-    [(2, 1, 1, "0"), (32, 6, 3, "0"), (96, 16, 8, "2"), (128, 16, 8, "3")],
+    [(2, 1, 1, "0"), (32, 6, 3, "0"), (56, 8, 6, "2"), (96, 8, 8, "3")],
 )
 def test_servers_get_the_cores_of_an_idle_relay(set_cores, cores, servers, relays, threads):
     set_cores(cores)
@@ -43,20 +43,22 @@ def test_servers_get_the_cores_of_an_idle_relay(set_cores, cores, servers, relay
     assert found.variables == {OFFER_VARIABLE: threads}
 
 
-def test_a_busy_relay_keeps_its_cores():
+def test_a_busy_relay_keeps_its_cores(set_cores):
+    set_cores(56)
     plans = [plan({}), plan({"CUDA_VISIBLE_DEVICES": "0,1"}), plan(site="east")]
     plans += [plan(local="relay"), plan(deterministic=True), plan(compression="int8")]
-    assert {(each.servers, each.variables[OFFER_VARIABLE]) for each in plans} == {(8, "2")}
+    assert {(each.servers, each.variables[OFFER_VARIABLE]) for each in plans} == {(6, "0")}
 
 
 @pytest.mark.parametrize("is_mapped", [False, True])
 @pytest.mark.parametrize("addresses", ["a", "abc"])
-def test_a_range_that_suffices_without_gpus_suffices_with_them(is_mapped, addresses):
+def test_a_range_that_suffices_without_gpus_suffices_with_them(is_mapped, addresses, set_cores):
+    set_cores(40)
     for ports in range(2, 60):
         given = {"port_range": f"7000-{6999 + ports}", "table_servers": 2}
         plain, found = (plan(env, addresses, ports * is_mapped, **given) for env in ({}, GPUS))
         assert planning.count_listeners(found) == planning.count_listeners(plain)
-    assert plan(GPUS, addresses).servers == {"a": 16, "abc": 15}[addresses]
+    assert plan(GPUS, addresses).servers == {"a": 8, "abc": 6}[addresses]
 
 
 def test_gpus_are_counted_without_a_driver(tmp_path):
@@ -69,8 +71,11 @@ def test_gpus_are_counted_without_a_driver(tmp_path):
         assert idle_relays.count_gpus({"CUDA_VISIBLE_DEVICES": hidden}) == 0
 
 
-@pytest.mark.parametrize(("node", "launched", "servers"), [(0, 1, 16), (1, 1, 16), (1, 0, 8)])
-def test_a_separate_coordinator_gets_no_further_servers(monkeypatch, node, launched, servers):
+@pytest.mark.parametrize(("node", "launched", "servers"), [(0, 1, 8), (1, 1, 8), (1, 0, 4)])
+def test_a_separate_coordinator_gets_no_further_servers(
+    monkeypatch, node, launched, servers, set_cores
+):
+    set_cores(40)
     monkeypatch.setattr(serve, "is_coordinator_up", lambda *_: True)
     monkeypatch.setattr(serve, "fetch_status", lambda *_: {"launched": launched})
     launch = Launch(("true",), Layout(8, 2, node), GPUS, coordinator="127.0.0.1:7")

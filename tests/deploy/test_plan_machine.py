@@ -69,16 +69,14 @@ def test_the_figures_of_the_manual():
         return round(found.rate / GBIT), found.limit, found.slice_bytes // MIB, round(found.cores)
 
     gpus, relay = estimate()
-    assert summarize(gpus) == (102, "workers' threads", 4, 21)
+    assert summarize(gpus) == (126, "servers' threads", 4, 23)
     assert summarize(relay) == (25, "workers' threads", 2, 19)
-    assert summarize(estimate(gbit=100)[0]) == (96, "link", 4, 20)
+    assert summarize(estimate(gbit=100)[0]) == (96, "link", 4, 18)
     assert summarize(estimate(cores=24)[0]) == (94, "servers' threads", 4, 17)
-    assert summarize(estimate(cores=88)[0]) == (191, "link", 4, 35)  # with payload threads
 
 
 @pytest.mark.parametrize(
-    ("cores", "servers"),
-    [(4, [1, 1]), (24, [6, 3]), (63, [15, 7]), (200, [16, 8]), (None, [16, 8])],
+    ("cores", "servers"), [(4, [1, 1]), (24, [6, 3]), (63, [8, 7]), (200, [8, 8]), (None, [8, 8])]
 )
 def test_a_machine_has_the_servers_that_its_launcher_starts(cores, servers):
     assert [found.servers for found in estimate(cores=cores)] == servers
@@ -86,7 +84,7 @@ def test_a_machine_has_the_servers_that_its_launcher_starts(cores, servers):
 
 def test_condensing_stops_where_the_link_carries_the_saved_bytes_faster():
     assert estimate(gbit=25)[0].ratios == Ratios(11.3 / 16, 11.3 / 16)
-    assert estimate(gbit=100, cores=32)[0].ratios == PLAIN
+    assert estimate(gbit=100)[0].ratios == PLAIN
 
 
 @pytest.mark.parametrize("gbit", [10, 25, 100, 400])
@@ -108,8 +106,8 @@ def test_the_table_has_a_column_for_each_path():
     rows = [" ".join(line.split()) for line in describe_machine(estimate(cores=64))]
     assert rows[1:4] == [
         "within the machine GPUs sum first relay",
-        "sustains, Gbit/s each way 102.3 25.2",
-        "limited by workers' threads workers' threads",
+        "sustains, Gbit/s each way 191.3 25.2",
+        "limited by link workers' threads",
     ]
     assert "Gbit/s of the relay's threads - 27.3" in rows
 
@@ -124,4 +122,4 @@ def test_the_command_reports_it(more, tmp_path, capsys):
     assert (gpus["relayed"], relay["relayed"], gpus["limit"]) == (False, True, "link")
     assert gpus["rate"] == pytest.approx(GBIT * GOODPUT)
     assert cli.main([*words, "--gbps=1", *more]) == 0
-    assert "with 16 servers of its own" in capsys.readouterr().out
+    assert "with 8 servers of its own" in capsys.readouterr().out

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.scheduler.plan.placement import shares, weights
+from gradsum.scheduler.estimator.closed_form import shares
+from gradsum.scheduler.plan.placement import balance, weights
 
 
 def seconds(workers, extras, parts) -> float:
@@ -104,6 +105,10 @@ def test_no_other_parts_are_faster_with_unequal_links(
     own, cpu = shares(workers, extras)
     assert min(*own, *cpu, 0.0) == 0.0 and sum(own) + sum(cpu) == pytest.approx(1.0)
     best = seconds(workers, extras, (*own, *cpu))
+    if len(workers) > 1:  # the solver of jobs agrees with the planner's formula
+        rates = {str(index): rate for index, rate in enumerate((*workers, *extras))}
+        solved = balance(list(rates)[: len(workers)], list(rates), rates)
+        assert seconds(workers, extras, tuple(solved.values())) == pytest.approx(best)
     count = len(workers) + len(extras)
     raw = data.draw(st.lists(st.floats(0.0, 1.0), min_size=count, max_size=count))
     if sum(raw) < 1e-6:

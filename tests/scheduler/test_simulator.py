@@ -10,6 +10,7 @@ import pytest
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator import cluster as clusters
 from gradsum.scheduler.estimator.clock import Deadlock, Event, VirtualClock
+from gradsum.scheduler.estimator.closed_form import shares
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Cost
 from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
@@ -19,7 +20,6 @@ from gradsum.scheduler.estimator.network import Network, SimulatedMachine
 from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
 from gradsum.scheduler.estimator.run import simulate
 from gradsum.scheduler.estimator.threads import SimulatedThread
-from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 
