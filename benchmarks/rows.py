@@ -266,16 +266,16 @@ def _list_division_rows() -> Iterator[Row]:
     ddp = Spec(workload="ddp_steps.DdpSteps", front_end="backend", keys=True, tcp=SHORT_QUEUES)
     ddp = replace(ddp, servers=0, colocated=True).with_options(precision="amp")
     ddp = ddp.with_settings(TRANSPORT="auto", DIVIDE_LAST="1")
-    for machines, mbit, target in (3, 200, None), (5, 200, None), (6, 120, None):
+    for machines, mbit, target in (3, 200, 1.9), (5, 200, None), (6, 120, 1.8):
         ours = replace(ddp, workers=machines, mbit=mbit)
         title = f"{machines} + 0, {mbit} Mbit/s, autocast, divide-last"
         yield from _group(
             2,
             _gloo(f"last-{machines}+0", title, ours, target),
-            _gloo(f"last-bytes-{machines}", title, ours, None, measures.LINK_BYTES),
+            _gloo(f"last-bytes-{machines}", title, ours, 2.0, measures.LINK_BYTES),
         )
     ours = replace(ours, tcp=Tcp("bbr", 10, small_buffers=False))
-    yield replace(_gloo("last-6+0-bbr", f"{title}, BBR", ours, None), turns=2)
+    yield replace(_gloo("last-6+0-bbr", f"{title}, BBR", ours, 1.6), turns=2)
 
 
 def _list_unequal_rows() -> Iterator[Row]:
@@ -358,7 +358,7 @@ def _list_condensing_rows() -> Iterator[Row]:
         _gloo("amp-cpu", title, fast, 1.3, measures.CPU_PER_RANK),
         _gloo("amp-thread", title, fast, 0.7, measures.BUSIEST_THREAD),
         _gloo("amp-cpu-3", title_3, threaded, None, measures.CPU_PER_RANK),
-        _gloo("amp-thread-3", title_3, threaded, None, measures.BUSIEST_THREAD),
+        _gloo("amp-thread-3", title_3, threaded, 0.55, measures.BUSIEST_THREAD),
     )
     rounded = in_one_process("bits.GradientBits", needs=TRANSFORMERS)
     jobs = {"rounded": rounded, "autocast": rounded.with_options(autocast=True)}
