@@ -63,7 +63,7 @@ class LinkProbes:
         surveys: By the ID of a named site, and ``TOP``.
         pairs: The highest rate between a worker's and a server's machine, on quiet links.
         checked: The latest rate of each server's machine beside the job's traffic.
-        deadline: When the running round is given up, or -inf if there is none.
+        deadline: When the running round times out, or -inf if there is none.
     """
 
     def __init__(self, members: Membership, outbox: Outbox) -> None:

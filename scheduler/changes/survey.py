@@ -21,7 +21,7 @@ MANY_PAIRS: Final = 8  # in a round, from which its fastest probes are likely to
 
 @dataclass(slots=True)
 class Sample:
-    """A probe between two places. Whoever runs it sets its rate, which is 0 if it has failed."""
+    """A probe between two places. LinkProbes sets its rate, which is 0 if it has failed."""
 
     sender: str
     server: str

@@ -18,5 +18,5 @@ def record_early_division(folder: str | None) -> None:
 
 
 def has_early_division(folder: Path) -> bool:
-    """Return whether a worker has recorded that."""
+    """Return whether a worker has found that ``--divide-last`` would save bytes."""
     return os.path.exists(folder / _NAME)
