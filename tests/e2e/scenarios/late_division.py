@@ -184,6 +184,10 @@ def divide_last_leaves_hooks_to_the_script(stage: Stage) -> None:
         check_steps(stage, model := DDP(Weights()))
         model.register_comm_hook(weakref.proxy(model), sum_in_reducer)
         check_steps(stage, model)
+        loss = (model := DDP(Weights()))(draw(stage.rank))
+        model.register_comm_hook(weakref.proxy(model), sum_in_reducer)  # between the two passes
+        loss.backward()
+        equal(model.module.parts[0].grad, add(range(3)) / 3)
         check_steps(stage, model := DDP(Weights()))
         if stage.rank == 1:  # this hook takes the reducer's group
             model._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE)

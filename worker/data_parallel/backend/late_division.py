@@ -30,6 +30,7 @@ from gradsum.worker.compat.ddp import (
     set_reducer_group,
 )
 from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.compat.stack import is_called_by_autograd
 from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
 from gradsum.worker.steps.parallel_models import ParallelModels
@@ -41,15 +42,18 @@ _SAMPLED_ELEMENTS: Final = 1024
 
 
 class _ReducerGroup(ProcessGroup):
-    """A reducer's view of ``group``. Dividing by its size and summing in it gives the mean."""
+    """A reducer's view of its model's group. Dividing by its size and summing gives the mean."""
 
-    def __init__(self, group: Any, store: Store) -> None:
+    def __init__(self, ddp: Any, store: Store) -> None:
+        group = ddp.process_group
         rank, size = group.rank(), 1 << (group.size() - 1).bit_length()
         super().__init__(
             *(list_group_arguments(store, rank, size) if BEFORE_TORCH_2_6 else (rank, size))
         )
         self._group = group
         self._divisor = group.size() / size
+        self._model = weakref.ref(ddp)
+        self._hook_count = len(get_comm_hooks(ddp))
 
     def getBackendName(self) -> str:
         return NAME
@@ -62,7 +66,9 @@ class _ReducerGroup(ProcessGroup):
     def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> Any:  # type: ignore[override]
         """Sum a bucket, or the integers with which DDP finds unused parameters."""
         is_bucket = tensors[0].is_floating_point() or tensors[0].is_complex()
-        if is_bucket and opts.reduceOp == ReduceOp.SUM:
+        # A hook divides in place of the reducer, and may have come since the forward pass.
+        has_new_hook = len(get_comm_hooks(self._model())) > self._hook_count
+        if is_bucket and opts.reduceOp == ReduceOp.SUM and not has_new_hook:
             work = self._group.allreduce(tensors, opts, divides_last=True)
             return adapt_work(ChainedWork(work, partial(_divide, tensors, self._divisor)))
         return self._group.allreduce(tensors, opts)
@@ -122,7 +128,7 @@ class LateDivision:
         if obstacle:
             self._explain(ddp, obstacle)
             return None
-        return _ReducerGroup(ddp.process_group, self._store)
+        return _ReducerGroup(ddp, self._store)
 
     def _explain(self, ddp: Any, obstacle: str) -> None:
         attached = self._client.features.find(ParallelModels)
@@ -134,6 +140,8 @@ class LateDivision:
     def inspect_bucket(self, bucket: torch.Tensor) -> None:
         """Look at a model's first buckets. On a device that would block, so autocast is assumed."""
         if not self._samples_left or bucket.dtype != torch.float32 or bucket.is_sparse:
+            return
+        if not is_called_by_autograd():
             return
         self._samples_left -= 1
         if not bucket.is_cpu or _had_zero_bits(bucket, self._size):

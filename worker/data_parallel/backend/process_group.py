@@ -335,7 +335,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if is_in_backward() and (shards := find_fsdp_group()):
                 self.drift.count_shard_reduction(shards)
         self._inspect_gradients(listed)
-        if self._division is not None and is_in_backward() and is_called_by_autograd():
+        if self._division is not None and is_in_backward():
             self._division.inspect_bucket(listed[0])
         traffic.count_all_reduce(listed)
         change = None
