@@ -197,7 +197,9 @@ class ShareController:
             self._pace = 0.0
         self._epoch, self._layout, self._shares = plan.epoch, layout, shares
         self._traffic = TrafficMeter()
-        machines = [each for each in self.report(plan).machines if each.limit or each.reason]
+        summing = {server.machine for server in servers}
+        reported = self.report(plan).machines
+        machines = [it for it in reported if it.limit or (it.reason and it.machine in summing)]
         found = sorted((each.machine, f"{each.limit} {each.share:.2f}") for each in machines)
         if found != self._logged:
             self._logged, shown = found, machines[:SHOWN_MACHINES]

@@ -43,6 +43,13 @@ def test_a_slow_spare_has_no_share_from_the_first_plan_on(name):
     assert any("rebalancing servers by bandwidth" in text for text in job.driver.logs("info"))
 
 
+def test_training_machines_without_servers_are_not_logged_as_a_change_of_shares():
+    job = UnequalJob("abc", "xyz", {})
+    job.run(5)
+    assert job.describe("a")["reason"] == "it has no server, or none that all machines reach"
+    assert [text for text in job.driver.logs("info") if "rebalancing" in text] == []
+
+
 @pytest.mark.parametrize(
     ("homes", "hosts", "slow"),
     [
