@@ -62,9 +62,10 @@ def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
         if first.needs_lab:
             links = first.mbit, first.latency, first.tcp, first.network, first.site_numbers
             lab = stack.enter_context(Lab(nodes, *links))
-        jobs = [Job(spec, lab, stack) for spec in distinct]
-        for job in jobs:
-            job.wait_until_joined()
+        jobs = []
+        for spec in distinct:  # one by one, since each probes the common links as it starts
+            jobs.append(Job(spec, lab, stack))
+            jobs[-1].wait_until_joined()
         for job in jobs:
             job.set_up()
         for job in reversed(jobs):
