@@ -312,6 +312,7 @@ PyMODINIT_FUNC PyInit__native(void) {
     fill_shuffle_tables();
     tune_kernels(true);
     pthread_atfork(NULL, NULL, forget_pool);
+    pthread_atfork(NULL, NULL, reset_retries);
     PyTypeObject *pump_type = NULL;
     if (!add_type(module, &message_spec, &MessageType) ||
         !add_type(module, &condenser_spec, &CondenserType) ||

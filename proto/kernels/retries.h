@@ -12,7 +12,6 @@
 #include <netinet/tcp.h>
 #include <pthread.h>
 #include <semaphore.h>
-#include <signal.h>
 #include <stdatomic.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
@@ -39,7 +38,7 @@ static struct {
     pthread_mutex_t lock; /* of the list */
     Watched *list;
     size_t count;
-    bool has_thread, has_fork_handler;
+    bool has_thread;
     sem_t wake;
     atomic_bool has_sent, is_asleep;
 } retries = {.lock = PTHREAD_MUTEX_INITIALIZER};
@@ -126,17 +125,9 @@ static void reset_retries(void) {
 }
 
 static bool start_retries(void) {
-    if (!retries.has_fork_handler && pthread_atfork(NULL, NULL, reset_retries) != 0) return false;
-    retries.has_fork_handler = true;
     sem_init(&retries.wake, 0, 0);
     pthread_t thread;
-    sigset_t all, usual;
-    sigfillset(&all); /* signals must interrupt the threads that handle them */
-    pthread_sigmask(SIG_SETMASK, &all, &usual);
-    bool has_started = pthread_create(&thread, NULL, run_retries, NULL) == 0;
-    pthread_sigmask(SIG_SETMASK, &usual, NULL);
-    if (!has_started) return false;
-    pthread_setname_np(thread, "gradsum-retries");
+    if (!start_thread(&thread, run_retries, "gradsum-retries")) return false;
     pthread_detach(thread);
     return true;
 }

@@ -127,19 +127,27 @@ static void *serve_tasks(void *Py_UNUSED(argument)) {
     return NULL;
 }
 
-/* Start threads until there are `count`, or the system refuses one. Return how many there are. */
-static int join_pool(int count) {
-    sigset_t all, own; /* a signal must interrupt the wait of a thread that runs Python */
+/* Start a thread that takes no signal, since those must interrupt a thread that runs Python. */
+static bool start_thread(pthread_t *thread, void *(*run)(void *), const char *name) {
+    sigset_t all, own;
     sigfillset(&all);
     const int faults[] = {SIGSEGV, SIGBUS, SIGILL, SIGFPE}; /* for faulthandler */
     for (size_t i = 0; i < sizeof faults / sizeof *faults; i++) sigdelset(&all, faults[i]);
     pthread_sigmask(SIG_SETMASK, &all, &own);
+    bool has_started = pthread_create(thread, NULL, run, NULL) == 0;
+    pthread_sigmask(SIG_SETMASK, &own, NULL);
+    if (has_started) pthread_setname_np(*thread, name);
+    return has_started;
+}
+
+/* Start threads until there are `count`, or the system refuses one. Return how many there are. */
+static int join_pool(int count) {
     pthread_mutex_lock(&pool.lock);
-    while (pool.count < count && !pthread_create(&pool.threads[pool.count], NULL, serve_tasks, NULL))
-        pthread_setname_np(pool.threads[pool.count++], "gradsum-payload");
+    while (pool.count < count &&
+           start_thread(&pool.threads[pool.count], serve_tasks, "gradsum-payload"))
+        pool.count++;
     count = pool.count;
     pthread_mutex_unlock(&pool.lock);
-    pthread_sigmask(SIG_SETMASK, &own, NULL);
     pool.users += count > 0;
     return count;
 }
