@@ -28,7 +28,7 @@ def copy(out: Any, offset: int, source: Any, /) -> None:
 def tune(is_tuned: bool, /) -> bool:
     """Choose the loops for this processor, as on import, or the general ones.
 
-    Returns whether they use AVX-512. Tests call it, while no kernel runs.
+    Returns whether they differ from the general ones. Tests call it, while no kernel runs.
     """
 
 def locate(buffer: Any, /) -> tuple[int, int]:

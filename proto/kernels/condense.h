@@ -4,9 +4,6 @@
  * is the only function that distrusts its input, and `expand_part` takes only its result.
  */
 #include "planes.h"
-#if HAS_AVX512
-#include "wide_planes.h"
-#endif
 
 #define MAX_RUN 0xFFFF
 #define MAX_DIVISOR 65536
@@ -77,44 +74,6 @@ INLINE void write_scaled_block(Writer *writer, const char *const *rows, uint32_t
     write_block(writer, scaling ? unscaled : rows, 4, scaling);
 }
 
-#if HAS_AVX512
-WIDE_INLINE void split_scaled_block(SplitBlock *block, const char *from, uint32_t divisor,
-                                    unsigned *usual) {
-    _Alignas(WIDE_BYTES) char values[4 * ROW];
-    unsigned scaling = UNSCALED;
-    if (divisor > 1 && looks_scaled(from)) {
-        for (int attempt = 0; attempt < 2 && !scaling; attempt++) {
-            if (unscale_wide_block(values, from, *usual, divisor)) scaling = *usual;
-            else *usual = *usual == MULTIPLIED ? DIVIDED : MULTIPLIED;
-        }
-    }
-    split_wide_block(block, scaling ? values : from, 4, scaling, from);
-}
-
-/* Append blocks of up to `row_count` rows, until a row is zero, and return the number of rows.
- * Give up once the data exceed `limit`.
- *
- * A block is written after the next one is split, so that neither step waits for its input. */
-WIDE size_t write_wide_blocks(Writer *writer, const char *limit, const char *from, size_t row_count,
-                              int width, uint32_t divisor, unsigned *usual) {
-    SplitBlock blocks[2], *previous = &blocks[0], *next = &blocks[1];
-    Writer own = *writer; /* which no store can change, so it stays in registers */
-    size_t done = 0;
-    for (; own.data <= limit; done += width, from += width * ROW) {
-        bool has_next = done + width <= row_count &&
-                        !(width == 4 ? has_zero_row(from, 4) : has_zero_row(from, 2));
-        if (has_next && width == 4) split_scaled_block(next, from, divisor, usual);
-        else if (has_next) split_wide_block(next, from, 2, UNSCALED, from);
-        if (done) write_wide_block(&own, previous);
-        if (!has_next) break;
-        SplitBlock *written = previous;
-        previous = next, next = written;
-    }
-    *writer = own;
-    return done;
-}
-#endif
-
 INLINE size_t condense_rows(char *out, size_t most, char *directory, const char *from,
                             size_t nbytes, int width, uint32_t divisor) {
     size_t row_count = nbytes / ROW;
@@ -128,16 +87,6 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
         size_t step = width ? width : 1;
         if (!waiting && from + step * ROW <= end && runs.stored + step <= MAX_RUN &&
             !has_zero_row(from, step)) { /* the usual case */
-#if HAS_AVX512
-            if (width && uses_avx512) {
-                size_t count = smaller((end - from) / ROW, MAX_RUN - runs.stored);
-                Writer wide = writer;
-                count = write_wide_blocks(&wide, out + most, from, count, width, divisor, &usual);
-                writer = wide, runs.stored += count, from += count * ROW;
-                if ((size_t)(writer.data - out) > most) return 0;
-                continue;
-            }
-#endif
             for (size_t i = 0; i < step; i++, from += ROW) rows[i] = from;
             if (!width) prefetch_ahead(rows[0], ROW);
             runs.stored += step;
@@ -380,44 +329,9 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, Reader reader,
     }
 }
 
-#if HAS_AVX512
-/* Like expand_blocks. Adjacent rows go from the registers straight into the target. */
-KERNEL void expand_wide_blocks(Expansion *state, const Layout *layout, Reader reader, size_t left) {
-    _Alignas(WIDE_BYTES) char block[4 * ROW];
-    const Target *target = &state->target;
-    size_t width = layout->width;
-    size_t growth = find_growth(target);
-    bool is_direct = target->operation == COPY || (width == 4 && growth == 1);
-    while (left) {
-        find_run(state);
-        if (is_direct && state->stored >= width) {
-            size_t count = smaller(left, width == 4 ? state->stored / 4 : state->stored / 2);
-            Output output = {.out = target->out + state->offset, .scale = state->scale};
-            if (target->operation == SUM) output.addend = target->addend + state->offset;
-            read_wide_blocks(&reader, count, &output, width, layout->divisor);
-            state->stored -= count * width, state->offset += count * width * ROW, left -= count;
-        } else {
-            read_wide_blocks(&reader, 1, &(Output){.out = block}, width, layout->divisor);
-            for (size_t row = 0; row < width; row++) {
-                size_t offset = find_row(state);
-                prefetch_ahead(target->out + offset * growth, growth * ROW);
-                emit_row(state, offset, block + row * ROW);
-            }
-            left--;
-        }
-    }
-}
-#endif
-
 /* Expand `count` blocks from the start of a section. */
 INLINE void expand_sections(Expansion *state, const Layout *layout, size_t section, size_t count) {
     Reader reader = layout->sections[section];
-#if HAS_AVX512
-    if (uses_avx512) {
-        expand_wide_blocks(state, layout, reader, count);
-        return;
-    }
-#endif
     if (layout->width == 4) expand_blocks(state, layout, reader, count, 4);
     else expand_blocks(state, layout, reader, count, 2);
 }

@@ -276,7 +276,7 @@ static PyObject *copy(PyObject *Py_UNUSED(module), PyObject *args) {
 
 static PyObject *tune(PyObject *Py_UNUSED(module), PyObject *is_tuned) {
     tune_kernels(is_tuned == Py_True);
-    return PyBool_FromLong(uses_avx512);
+    return PyBool_FromLong(streams_slowly);
 }
 
 static PyMethodDef methods[] = {
@@ -318,7 +318,7 @@ PyMODINIT_FUNC PyInit__native(void) {
         !add_type(module, &condenser_spec, &CondenserType) ||
         !add_type(module, &condensed_spec, &CondensedType) ||
         !add_type(module, &pump_spec, &pump_type) ||
-        PyModule_AddStringConstant(module, "INSTRUCTIONS", uses_avx512 ? "AVX-512" : INSTRUCTIONS) < 0)
+        PyModule_AddStringConstant(module, "INSTRUCTIONS", INSTRUCTIONS) < 0)
         Py_CLEAR(module);
     Py_XDECREF((PyObject *)pump_type);
     return module;

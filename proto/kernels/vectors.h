@@ -24,15 +24,8 @@
 #error "the kernels support x86-64 and aarch64"
 #endif
 
-/* Whether wide_planes.h is compiled. */
-#if defined(__x86_64__) && (__GNUC__ >= 8 || __clang_major__ >= 8)
-#define HAS_AVX512 1
-#else
-#define HAS_AVX512 0
-#endif
-
-/* Set by tune_kernels while no kernel runs. They change the speed, but no result. */
-static bool uses_avx512, streams_slowly;
+/* Set by tune_kernels while no kernel runs. It changes the speed, but no result. */
+static bool streams_slowly;
 
 #define INLINE KERNEL inline __attribute__((always_inline))
 
@@ -93,13 +86,6 @@ static inline void tune_kernels(bool is_tuned) {
     const unsigned model_bits = 0x0FFF0FF0, skylake_server = 0x50650; /* also Cascade Lake */
     unsigned a, b, c, d;
     streams_slowly = is_tuned && __get_cpuid(1, &a, &b, &c, &d) && (a & model_bits) == skylake_server;
-#if HAS_AVX512
-    uses_avx512 = is_tuned && __builtin_cpu_supports("avx512f") &&
-                  __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") &&
-                  __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("bmi2");
-#else
-    uses_avx512 = false;
-#endif
 }
 INLINE Floats load_float16(const char *from) {
     return (Floats)_mm256_cvtph_ps(_mm_loadu_si128((const void *)from));
@@ -154,7 +140,7 @@ INLINE unsigned sign_bits(Bits a) { return _mm256_movemask_ps((__m256)a); }
 static inline int processor_supported(void) { return 1; }
 static inline void tune_kernels(bool is_tuned) {
     (void)is_tuned;
-    uses_avx512 = streams_slowly = false;
+    streams_slowly = false;
 }
 INLINE Floats load_float16(const char *from) {
     return (Floats)vcvt_f32_f16(vreinterpret_f16_u8(vld1_u8((const uint8_t *)from)));

@@ -12,7 +12,7 @@ from tests.kernels import reference
 from tests.kernels.gradients import KINDS, ROW, ZEROS, draw_case, draw_payload
 from tests.kernels.payloads import condense, needs_kernels, payload
 
-pytestmark = [needs_kernels, pytest.mark.usefixtures("each_tuning")]
+pytestmark = needs_kernels
 
 WIDTHS = (0, 2, 4)
 
@@ -175,3 +175,28 @@ def test_a_form_that_exceeds_its_limit_gives_way_to_the_payload(width):
                 wanted = body if len(body) <= most else bits.tobytes()
                 assert bytes(condenser) == wanted
                 assert condenser.size == len(condenser) == len(wanted)
+
+
+@pytest.mark.parametrize("width", [2, 4])
+def test_a_long_payload_whose_blocks_differ_from_their_neighbors(width):
+    rng = np.random.default_rng(width)
+    kinds = itertools.product(range(15), ("none", "none", "some"), KINDS)
+    pieces = [
+        draw_payload(rng, ROW * int(rng.integers(1, 12)), width, kind, zeros, 3)
+        for _, zeros, kind in kinds
+    ]
+    bits = np.concatenate(pieces)
+    body = condense(bits, width, 3)
+    assert body == reference.encode(bits, width, 3)
+    assert bytes(kernels.native.Condensed(body, bits.nbytes)) == bits.tobytes()
+
+
+def test_every_depth_of_the_tails():
+    for whole, used in itertools.combinations_with_replacement(range(17), 2):
+        bits = np.full(256, 0x3F800000, "u4")
+        bits[:27] |= 0xFFFF0000 >> used & 0xFFFF
+        bits[27] |= 0xFFFF0000 >> whole & 0xFFFF  # a plane with 28 bytes is whole
+        body = condense(bits, 4)
+        assert body == reference.encode(bits, 4, 1)
+        exact = payload(np.frombuffer(body, "u1"))
+        assert bytes(kernels.native.Condensed(exact, bits.nbytes)) == bits.tobytes()

@@ -17,7 +17,7 @@ from tests.kernels.gradients import ROW
 from tests.kernels.mutations import draw_bodies, draw_valid, expect
 from tests.kernels.payloads import needs_kernels, payload
 
-pytestmark = [needs_kernels, pytest.mark.usefixtures("each_tuning")]
+pytestmark = needs_kernels
 
 ROUNDS = range(int(os.environ.get("FUZZ_ROUNDS", "1")))
 

@@ -10,7 +10,7 @@ import torch
 from gradsum.proto import kernels
 from tests.kernels.payloads import condense, needs_kernels
 
-pytestmark = [needs_kernels, pytest.mark.usefixtures("each_tuning")]
+pytestmark = needs_kernels
 
 SHIFT = 10 if platform.machine() == "x86_64" else 22  # of the modes in fenv.h
 
