@@ -51,6 +51,17 @@ def reduce_summary(reduce: Callable[[Iterable[float]], float]) -> Measure:
     return Measure(lambda jobs: Figure(reduce(jobs.ours.summary.values())))
 
 
+def select_shares(prefix: str = "") -> Measure:
+    """Return the measure of the layouts with this prefix in our summary: their largest share."""
+
+    def compute(jobs: Comparison) -> Figure:
+        summary = jobs.ours.summary
+        shares = {name: summary[prefix + name] for name in summary if name[0].isdigit()}
+        return Figure(max(shares.values()), values=shares)
+
+    return Measure(compute)
+
+
 def count_per_second(quantity: str) -> Measure:
     """Return the measure that divides our total of a quantity by the seconds of all rounds."""
 

@@ -366,6 +366,22 @@ def _list_condensing_rows() -> Iterator[Row]:
     yield Row("amp-bits", title, jobs, measures.PUSH_BITS, 0.05, turns=1)
 
 
+def _list_ring_rows() -> Iterator[Row]:
+    def compare(name: str, title: str, ours: Spec, prefix: str = "") -> Row:
+        title += ": most encoded bytes / a ring's"
+        shares = measures.select_shares(prefix)
+        return Row(f"ring-{name}", title, {"gradsum": ours}, shares, turns=1)
+
+    ddp = in_one_process("ring_shares.DdpShares", needs=TRANSFORMERS)
+    yield from _group(
+        1, compare("ddp", "DDP", ddp), compare("ddp-last", "DDP with --divide-last", ddp, "last_")
+    )
+    fsdp = replace(ddp, workload="ring_shares.FsdpShares")
+    yield compare("fsdp", "FSDP", fsdp)
+    lora = replace(fsdp, needs=(*TRANSFORMERS, "peft")).with_options(lora=True, rate=2e-4)
+    yield compare("lora", "FSDP with LoRA", lora)
+
+
 def _list_sharded_rows() -> Iterator[Row]:
     job = Spec(workload="sharded.ShardedSteps", front_end="backend", keys=True, servers=0)
     two = replace(job, colocated=True, mbit=500, tcp=SHORT_QUEUES).with_settings(COLLECTIVES="all")
@@ -756,6 +772,7 @@ def _list_slice_rows() -> Iterator[Row]:
 
 
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
+    "Bytes on a link": _list_ring_rows(),
     "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),

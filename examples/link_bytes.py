@@ -15,6 +15,8 @@ their lower bits are zero: all-reduce sends those, and gradsum does not.
 
 Headers are counted on neither side. The C extension does the condensing; without it, only rows of
 zeros are left out, which this model does not have.
+
+A second table has the bytes of sharded training, which shard_bytes.py counts.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from gradsum.examples import digits
+from gradsum.examples import digits, shard_bytes
 from gradsum.proto import condensing, kernels
 from gradsum.proto.dtypes import CODES
 
@@ -59,10 +61,12 @@ def transmit(values: Tensor, divisor: int) -> tuple[Tensor, int]:
     return torch.frombuffer(restored, dtype=torch.float32), sent.nbytes
 
 
-def sum_on_servers(gradients: list[Tensor], traffic: Traffic) -> Tensor:
+def sum_on_servers(
+    gradients: list[Tensor], traffic: Traffic, slice_bytes: int = SLICE_BYTES
+) -> Tensor:
     """Return the sum of the machines' gradients, and add the bytes that it takes to `traffic`."""
     machines = len(gradients)
-    slices = [gradient.split(SLICE_BYTES // gradient.element_size()) for gradient in gradients]
+    slices = [gradient.split(slice_bytes // gradient.element_size()) for gradient in gradients]
     sums = []
     for number, pushes in enumerate(zip(*slices, strict=True)):
         server = number % machines
@@ -108,12 +112,27 @@ def format_row(precision: str, machines: int, traffic: Traffic) -> str:
     """Return the bytes that the average machine sends in a step. It receives as many."""
     ring = traffic.ring / machines / traffic.steps
     ours = (traffic.pushes + traffic.sums) / machines / traffic.steps
+    return format_bytes(precision, machines, ring, ours)
+
+
+def format_bytes(job: str, machines: int, ring: float, ours: float) -> str:
     sizes = f"{ring / 1e3:.1f} kB", f"{ours / 1e3:.1f} kB"
-    return ROW.format(precision, machines, *sizes, f"{1 - ours / ring:.0%}")
+    return ROW.format(job, machines, *sizes, f"{1 - ours / ring:.0%}")
+
+
+def print_sharded_table(data: digits.Data, epochs: int, seed: int) -> None:
+    print("\nThe same for an MLP that is sharded in bfloat16, as with --collectives all:\n")
+    print(ROW.format("job", "machines", "ring", "gradsum", "saved"))
+    for job, lora in (("FSDP", False), ("FSDP with LoRA", True)):
+        for machines in MACHINES:
+            _, ring, ours = shard_bytes.train(data, machines, lora, epochs, seed)
+            print(format_bytes(job, machines, ring, ours), flush=True)
+    print("\nCounted: two gathers of the weights and one reduce-scatter of the gradients, encoded")
+    print("and decoded here. The first step, which sends all weights, is left out.")
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Counts the digits CNN's bytes on a link.")
+    parser = argparse.ArgumentParser(description="Counts the bytes of DDP and FSDP on a link.")
     parser.add_argument("--epochs", type=int, default=1)
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
@@ -139,6 +158,7 @@ def main() -> int:
     if kernels.native is None:
         print(f"\nOnly rows of zeros were left out: {kernels.unavailable}.")
         print(f"To save more, {kernels.find_remedy()}.")
+    print_sharded_table(data, args.epochs, args.seed)
     return 0
 
 

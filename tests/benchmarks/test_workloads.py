@@ -36,6 +36,8 @@ TINY = {
     "pipelines.FrozenHalf": {"batch": 12, "seconds": 1e-5},
     "pipelines.MixedCluster": {"microbatches": 4},
     "pipelines.SlowDevice": {"microbatches": 2},
+    "ring_shares.DdpShares": {"machines": (3,), "gpus": (1,), "tokens": 2},
+    "ring_shares.FsdpShares": {"machines": (2,), "gpus": (2,), "tokens": 2, "steps": 1},
     "shared_link.CompetingSums": {"seconds": 1.5},
     "sleeping_model.SleepingSteps": {"compute": 0.01},
     "sparse_tables.HostedStep": {"ids": 64},
@@ -56,7 +58,7 @@ NAMES = """
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
 """.split()
-DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits"]
+DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits", "ring-ddp-last", "ring-lora"]
 
 
 def shrink_job(spec):
