@@ -48,6 +48,13 @@ def test_the_units_are_valid(units: list[str]) -> None:
     assert analyze("verify", "--man=no", *units) == ""
 
 
+def test_the_unit_for_spot_machines_is_valid(tmp_path: Path) -> None:
+    unit = tmp_path / "gradsum-spot@.service"
+    text = (service_unit.FOLDER / unit.name).read_text()
+    unit.write_text(text.replace("/opt/train/bin/gradsum", "/bin/true"))
+    assert analyze("verify", "--man=no", str(unit)) == ""
+
+
 def test_the_units_are_hardened(units: list[str]) -> None:
     for unit in units:
         said = analyze("security", "--offline=yes", unit)
