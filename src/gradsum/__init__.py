@@ -1,4 +1,4 @@
-"""gradsum sums the gradients of torch training jobs on separate CPU servers.
+"""gradsum sums the gradients of torch training jobs, on the training machines or on spare ones.
 
 Modules are loaded when they are first used: servers and the coordinator need no torch.
 """
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gradsum import former_names as _former_names
 from gradsum.system import paths as _paths  # noqa: F401  (records the start directory)
 
-__version__: Final = "0.5.0"
+__version__: Final = "0.6.0"
 _former_names.install()
 
 if TYPE_CHECKING:
