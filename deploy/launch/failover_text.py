@@ -16,13 +16,16 @@ def describe_options(report: LauncherReport, *, is_listed: bool, obstacle: str) 
         text += f". This machine is not listed, and cannot take over after those: {obstacle}"
     elif not is_listed:
         text += ". This machine is not listed, so it takes over only after those"
-    text += (
+    risk = (
         ". Until it heals, a network partition can leave two jobs unless --min-workers is over half"
     )
-    if report.sizes is not None:
-        first, least, most = report.sizes
-        text += f" (it is {least} of {max(first, most)})"
-    return text
+    if report.sizes is None:
+        return text + risk
+    first, least, most = report.sizes
+    largest = max(first, most)
+    if 2 * least > largest:
+        return text
+    return f"{text}{risk} (it is {least} of {largest})"
 
 
 def describe_start(reporter: Reporter, host: Host, address: str) -> str:

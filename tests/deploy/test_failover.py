@@ -4,9 +4,11 @@ import json
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from gradsum.deploy.launch.failover_text import describe_options
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.daemons import QUICK, Daemons
 from tests.support.polling import until
@@ -141,3 +143,12 @@ def test_the_status_names_a_failover_and_counts_the_workers_that_are_there(job):
     wait_for_output(second, "running 1")
     status = job.ask("status")
     assert "1 of 2 workers" in status and "failover" not in status
+
+
+@pytest.mark.parametrize(
+    ("sizes", "can_split"),
+    [((24, 16, 0), False), ((3, 2, 3), False), ((2, 1, 0), True), ((3, 2, 4), True), (None, True)],
+)
+def test_only_a_job_that_can_split_is_told_so(sizes, can_split):
+    report = SimpleNamespace(machines=("a:7700", "b:7700"), sizes=sizes)
+    assert ("two jobs" in describe_options(report, is_listed=True, obstacle="")) == can_split
