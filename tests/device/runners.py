@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.device.habits import HABITS
 from tests.e2e.runner import ScenarioRunner
 
@@ -10,8 +12,15 @@ PRELOAD = (
     "torch._dynamo",
     "torch.distributed.fsdp",
     "pytest",
-    *(f"transformers.models.{it}.modeling_{it}" for it in ("bert", "gpt2", "gpt_oss", "mixtral")),
+    "gradsum.worker.data_parallel.backend.override",
+    "gradsum.worker.public.wrappers",
 )
+
+
+def group_habit(habit, *, forked=True):
+    """Return a habit as a parameter. Tests that can share processes go to one pytest worker."""
+    group = HABITS[habit].device_type if forked else habit
+    return pytest.param(habit, marks=pytest.mark.xdist_group(group))
 
 
 def create_runner(folder, habit, *, forked=True):

@@ -57,7 +57,10 @@ def get_job(request, tmp_path_factory):
     return get
 
 
-pytestmark = pytest.mark.timeout(4200)  # a test may start two jobs, which have their own limits
+pytestmark = [
+    pytest.mark.timeout(4200),  # a test may start two jobs, which have their own limits
+    pytest.mark.xdist_group("clusters"),
+]
 each_launcher = pytest.mark.parametrize("launcher", list(dict(FRONT_ENDS)))
 each_front_end = pytest.mark.parametrize(("launcher", "wrapper"), FRONT_ENDS)
 

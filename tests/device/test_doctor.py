@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import gradsum
+from tests.device.warm import start_servers
 from tests.support import ROOT
 from tests.support.launch import run
 
@@ -18,6 +19,8 @@ SITE = os.pathsep.join(map(str, [Path(__file__).with_name("site"), ROOT, ROOT / 
 
 def run_doctor(*words, **variables):
     command = [sys.executable, "-m", "gradsum", "doctor", "--device", "--deadline", "400", *words]
+    if variables.get("SIM_DEVICE", "cuda") == "cuda":  # the NPU's workers are new interpreters
+        variables |= start_servers()
     return run(command, 450, **{"PYTHONPATH": SITE} | variables)
 
 

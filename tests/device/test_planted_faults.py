@@ -5,11 +5,11 @@ from contextlib import closing
 import pytest
 
 from tests.device import planted
-from tests.device.runners import create_runner
+from tests.device.runners import create_runner, group_habit
 from tests.e2e.runner import ScenarioFailed
 
 
-@pytest.fixture(scope="module", params=["plain", "npu"])
+@pytest.fixture(scope="module", params=[group_habit("plain"), group_habit("npu")])
 def runner(request, tmp_path_factory):
     with closing(create_runner(tmp_path_factory.mktemp("runner"), request.param)) as runner:
         yield runner

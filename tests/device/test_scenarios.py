@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.device.habits import HABITS
-from tests.device.runners import create_runner
+from tests.device.runners import create_runner, group_habit
 from tests.device.scenarios import collect
 
 STOCK = {each.name for each in collect(*"backend checkpoints copies ddp fsdp node_sums".split())}
@@ -16,7 +16,7 @@ def is_long(runner, scenario):
     return runner != "plain" and scenario.name not in STOCK
 
 
-@pytest.fixture(scope="module", params=list(HABITS))
+@pytest.fixture(scope="module", params=[group_habit(it, forked=it != "plain") for it in HABITS])
 def runner(request, tmp_path_factory):
     habit, folder = request.param, tmp_path_factory.mktemp("runner")
     # One habit's workers are new interpreters, which must also shut down cleanly with a device.

@@ -17,7 +17,7 @@ MODES, UNITS = ("gather", "all"), ("layers", "whole")
 FORMS = [(mode, name) for mode in MODES for name in CALLS if (mode, name) != ("gather", "factors")]
 """NCCL's stand-in has no PREMUL_SUM."""
 
-pytestmark = pytest.mark.timeout(2100)
+pytestmark = [pytest.mark.timeout(2100), pytest.mark.xdist_group("sharded")]
 each_mode = pytest.mark.parametrize("mode", MODES)
 
 

@@ -13,6 +13,7 @@ from torch import nn
 import gradsum
 from tests.device import simulator
 from tests.device.simulator import nccl
+from tests.support.polling import until
 
 LOSSES = Path("losses")
 STEPS = 3  # that the nodes take together, each time
@@ -28,6 +29,8 @@ def init_node(names):
     """Create the node's process group, as the case ``unlike`` wants it if it is among ``names``."""
     import gradsum.torch
 
+    if names[0].startswith("churn") and Path("lost").exists():
+        until(Path("alone").exists, 300.0, "the first node takes a step alone")
     kind = find_kind(names[0].split("-")[2:]) if names[0].startswith("unlike") else "alike"
     if kind == "relay":  # what the launcher does for --local relay
         del os.environ["GRADSUM_AUTO_RELAY"]

@@ -309,6 +309,8 @@ def churn(place):
         assert count_scatters() > first
         means += model.module.weight.grad.unique().tolist() if step != 3 else []
         optimizer.step()
+        if step > 3 and not is_whole:
+            Path("alone").touch()  # the second node waits for this in init_node
         state.together += is_whole and step > 3
         if state.together == 3:
             break
