@@ -113,8 +113,11 @@ def _run_suite(args: argparse.Namespace, words: Sequence[str]) -> None:
         results = [row for row in earlier.pop("rows") if "seconds" in row]
         run = earlier | {"resumed": [*earlier.get("resumed", ()), run]}
         rows = [row for row in rows if all(row.name != kept["name"] for kept in results)]
+        origin = f"the run of {earlier['date']} at commit {earlier['commit']}"
+        print(f"benchmarks: keeping {len(results)} rows of {origin}", file=sys.stderr)
     with check_out(args.before) if args.before else nullcontext() as before:
         options = Options(before, args.peer, args.turns, args.costs, settings, args.runs)
+        write_results(args.results, run, results)  # or --resume could continue an older run
         for group in measure_rows(rows, options):
             results += group
             write_results(args.results, run, results)
@@ -209,6 +212,12 @@ def main(words: Sequence[str]) -> int:
         return SKIPPED if isinstance(error, Unavailable) else 1
 
 
+def _exit_once(*_: object) -> None:
+    """Exit, which removes labs and processes. make may repeat the signal during that."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    sys.exit(143)
+
+
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # removes labs and processes
+    signal.signal(signal.SIGTERM, _exit_once)
     sys.exit(main(sys.argv[1:]))

@@ -52,14 +52,14 @@ PARALLAX: Final = Claim(
 )
 HETPIPE: Final = Claim(
     "HetPipe",
-    "Pipelines put small, slow GPUs to use: a step on 8 unequal devices",
+    "Pipelines put small, slow GPUs to use: a step on 8 unequal, emulated devices",
     "the devices, by sleeping",
     "all devices always busy",
     lambda jobs: float(jobs.ours.summary["limit"]),
 )
 FASTMOE: Final = Claim(
     "FastMoE",
-    "Expert parallelism is cheap: a step of Mixtral with 64 experts on 2 ranks",
+    "Expert parallelism is cheap: a step of a small Mixtral with 64 experts on 2 ranks",
     "nothing",
     "a rank's computation alone",
     None,

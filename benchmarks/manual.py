@@ -6,7 +6,7 @@ A comment above a table selects its rows by patterns, and may give the template 
 
 ``first`` makes one line for a row, ``ours`` one for each of gradsum's contenders, and ``all`` one
 for each peer too. The table's header is written by hand. The paragraph after ``<!-- run -->`` names
-the machines and commits, and the table after ``<!-- goals -->`` has every target that is missed.
+the machines and commits. The table and the paragraph after ``<!-- goals -->`` have missed goals.
 """
 
 from __future__ import annotations
@@ -16,12 +16,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatch
 from typing import Any, Final
 
+from benchmarks.goals import list_goal_lines
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import PACKAGES, Result, compute_speedup, list_peers
 from benchmarks.harness.spec import ROOT
-from benchmarks.row import Row
 from benchmarks.rows import HEADLINES, LABELS, ROWS
-from benchmarks.targets import reaches_target
 
 PAGES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
 RESULTS: Final = ROOT / "docs/results.json"
@@ -34,9 +33,10 @@ _TABLE: Final = re.compile(
     re.MULTILINE,
 )
 _RUN: Final = re.compile(r"^<!-- run -->\n\n.*\n", re.MULTILINE)
-_GOALS: Final = re.compile(r"^(?P<head><!-- goals -->\n\|.*\n\|.*\n)(?:\|.*\n)*", re.MULTILINE)
+_GOALS: Final = re.compile(
+    r"^(?P<head><!-- goals -->\n\|.*\n\|.*\n)(?:\|.*\n)*\n.*\n", re.MULTILINE
+)
 _ROWS: Final = {row.name: row for row in ROWS}
-_MISSES: Final = {">=": "<", "<=": ">", "1 +-": "∉1±"}
 
 
 def list_cited_rows() -> set[str]:
@@ -73,32 +73,12 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
         )
         return table["head"] + "".join(f"{line}\n" for line in lines)
 
+    def fill_goals(table: re.Match[str]) -> str:
+        return table["head"] + "".join(f"{line}\n" for line in list_goal_lines(ROWS, measured))
+
     text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_runs(results)}\n", text)
-    text = _GOALS.sub(lambda table: table["head"] + "".join(_list_goals(measured)), text)
+    text = _GOALS.sub(fill_goals, text)
     return _TABLE.sub(fill_table, text)
-
-
-def _list_goals(measured: Mapping[str, Result]) -> Iterator[str]:
-    """Yield a line for each section with targets: how many hold, and the figures of the others."""
-    sections: dict[str, list[Row]] = {}
-    for row in ROWS:
-        if row.target is not None:
-            sections.setdefault(row.section, []).append(row)
-    for section, rows in sections.items():
-        goals = []
-        for row in rows:
-            if row.name not in measured:
-                raise Failed(f"not measured: {row.name}")
-            if not reaches_target(row, measured[row.name]):
-                goals.append(_format_goal(row, measured[row.name]["figure"]))
-        yield f"| {section} | {len(rows) - len(goals)} | {len(goals)} | {', '.join(goals)} |\n"
-
-
-def _format_goal(row: Row, figure: float | None) -> str:
-    """Return a missed goal, with enough digits to tell the figure from it."""
-    digits = 3 if figure is not None and round(figure, 2) == row.target else 2
-    shown = "undefined" if figure is None else f"{figure:.{digits}f}"
-    return f"`{row.name}` {shown}{_MISSES[row.measure.relation]}{row.target:g}"
 
 
 def _match_names(patterns: str) -> list[str]:
@@ -111,7 +91,7 @@ def _match_names(patterns: str) -> list[str]:
 def _list_fields(row: Result, scope: str) -> Iterator[dict[str, Any]]:
     """Yield the fields of a template for each line of a row."""
     heading = _ROWS[row["name"]].title
-    seconds, title = row["seconds"], heading.rpartition(": ")[0] or heading
+    seconds, title = row["seconds"], _ROWS[row["name"]].case
     planned = row["values"].get("planned")
     labels = [label for label in seconds if label in row["contenders"] and label != "limit"]
     peers = sorted(list_peers(labels), key=seconds.__getitem__)

@@ -17,13 +17,14 @@ _LIMIT: Final = "#d55e00"
 
 
 def draw_headlines(rows: Sequence[Result], path: Path) -> None:
-    """Write a PNG file with the speedup by link and precision, and the delay after a kill."""
+    """Write a PNG file with the speedup by link and precision, and the cost of killed processes."""
     *steps, failures = rows
-    figure = Figure(figsize=(8.5, 2.3), layout="constrained")
-    links, kills = figure.subplots(1, 2, width_ratios=(3, 2))
+    figure = Figure(figsize=(9, 2.5), layout="constrained")
+    panels = figure.subplot_mosaic("LD;LS", width_ratios=(3, 2))
+    links = panels["L"]
     half = len(steps) // 2
     for precision, own, offset, color in (
-        ("autocast", steps[:half], -0.19, _OURS),
+        ("gradients rounded to bfloat16", steps[:half], -0.19, _OURS),
         ("float32", steps[half:], 0.19, _OURS_LIGHT),
     ):
         places = [index + offset for index in range(half)]
@@ -31,16 +32,21 @@ def draw_headlines(rows: Sequence[Result], path: Path) -> None:
         links.bar_label(bars, fmt="%.2f", fontsize=8, label_type="center", color="white")
     links.set_xticks(range(half), [_name_links(row) for row in steps[:half]])
     links.axhline(1, color=_PEER, linewidth=1, zorder=0)
-    links.legend(fontsize=8, frameon=False, ncols=2, loc="upper right")
+    links.legend(fontsize=8, frameon=False, loc="upper right")
     links.set(title="Unedited DDP on 4 machines, without spare ones", ylabel="speedup over Gloo")
 
     jobs = {label: failures["contenders"].get(label) for label in ("gradsum", "torchft")}
-    delays = {k: job[0]["spread"]["kill_delay_s"]["median"] for k, job in jobs.items() if job}
-    bars = kills.barh(list(delays), list(delays.values()), 0.5, color=_color(delays))
-    kills.invert_yaxis()
-    kills.margins(x=0.2, y=0.2)
-    kills.bar_label(bars, fmt="%.2f s", fontsize=8, padding=3)
-    kills.set(title="A worker of an elastic job is killed", xlabel="longest delay of a step, s")
+    for axes, quantity, form, meaning in (
+        (panels["D"], "kill_delay_s", "%.2f s", "longest delay of a step (less is better)"),
+        (panels["S"], "samples_per_s", "%.1f", "samples per second (more is better)"),
+    ):
+        values = {k: job[0]["spread"][quantity]["median"] for k, job in jobs.items() if job}
+        bars = axes.barh(list(values), list(values.values()), 0.7, color=_color(values))
+        axes.invert_yaxis()
+        axes.margins(x=0.2, y=0.1)
+        axes.bar_label(bars, fmt=form, fontsize=8, padding=3)
+        axes.set(xlabel=meaning, xticks=[])
+    panels["D"].set_title("One process of an elastic job is killed every 15 s")
     figure.supxlabel("Emulated links, no GPU. All processes share one machine's cores.", fontsize=8)
     for axes in figure.axes:
         for text in axes.title, axes.xaxis.label, axes.yaxis.label:

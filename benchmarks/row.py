@@ -85,6 +85,11 @@ class Row:
     group: str = ""  # rows of a group take turns together and share equal jobs
     section: str = ""  # of docs/performance.md
 
+    @property
+    def case(self) -> str:
+        """The title without its last part, which names the figure."""
+        return self.title.rpartition(": ")[0] or self.title
+
     def list_jobs(self) -> dict[str, tuple[Spec, ...]]:
         """Return the jobs of each contender."""
         return {

@@ -119,7 +119,10 @@ def _list_loopback_rows() -> Iterator[Row]:
     yield _plain("keys", f"100 MB: {without}", keys, large, 1.3)
     aes, clear = keys.with_settings(CIPHER="aes-gcm"), keys.with_settings(ENCRYPT="false")
     yield _plain("keys-aes", f"100 MB, AES-GCM: {without}", aes, large, None)
-    splits = ("pipeline", "GPT-2 in a pipeline", 8), ("experts", "Mixtral with sharded experts", 4)
+    splits = (
+        ("pipeline", "small GPT-2 in a pipeline", 8),
+        ("experts", "small Mixtral with sharded experts", 4),
+    )
     for split, title, batch in splits:
         plain = Spec(workload="split.SplitSteps", needs=TRANSFORMERS)
         plain = plain.with_options(split=split, batch=batch)
@@ -217,7 +220,7 @@ def _list_training_rows() -> Iterator[Row]:
     lora = replace(lora, needs=(*TRANSFORMERS, "peft")).with_options(lora=16, batch=16)
     yield _gloo("gpt2-lora", "4 + 4, 10 Gbit/s, float32, LoRA with attach", lora, None)
     plain = replace(_GPT2, mbit=80).with_options(batch=32)  # computed faster than it is sent
-    crossing, title = replace(plain, front_end="cross_barrier"), "GPT-2, long forward pass"
+    crossing, title = replace(plain, front_end="cross_barrier"), "small GPT-2, long forward pass"
     jobs = {"gradsum": crossing, "plain": plain}
     gain = f"{title}: cross_barrier's gain / planner's"
     yield Row("gpt2-gain", gain, jobs, measures.PREDICTED_GAIN, 0.9, turns=5)
@@ -227,12 +230,12 @@ def _list_training_rows() -> Iterator[Row]:
         "gradsum, priorities": pair,
         "FIFO": pair.with_settings(SCHEDULE="fifo"),
     }
-    title = "GPT-2, 2 + 2, 200 Mbit/s: gain over FIFO / best possible"
+    title = "small GPT-2, 2 + 2, 200 Mbit/s: gain over FIFO / best possible"
     both = jobs | {"DDP over Gloo": pair.with_gloo()}  # the links allow 2 + 2 no more than a ring
     yield from _group(
         5,
         Row("schedule", title, jobs, measures.BEST_GAIN, 0.8),
-        _speedup("bytescheduler", "GPT-2, 2 + 2", both, 5, claim=claims.BYTESCHEDULER),
+        _speedup("bytescheduler", "small GPT-2, 2 + 2", both, 5, claim=claims.BYTESCHEDULER),
     )
     ours = replace(_VGG, front_end="cross_barrier")
     yield replace(_gloo("vgg", "scheduler alone: VGG-16 whose layers sleep", ours, 1.65), turns=2)
@@ -254,10 +257,12 @@ def _list_ddp_rows() -> Iterator[Row]:
         for spare, target in targets[layout].items():
             ours = replace(job, servers=spare, colocated=spare < machines, relays=ranks > 1)
             name = f"ddp-{machines}+{spare}-{short}-{control[0]}{queue}"
-            title = f"{machines} + {spare}{', relays' * (ranks > 1)}, {rate}, float32"
+            title = f"{machines} + {spare}{', 2 ranks each' * (ranks > 1)}, {rate}, float32"
             if tcp != SHORT_QUEUES:
                 title += f", {control.upper()}/{queue} ms"
             rows.append(_gloo(name, title, ours, target, measures.PLANNED_SPEEDUP))
+            if name == "ddp-4+0-200m-c10":  # the same jobs, with a target for condensing
+                rows.append(replace(rows[-1], name="amp-4+0-fp32", target=1.1))
         yield from _group(4 if mbit < 1000 else 8, *rows)
 
 
@@ -268,7 +273,7 @@ def _list_division_rows() -> Iterator[Row]:
     ddp = ddp.with_settings(TRANSPORT="auto", DIVIDE_LAST="1")
     for machines, mbit, target in (3, 200, 1.9), (5, 200, None), (6, 120, 1.8):
         ours = replace(ddp, workers=machines, mbit=mbit)
-        title = f"{machines} + 0, {mbit} Mbit/s, autocast, divide-last"
+        title = f"{machines} + 0, {mbit} Mbit/s, rounded gradients, divide-last"
         yield from _group(
             2,
             _gloo(f"last-{machines}+0", title, ours, target),
@@ -305,7 +310,7 @@ def _list_unequal_rows() -> Iterator[Row]:
     yield from _group(
         2,
         compare("sites", "2 sites of 3", sites, 1.6),
-        _speedup("net-sites-hook", "2 sites of 3, against an edited peer", jobs, 2),
+        _speedup("net-sites-hook", "2 sites of 3, against DDP with a hook for sites", jobs, 2),
     )
     ours = replace(sites, network=two._replace(site_round_trip=60))
     yield compare("sites-60ms", "2 sites of 3, a round trip of 60 ms", ours, None)
@@ -318,15 +323,15 @@ def _list_condensing_rows() -> Iterator[Row]:
     machines = replace(machines, front_end="backend").with_keys().with_settings(TRANSPORT="auto")
     fp32 = replace(machines, nbytes=_GPT2.nbytes, workload=_GPT2.workload, needs=_GPT2.needs)
     amp, layout = fp32.with_options(precision="amp"), "4 + 0, 200 Mbit/s"
-    title = f"{layout}, autocast"
+    title = f"{layout}, rounded gradients"
 
     def compare(name: str, title: str, ours: Spec, target: float, turns: int = 4) -> Row:
         is_plain_step = ours.workload == _GPT2.workload and "accumulate" not in dict(ours.options)
         measure = measures.PLANNED_SPEEDUP if is_plain_step else SPEEDUP
         return replace(_gloo(f"amp-{name}", title, ours, target, measure), turns=turns)
 
-    yield compare("2+0", "2 + 0, 200 Mbit/s, autocast", replace(amp, workers=2), 2.1)
-    yield compare("3+0", "3 + 0, 200 Mbit/s, autocast", replace(amp, workers=3), 1.5)
+    yield compare("2+0", "2 + 0, 200 Mbit/s, rounded gradients", replace(amp, workers=2), 2.1)
+    yield compare("3+0", "3 + 0, 200 Mbit/s, rounded gradients", replace(amp, workers=3), 1.5)
     with_spares = replace(amp, servers=4, colocated=False)
     hooked = amp.with_options(fp16_hook=True)
     jobs = {
@@ -338,18 +343,17 @@ def _list_condensing_rows() -> Iterator[Row]:
     yield from _group(
         4,
         compare("4+0", title, amp, 1.9),
-        compare("4+4", "4 + 4, 200 Mbit/s, autocast", with_spares, 2.25),
+        compare("4+4", "4 + 4, 200 Mbit/s, rounded gradients", with_spares, 2.25),
         _speedup("amp-hook", f"{title}, against a lossy hook", jobs, 4),
     )
     yield compare("4+0-accum", f"{title}, 4 micro-batches", amp.with_options(accumulate=4), 1.45)
-    yield compare("4+0-fp32", f"{layout}, float32", fp32, 1.1)
     buckets = replace(machines, workload="sums.Buckets")
     bf16 = replace(buckets, nbytes=25 * MB).with_options(precision="bf16")
     yield compare("4+0-bf16", f"{layout}, a sum of 25 MB in bfloat16", bf16, 1.25, 5)
     for mbit, target in {1000: 1.55, 10_000: 0.8}.items():
         name, rate = _name_rate(mbit)
         ours = replace(amp, mbit=mbit)
-        yield compare(f"4+0-{name}", f"4 + 0, {rate}, autocast", ours, target, 8)
+        yield compare(f"4+0-{name}", f"4 + 0, {rate}, rounded gradients", ours, target, 8)
     fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
     fast = replace(fast, busiest_thread=True).with_options(precision="amp")
     threaded, title_3 = fast.with_settings(PAYLOAD_THREADS="3"), f"{title}, 3 threads"
@@ -535,7 +539,9 @@ def _list_asynchronous_rows() -> Iterator[Row]:
         "gradsum, overlap": diloco.with_options(fragments=4, overlap=12),
         "synchronous": lockstep,
     }
-    yield _speedup("diloco", "DiLoCo, 20 Mbit/s, 60 ms round trip", jobs, 1, target=5.0)
+    yield _speedup(
+        "diloco", "DiLoCo, simulated computation, 20 Mbit/s, 60 ms round trip", jobs, 1, target=5.0
+    )
     jobs = {"gradsum": on_one_machine("diloco_loss.DilocoLoss", 4)}
     title = "held-out loss with DiLoCo / synchronous"
     yield Row("diloco-loss", title, jobs, reduce_samples(mean, "ratio"), turns=3)
@@ -558,7 +564,7 @@ def _list_moe_rows() -> Iterator[Row]:
             "limit": replace(ours, system="local"),
         }
         claim, title = claims.FASTMOE if count == 64 else None, f"{count} experts, top-{top_k}"
-        yield _speedup(f"moe-{count}", f"Mixtral, {title}", jobs, 15, claim=claim)
+        yield _speedup(f"moe-{count}", f"small Mixtral, {title}", jobs, 15, claim=claim)
     for tokens in (256, 1024, 4096):
         ours = in_one_process("moe_experts.ExpertPass").with_options(tokens=tokens)
         jobs = {"gradsum": ours, "loop": ours.with_options(loop=True)}
@@ -577,7 +583,7 @@ def _list_pipeline_rows() -> Iterator[Row]:
         yield _speedup(f"pipeline-{size}", f"two equal stages, width {width}", jobs, 18)
     ours = on_one_machine("pipelines.SlowDevice")
     jobs = {"gradsum": ours, "even cut": ours.with_options(even=True)}
-    yield _speedup("pipeline-slow", "one of two devices is 3 times slower", jobs, 4)
+    yield _speedup("pipeline-slow", "one of two emulated devices is 3 times slower", jobs, 4)
     fitting, titans = (on_one_machine("pipelines.MixedCluster", n).with_gloo() for n in (6, 4))
     jobs = {
         "gradsum": on_one_machine("pipelines.MixedCluster", 8),
@@ -585,7 +591,7 @@ def _list_pipeline_rows() -> Iterator[Row]:
         "DDP, TITANs only": titans,
         "DDP, batches sized by speed": fitting.with_options(by_speed=True),
     }
-    yield _speedup("pipeline-mixed", "8 unequal devices", jobs, 4, claim=claims.HETPIPE)
+    yield _speedup("pipeline-mixed", "8 unequal emulated devices", jobs, 4, claim=claims.HETPIPE)
 
 
 def _list_wave_rows() -> Iterator[Row]:
@@ -593,7 +599,7 @@ def _list_wave_rows() -> Iterator[Row]:
     for parts in (2, 4):
         flush = rate.with_options(parts=parts, steps=48 // parts)
         jobs = {"gradsum": flush.with_options(waves=True), "flush": flush}
-        yield _speedup(f"waves-{parts}", f"2 stages, in_flight={parts}", jobs, 3)
+        yield _speedup(f"waves-{parts}", f"2 emulated stages, in_flight={parts}", jobs, 3)
     for name, slow_steps in {"transient": 5, "permanent": 10}.items():
         strict = rate.with_options(stages=1, parts=4, waves=True, slow_steps=slow_steps)
         jobs = {"gradsum": strict.with_options(slack=4), "slack=0": strict}
@@ -736,15 +742,27 @@ def _list_failure_rows() -> Iterator[Row]:
         "torchrun": peer.with_options(contender="torchrun"),
     }
     calm = {"gradsum": killed, "undisturbed": elastic.with_options(period=30.0)}
-    title, delay = "a kill every 15 s", reduce_samples(max, "kill_delay_s", "step_s")
+    title, delay = "a process killed every 15 s", reduce_samples(max, "kill_delay_s", "step_s")
     yield from _group(
         3,
         Row("nodes-samples", f"{title}: samples / best peer's", jobs, SPEEDUP, 1.0),
-        Row("nodes-steps", f"{title}: survivors' steps / undisturbed", calm, measures.STEPS, 0.9),
-        Row("nodes-kill", f"{title}: longest delay of a step, s", {"gradsum": killed}, delay, 1.0),
+        Row(
+            "nodes-steps",
+            f"{title}, --preload: survivors' steps / undisturbed",
+            calm,
+            measures.STEPS,
+            0.9,
+        ),
+        Row(
+            "nodes-kill",
+            f"{title}, --preload: longest delay of a step, s",
+            {"gradsum": killed},
+            delay,
+            1.0,
+        ),
     )
     large = replace(elastic, mbit=200).with_options(kills=2, period=20.0, frozen_bytes=40 * MB)
-    title = "join, 66 MB, 200 Mbit/s: pause / (1.3 x transfer + 1 s)"
+    title = "a node joins, 66 MB of state, 200 Mbit/s: pause / (1.3 x transfer + 1 s)"
     yield Row("nodes-join", title, {"gradsum": large}, measures.JOIN_PAUSE, 1.0, turns=1)
     trainer = replace(elastic, workload="trainer_nodes.TrainerSteps")
     jobs = {"gradsum": trainer, "stock": trainer.with_options(contender="run")}
@@ -753,12 +771,27 @@ def _list_failure_rows() -> Iterator[Row]:
     killed = replace(elastic, workload="trainer_nodes.TrainerNodes")
     killed = killed.with_options(kills=100, period=60.0)
     jobs = {"gradsum": killed, "torchrun": killed.with_options(contender="torchrun")}
-    title = "Trainer, a kill every 60 s: speedup of 500 steps"
-    yield Row("trainer-kills", title, jobs, SPEEDUP, 1.0, turns=1)
+    title = "Trainer, a process killed every 60 s: speedup of 500 steps"
+
+    def time_loss(name: str, what: str, ours: Spec, measure: Measure = measures.SECONDS) -> Row:
+        title = f"Trainer, {what}: s without a step"
+        return Row(f"lost-{name}", title, {"gradsum": ours}, measure, turns=1)
+
+    yield from _group(
+        1,
+        Row("trainer-kills", title, jobs, SPEEDUP, 1.0),
+        time_loss("process", "a process is killed", killed, reduce_samples(max, "pause_s")),
+    )
+    lost = replace(elastic, workload="trainer_nodes.LostMachine")
+    yield time_loss("machine", "a machine without the coordinator vanishes", lost)
     lost = replace(elastic, workload="trainer_nodes.LostCoordinator")
     jobs = {"gradsum, --preload": lost.with_options(preload=True), "gradsum": lost}
-    title = "the coordinator's machine is lost: s to the next step"
-    yield Row("failover", title, jobs, measures.SECONDS, 20, turns=1)
+    title = "the coordinator's machine vanishes, --preload: s to the next step"
+    yield from _group(
+        1,
+        Row("failover", title, jobs, measures.SECONDS, 20),
+        time_loss("coordinator", "the coordinator's machine vanishes", lost),
+    )
 
 
 def _list_slice_rows() -> Iterator[Row]:
@@ -804,15 +837,18 @@ HEADLINES: Final = (
     *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),
     "nodes-samples",
 )
-"""The rows of the README's plot: three links under autocast, the same in float32, and the kills."""
+"""The rows of the README's plot: three links with rounded gradients and in float32, and kills."""
 
 LABELS: Final = {
-    "amp-2+0": "2 machines, autocast",
-    "amp-4+0": "4 machines, autocast",
+    "amp-2+0": "2 machines, gradients rounded to bfloat16",
+    "amp-4+0": "4 machines, gradients rounded to bfloat16",
     "amp-4+0-fp32": "4 machines, float32",
     "ddp-4+4-200m-c10": "4 machines and 4 spare ones, float32",
     "net-sites": "2 sites of 3 machines, float32",
-    "trainer-kills": "a Trainer on 3 machines that loses one each minute: 500 steps",
-    "amp-4+0-10g": "4 machines, autocast, **10 Gbit/s**",
+    "trainer-kills": "a Trainer on 3 machines that loses a process each minute: 500 steps",
+    "lost-process": "a training process",
+    "lost-machine": "a machine, without warning",
+    "lost-coordinator": "the coordinator's machine, without warning",
+    "amp-4+0-10g": "4 machines, gradients rounded to bfloat16, **10 Gbit/s**",
 }
-"""What the README's table calls its rows."""
+"""What the README's tables call their rows."""

@@ -73,13 +73,18 @@ def compute_usual_step(steps: Sequence[Step]) -> float:
     return median(b - a for a, b in pairwise(step.time for step in steps if step.rank == 0))
 
 
-def compute_kill_delay(steps: Sequence[Step], kill: float) -> float:
-    """Return the longest wait of rank 0 for one of the two steps after a kill, less a usual step.
+def compute_pause(steps: Sequence[Step], loss: float) -> float:
+    """Return the longest wait of rank 0 for one of the two steps after a loss, or 0 without any.
 
-    The killed rank may have completed its part of the first one.
+    The lost rank may have completed its part of the first one.
     """
-    times = [kill, *(step.time for step in steps if step.rank == 0 and step.time > kill)][:3]
-    return max(b - a for a, b in pairwise(times)) - compute_usual_step(steps)
+    times = [loss, *(step.time for step in steps if step.rank == 0 and step.time > loss)][:3]
+    return max((b - a for a, b in pairwise(times)), default=0.0)
+
+
+def compute_kill_delay(steps: Sequence[Step], kill: float) -> float:
+    """Return the pause after a kill, less a usual step."""
+    return compute_pause(steps, kill) - compute_usual_step(steps)
 
 
 def list_join_pauses(steps: Sequence[Step], rank: int) -> list[float]:

@@ -50,7 +50,10 @@ class TrainerNodes(KilledNode):
 
     def read_details(self) -> dict[str, float]:
         steps = step_log.read_steps(self._run)
-        return {"kills": self._killed, "step_s": step_log.compute_usual_step(steps)}
+        details = {"kills": self._killed, "step_s": step_log.compute_usual_step(steps)}
+        if kills := [float(path.read_text()) for path in self._run.glob("kill*")]:
+            details["pause_s"] = max(step_log.compute_pause(steps, kill) for kill in kills)
+        return details
 
     def _list_ends(self) -> list[step_log.Step]:
         return [step for step in step_log.read_steps(self._run) if step.digest]
@@ -99,8 +102,10 @@ class TrainerSteps(TrainerNodes):
 
 
 @dataclass
-class LostCoordinator(TrainerNodes):
-    """Times the silent loss of the first machine, up to the next step under ``--failover``."""
+class LostMachine(TrainerNodes):
+    """Times the pause of the others after the silent loss of a machine, under ``--failover``."""
+
+    victim = -1  # the index of that machine
 
     steps: int = 25
 
@@ -108,7 +113,7 @@ class LostCoordinator(TrainerNodes):
         with ExitStack() as stack:
             self._processes = [self._start(words, stack) for words in self._list_commands()]
             self._wait_for(self._find_start, "all ranks to warm up")
-            if self.rank == 0:
+            if self.rank == self.victim % self.spec.workers:
                 _set_link("down")
                 stack.callback(_set_link, "up")
                 (self._run / "lost").write_text(str(time.monotonic()))
@@ -116,7 +121,25 @@ class LostCoordinator(TrainerNodes):
             self._wait_for(lambda: len(self._list_ends()) == self._ranks - 1, "the last step")
         self._digests = [step.digest for step in self._list_ends()]
         lost = float((self._run / "lost").read_text())
-        steps = sorted(step_log.read_steps(self._run))
+        return self._compute_pause(step_log.read_steps(self._run), lost)
+
+    def _compute_pause(self, steps: list[step_log.Step], lost: float) -> float:
+        if len({step.pid for step in steps}) > self._ranks:
+            raise RuntimeError("a machine that was not lost has restarted its rank")
+        return step_log.compute_pause(steps, lost)
+
+    def _name_coordinator(self) -> str:
+        files = (self.folder / f"address{rank}" for rank in range(self.spec.workers))
+        return "--failover=" + ",".join(f"{file.read_text()}:{_OWN_PORT}" for file in files)
+
+
+@dataclass
+class LostCoordinator(LostMachine):
+    """Loses the first machine, so that the others restart under the next coordinator."""
+
+    victim = 0
+
+    def _compute_pause(self, steps: list[step_log.Step], lost: float) -> float:
         old_pids = {step.pid for step in steps if step.time < lost}
         last = max(step.number for step in steps if step.pid in old_pids)
         resumed = next(step for step in steps if step.pid not in old_pids)
@@ -125,10 +148,6 @@ class LostCoordinator(TrainerNodes):
 
     def read_details(self) -> dict[str, float]:
         return {"repeated_steps": self._repeated}
-
-    def _name_coordinator(self) -> str:
-        files = (self.folder / f"address{rank}" for rank in range(self.spec.workers))
-        return "--failover=" + ",".join(f"{file.read_text()}:{_OWN_PORT}" for file in files)
 
 
 def _set_link(state: str) -> None:

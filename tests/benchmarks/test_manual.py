@@ -88,15 +88,21 @@ def test_a_table_needs_known_and_measured_rows():
 
 
 def test_the_table_of_goals_has_each_missed_target(monkeypatch):
-    seconds = {"1g": [1, 1.2], "1g-keys": [1, 1.3], "shm": [1, 1.699], "sum-int8": [1, 2]}
-    rows = [measure(name, own) for name, own in (seconds | {"shared": [9, 1]}).items()]
+    figures = {"1g": 1.2, "1g-keys": 1.3, "shm": 1.699, "sum-int8": 2, "shared": 0.1}
+    figures |= {"net-sites": 1.599, "net-slow": 1.5, "amp-cpu": 1.6, "plan-10g-keys": None}
+    rows = [{"name": name, "seconds": {}, "figure": figure} for name, figure in figures.items()]
     monkeypatch.setattr(manual, "ROWS", [find_row(row["name"]) for row in rows])
-    page = (
-        "<!-- goals -->\n| section | guards | goals | missed |\n|---|---|---|---|\n| outdated |\n"
-    )
+    page = "<!-- goals -->\n| a | b |\n|---|---|\n| outdated |\n\nOutdated.\nThe end.\n"
     assert manual.fill_page(page, {"rows": rows}).splitlines()[3:] == [
-        "| Throughput | 1 | 2 | `1g` 1.20<1.35, `shm` 1.699<1.7 |",
-        "| Other workloads | 1 | 0 |  |",
+        "| A step of DDP (2 sites of 3) | 1.599 times Gloo's speed | at least 1.6 | `net-sites` |",
+        "| The CPU time for each GB of gradients, with keys | 1.60 times Gloo's | at most 1.3 "
+        "| `amp-cpu` |",
+        "| The planner's time for a sum (10 Gbit/s with keys) | undefined | 0.8 to 1.2 "
+        "| `plan-10g-keys` |",
+        "",
+        "gradsum reaches 3 of its 8 targets. It also misses those of these variants and smaller "
+        "tests: `1g`, `shm`.",
+        "The end.",
     ]
     with pytest.raises(Failed, match="not measured: 1g"):
         manual.fill_page(page, {"rows": rows[1:]})

@@ -128,3 +128,24 @@ def test_a_resumed_run_measures_only_what_is_missing(monkeypatch, tmp_path):
     results = json.loads((tmp_path / "results.json").read_text())
     assert [row["name"] for row in results["rows"]] == ["1m", "64k"]
     assert len(results["resumed"]) == 1
+
+
+@pytest.mark.parametrize("finished", [0, 1])
+def test_a_terminated_run_is_resumed_without_rows_of_an_older_one(monkeypatch, tmp_path, finished):
+    sizes = []
+
+    def time_in_turns(specs, turns):
+        sizes.append(specs[0].nbytes)
+        if len(sizes) == finished + 1:
+            raise SystemExit(143)
+        return {spec: make_timing(spec, 1.0) for spec in specs}
+
+    monkeypatch.setattr("benchmarks.driver.time_in_turns", time_in_turns)
+    path = tmp_path / "results.json"
+    write_results(path, {}, [{"name": "1m", "seconds": {}, "figure": 9.0}])
+    words = ["short", "64k", "1m", f"--results={path}"]
+    with pytest.raises(SystemExit):
+        main(words)
+    assert main([*words, "--resume"]) == 0 and len(sizes) == 3
+    rows = json.loads(path.read_text())["rows"]
+    assert [(row["name"], row["figure"]) for row in rows] == [("64k", 1.0), ("1m", 1.0)]

@@ -18,6 +18,7 @@ TINY = {
     "bits.GradientBits": {"tokens": 2},
     "trainer_nodes.TrainerNodes": {"steps": 16},
     "trainer_nodes.LostCoordinator": {"steps": 16},
+    "trainer_nodes.LostMachine": {"steps": 16},
     "convergence.Convergence": {"steps": 2},
     "ddp_steps.DdpSteps": {"steps": 2, "layers": 1},
     "diloco_loss.DilocoLoss": {"steps": 4, "sync_every": 2},
@@ -57,6 +58,7 @@ NAMES = """
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
+    lost-machine
 """.split()
 DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits", "ring-ddp-last", "ring-lora"]
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gradsum.deploy.commands.status import ask
-from gradsum.examples import digits, link_bytes
+from gradsum.examples import digits, link_bytes, shard_bytes
 from gradsum.proto import condensing, kernels
 from tests.kernels.payloads import needs_kernels
 from tests.support import ROOT
@@ -18,6 +18,7 @@ from tests.support.polling import until
 from tests.support.unmodified import PATH
 
 MODEL_BYTES = 4 * ((1 * 9 + 1) * 16 + (16 * 9 + 1) * 32 + (512 + 1) * 64 + (64 + 1) * 10)
+MLP_BYTES = 2 * ((64 + 1) * 256 + 2 * (256 + 1) * 256 + (256 + 1) * 10)
 SLICE = link_bytes.SLICE_BYTES // 4  # elements
 SLOW_LINK_SERVER = """
 import sys
@@ -106,6 +107,28 @@ def test_the_table_has_the_formula_of_the_ring_and_the_savings(has_kernels, monk
             assert 0.35 < fraction < 0.55
     assert "only where the link is the limit" in text
     assert ("the C extension was not built" in text) is not has_kernels
+    rows = re.findall(r"(FSDP|FSDP with LoRA) +(\d) +(\S+) kB +(\S+) kB", text)
+    assert [row[:2] for row in rows] == [(j, n) for j in ("FSDP", "FSDP with LoRA") for n in "24"]
+    assert rows[0][2] == f"{3 * MLP_BYTES / 2 / 1e3:.1f}"
+    for job, _, ring, ours in rows:
+        if job == "FSDP":
+            least, most = (0.25, 0.33) if has_kernels else (0.34, 0.43)
+        else:
+            least, most = 0.01, 0.05
+        assert least < float(ours) / float(ring) < most
+
+
+@pytest.mark.parametrize(("machines", "gpus"), [(2, 1), (3, 2), (2, 8)])
+def test_shards_arrive_whole_and_unchanged_ones_cost_nothing(machines, gpus):
+    links = shard_bytes.ShardLinks(machines, gpus)
+    weights = [torch.randn(101, 300).bfloat16(), torch.randn(5).bfloat16()]  # both are padded
+    for is_cached in False, True:
+        links.reset_counts()
+        assert all(map(torch.equal, links.gather_weights(weights), weights))
+        assert (links.sent == 0) is is_cached
+    signs = [weight.sign() for weight in weights]
+    means = links.average_gradients([[rank * s for s in signs] for rank in range(links.ranks)])
+    assert all(map(torch.equal, means, [(links.ranks - 1) / 2 * sign for sign in signs]))
 
 
 def run_job(folder, size, autocast):
