@@ -88,9 +88,9 @@ test-frameworks: $(VENV)/.installed-frameworks
 test-nodes: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest $(call workers,1) $(USUAL) $(NODES)
 
-# worksteal hands out runs of adjacent tests, so that the ranks of a habit start once.
+# Tests that share ranks or a job have an xdist_group, so that these start once.
 test-device: device-library
-	$(BIN)/python -m pytest -q $(call workers,1) --dist worksteal tests/device
+	$(BIN)/python -m pytest -q $(call workers,1) --dist loadgroup tests/device
 	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q $(call workers,1) --dist loadfile tests/gpu tests/device/units
 
 device-library: $(VENV)/.installed-test

@@ -12,7 +12,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tests.support import ROOT, clean_environment
+from tests.support import ROOT, clean_environment, warm
 from tests.support.frozen_heap import frozen_heap
 from tests.support.held_port import held_port
 from tests.support.open_files import list_open_files
@@ -92,6 +92,14 @@ def _rng_state_for_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Avoid a deadlock in torch; see ``rng_state``."""
     if (torch := sys.modules.get("torch")) is not None:
         monkeypatch.setattr(torch, "get_rng_state", lambda: read_rng_state(torch.default_generator))
+
+
+@pytest.fixture(scope="module")
+def forked_jobs() -> Iterator[None]:
+    """Opt in: jobs share their imports. It is not for tests of how a process starts or exits."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(warm.WHOLE_JOBS, "1")
+        yield
 
 
 @pytest.fixture

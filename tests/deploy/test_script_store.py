@@ -1,7 +1,11 @@
 """Under ``gradsum run``, a script may choose the port of torch's store."""
 
+import pytest
+
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.daemons import START, Daemons
+
+pytestmark = pytest.mark.usefixtures("forked_jobs")
 
 SCRIPT = """
 import os, sys, torch, torch.distributed as dist

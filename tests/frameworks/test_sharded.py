@@ -5,7 +5,7 @@ import pytest
 from tests.frameworks import sharded_jobs as jobs
 from tests.frameworks.sharded_model import MATRIX_PARAMETERS, PARAMETERS, STEPS
 
-pytestmark = pytest.mark.timeout(jobs.TIMEOUT)
+pytestmark = [pytest.mark.timeout(jobs.TIMEOUT), pytest.mark.usefixtures("forked_jobs")]
 
 # A rank's bytes if each step passes its half of the model in bfloat16, or of the float32 matrices.
 PASS = STEPS * PARAMETERS

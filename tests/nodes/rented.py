@@ -18,7 +18,7 @@ import pytest
 
 from benchmarks.harness import links
 from gradsum.proto.transport.keys import generate
-from tests.support import ROOT, warm
+from tests.support import ROOT
 from tests.support.daemons import Daemons
 from tests.support.polling import until
 
@@ -180,8 +180,7 @@ class Machines:
         words = [sys.executable if word == "python" else word for word in shlex.split(command)]
         enter = ["ip", "netns", "exec", self.space(machine), "unshare", "--uts", "--mount"]
         enter += ["sh", "-c", _ENTER, f"host{machine}", sys.executable, "-m", "gradsum"]
-        cold = dict.fromkeys(warm.variables(words), "")  # a forked script lacks these /etc/hosts
-        env = cold | {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "MACHINE": str(machine)} | env
+        env = {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "MACHINE": str(machine)} | env
         return self.processes.spawn(enter + words, name=f"host{machine}", **env)
 
     def kill(self, machine):

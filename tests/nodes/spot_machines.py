@@ -58,7 +58,7 @@ class SpotJob:
         words += (
             ["--join"] if rank is None else ["--nnodes=3", f"--node-rank={rank}", *self._options]
         )
-        forked = warm.variables([self._script]) | {"WARM_NAMESPACES": "1"}  # only the workers
+        forked = warm.variables([self._script]) | {"WARM_NAMESPACES": "net uts"}  # only the workers
         script = [*(f"{k}={v}" for k, v in forked.items()), sys.executable, self._script]
         command = ["env", "-C", str(disk), sys.executable, "-m", "gradsum", *words, "--", "env"]
         command = self.lab.command(machine, command + script)

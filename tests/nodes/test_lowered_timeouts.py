@@ -5,6 +5,8 @@ import pytest
 from tests.nodes.rented import rent
 from tests.support.polling import until
 
+pytestmark = pytest.mark.usefixtures("forked_jobs")
+
 SCRIPT = """
 import sys, time, torch, torch.distributed as dist
 from datetime import timedelta

@@ -21,7 +21,7 @@ from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 from tests.support.processes import Process
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.usefixtures("forked_jobs")]
 
 SERVER_PORTS = range(17710, 17718)  # as the sites see them
 DATA_PORTS = SERVER_PORTS[::2]

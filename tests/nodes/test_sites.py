@@ -22,7 +22,11 @@ from tests.support.daemons import Daemons
 from tests.support.polling import until
 from tests.support.processes import LIMIT
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(6 * LIMIT)]
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.timeout(6 * LIMIT),
+    pytest.mark.usefixtures("forked_jobs"),
+]
 long = pytest.mark.long
 SITES = {"a": "east", "b": "east", "c": "east", "d": "west"}
 ETH_P_ALL, SO_RCVBUFFORCE = 3, 33

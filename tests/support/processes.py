@@ -47,6 +47,7 @@ class Process(subprocess.Popen):
         stdin: int | None = subprocess.DEVNULL,
     ) -> None:
         self.name, self._log = name, log
+        env = warm.extend_environment(env)
         options = {"stdin": stdin, "cwd": folder, "env": env, "start_new_session": True}
         if log is None:
             if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a shell

@@ -4,6 +4,9 @@ A server process imports what scripts import, once, and forks for each script. W
 of a command has ``variables(words)``, every Python process below it that would run such a script
 hands its work over (``sitecustomize.py``) and stands for it, with the same output, signals and exit
 code. Tests of how a process starts, and of what importing does, leave the variables out.
+
+Within the fixture ``forked_jobs``, the same holds for ``gradsum run`` and for all ranks of any
+command, also with ``--override-backend`` and on emulated machines.
 """
 
 from __future__ import annotations
@@ -14,15 +17,16 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 FOLDER = Path(__file__).parent
 START = 120.0  # seconds to import torch on a busy machine
+WHOLE_JOBS = "WARM_JOBS"  # the variable that ``forked_jobs`` sets
 
 
 @functools.cache
-def _socket() -> str:
+def _socket(**settings: str) -> str:
     folder = tempfile.TemporaryDirectory(prefix="warm-")
     path = f"{folder.name}/socket"
     clean = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
@@ -30,7 +34,7 @@ def _socket() -> str:
     server = subprocess.Popen(
         [sys.executable, str(FOLDER / "server.py"), path],
         stdout=subprocess.PIPE,
-        env=clean | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+        env=clean | settings | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
         start_new_session=True,
     )
 
@@ -50,6 +54,20 @@ def variables(words: Iterable[str]) -> dict[str, str]:
         return {}
     found = [str(FOLDER), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {"WARM_SOCKET": _socket(), "PYTHONPATH": os.pathsep.join(found)}
+
+
+def extend_environment(env: Mapping[str, str]) -> Mapping[str, str]:
+    """Return a command's environment, with the variables that ``forked_jobs`` asks for."""
+    if WHOLE_JOBS not in env:
+        return env
+    paths = dict.fromkeys([str(FOLDER), *filter(None, env.get("PYTHONPATH", "").split(os.pathsep))])
+    return {
+        **env,
+        "PYTHONPATH": os.pathsep.join(paths),
+        "WARM_SOCKET": _socket(),
+        "WARM_OVERRIDE_SOCKET": _socket(GRADSUM_OVERRIDE_BACKEND="1"),
+        "WARM_NAMESPACES": "net uts mnt",
+    }
 
 
 def _heavy(word: str) -> bool:

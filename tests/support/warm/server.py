@@ -10,10 +10,13 @@ import select
 import signal
 import socket
 import sys
+from pathlib import Path
 
 import process
 
+ROOT = Path(__file__).parents[3]
 HEAVY = ("torch", "accelerate", "lightning", "transformers")
+LAUNCHERS = ("-m torch.distributed.run ", "-m gradsum run ")
 FIRST = re.compile(r"^\s*(?:import|from) (\w+)", re.MULTILINE)
 
 
@@ -21,8 +24,9 @@ def preload(words):
     """Import here what the script will import, so that the next one finds it."""
     text = words[1] if words[0] == "-c" else ""
     if words[0].endswith(".py"):
-        with open(words[0], encoding="utf-8") as file:
-            text = file.read()
+        text = Path(words[0]).read_text("utf-8")
+    elif words[0] == "-m" and words[1].startswith("tests."):
+        text = (ROOT / f"{words[1].replace('.', '/')}.py").read_text("utf-8")
     for name in HEAVY:
         if name in FIRST.findall(text):
             importlib.import_module(name)
@@ -32,9 +36,9 @@ def preload(words):
         importlib.import_module("trl.trainer.sft_trainer")
 
 
-def enter_namespaces(pid):
+def enter_namespaces(pid, kinds):
     """Move to the emulated machine of a process, if it is on one."""
-    for kind in "net", "uts":
+    for kind in kinds:
         path = f"/proc/{pid}/ns/{kind}"
         if os.readlink(path) != os.readlink(f"/proc/self/ns/{kind}"):
             with open(path, "rb") as file:
@@ -47,9 +51,10 @@ def become(ask, files, parent):
     if os.getppid() != parent:
         os._exit(1)
     if "WARM_NAMESPACES" in ask["env"]:
-        enter_namespaces(ask["pid"])
-    if ask["words"][:2] != ["-m", "torch.distributed.run"]:
-        del ask["env"]["WARM_SOCKET"]  # what it starts itself is its own
+        enter_namespaces(ask["pid"], ask["env"]["WARM_NAMESPACES"].split())
+    if not " ".join(ask["words"]).startswith(LAUNCHERS):
+        for name in "WARM_SOCKET", "WARM_OVERRIDE_SOCKET":  # what it starts itself is its own
+            ask["env"].pop(name, None)
     return process.become(ask, files)
 
 

@@ -8,6 +8,8 @@ WARM_MODULES = (
     "gradsum.deploy.bench.worker",
     "torch.distributed.run",
 )
+# --override-backend acts when torch is imported, so it has a server of its own.
+SOCKET = "WARM_OVERRIDE_SOCKET" if "GRADSUM_OVERRIDE_BACKEND" in os.environ else "WARM_SOCKET"
 
 
 def script(words):
@@ -16,6 +18,9 @@ def script(words):
     while words and words[0] in ("-u", "-P"):
         del words[0]
     if len(words) > 1 and words[0] == "-m":
+        is_of_job = words[1:3] == ["gradsum", "run"] or words[1].startswith("tests.")
+        if is_of_job and "WARM_JOBS" in os.environ:
+            return words
         daemon = words[1] == "gradsum" and words[2:3] in (["coordinator"], ["server"])
         return words if daemon or words[1].startswith(WARM_MODULES) else None
     if len(words) > 1 and words[0] == "-c":
@@ -37,7 +42,7 @@ def hand_over(words):
     import socket
 
     server = socket.socket(socket.AF_UNIX)
-    server.connect(os.environ["WARM_SOCKET"])
+    server.connect(os.environ[SOCKET])
     ignored = [n for n in (1, 2, 15) if signal.getsignal(n) is signal.SIG_IGN]
     ask = {"words": words, "folder": os.getcwd(), "env": dict(os.environ), "ignored": ignored}
     ask["pid"] = os.getpid()
@@ -65,8 +70,7 @@ def hand_over(words):
     os._exit(code)
 
 
-# --override-backend acts when torch is imported, which the server has done already.
-if "WARM_SOCKET" in os.environ and "GRADSUM_OVERRIDE_BACKEND" not in os.environ:
+if SOCKET in os.environ:
     found = script(sys.orig_argv[1:])
     if found:
         hand_over(found)
