@@ -23,7 +23,7 @@ def describe_options(report: LauncherReport, *, is_listed: bool, obstacle: str) 
         return text + risk
     first, least, most = report.sizes
     largest = max(first, most)
-    if 2 * least > largest:
+    if not least or 2 * least > largest:  # without --min-workers, a job needs all of its workers
         return text
     return f"{text}{risk} (it is {least} of {largest})"
 
