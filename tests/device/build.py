@@ -24,7 +24,8 @@ def build_library():
     if not binary.exists():
         binary.parent.mkdir(exist_ok=True)
         partial = f"{binary}.{os.getpid()}"
-        flags = ["-std=c++20", "-O0", "-shared", "-fPIC", "-w", f"-I{TORCH}/include"]
+        flags = ["-std=c++20", "-O1", "-shared", "-fPIC", "-w", f"-I{TORCH}/include"]
+        flags.append("-fvisibility-inlines-hidden")  # or torch would call this library's copies
         libraries = [f"-L{TORCH}/lib", f"-Wl,-rpath,{TORCH}/lib", "-lc10", "-ltorch_cpu"]
         command = [os.environ.get("CXX", "c++"), *flags, _SOURCE, *libraries, "-o", partial]
         subprocess.run(command, check=True, timeout=900)

@@ -9,9 +9,10 @@ import pytest
 from tests.device.warm import start_servers
 from tests.nodes.survivors import EVALUATING, check_survivor
 from tests.nodes.trainers import require_equal, run_trainers
-from tests.support import ROOT
+from tests.support import ROOT, warm
 
 SITE = os.pathsep.join(map(str, [Path(__file__).with_name("site"), ROOT, ROOT / "src"]))
+WITHOUT_DEVICE = os.pathsep.join(map(str, [warm.FOLDER, ROOT / "src"]))
 FSDP = {"fsdp": True, "load_best_model_at_end": True, "greater_is_better": True}
 LONG = pytest.mark.long
 LIBRARIES = ("transformers.trainer", "transformers.models.llama.modeling_llama")
@@ -41,7 +42,7 @@ def test_a_drain_and_a_join(tmp_path, words, size, arguments, tolerance):
         run.train_until(2)
         ends = run.finish()
     assert len(ends) == 2 * size and not faults.read_text()
-    require_equal(ends, run.train_stock(2 * size, PYTHONPATH=str(ROOT / "src")), tolerance)
+    require_equal(ends, run.train_stock(2 * size, PYTHONPATH=WITHOUT_DEVICE), tolerance)
 
 
 @pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs transformers")
