@@ -128,9 +128,12 @@ class LostMachine(TrainerNodes):
             raise RuntimeError("a machine that was not lost has restarted its rank")
         return step_log.compute_pause(steps, lost)
 
+    def read_details(self) -> dict[str, float]:
+        return {"step_s": step_log.compute_usual_step(step_log.read_steps(self._run))}
+
     def _name_coordinator(self) -> str:
         files = (self.folder / f"address{rank}" for rank in range(self.spec.workers))
-        return "--failover=" + ",".join(f"{file.read_text()}:{_OWN_PORT}" for file in files)
+        return "--failover=" + ",".join(f"{file.read_text()}:{SERVICE_PORT}" for file in files)
 
 
 @dataclass
