@@ -54,11 +54,12 @@ def run_in_fork():
     """Have a server run this process's command, and exit as the fork does. Returns in the fork."""
     if "tests.device.simulator" in sys.modules:
         return
-    os.environ.pop("WARM_SOCKET", None)  # or this import would use the server without a device
-    from tests.support.warm.sitecustomize import hand_over
+    for name in "WARM_SOCKET", "WARM_OVERRIDE_SOCKET":
+        os.environ.pop(name, None)  # or the import below would use a server without a device
+    from tests.support.warm.sitecustomize import SOCKET, hand_over
 
     # With an even number of GPUs, ranks of both servers meet within and between machines.
     rank = int(os.environ.get("RANK") or os.environ.get("LOCAL_RANK", 0))
-    os.environ["WARM_SOCKET"] = f"{os.environ['SIM_SERVERS']}/{rank.bit_count() % 2}"
+    os.environ[SOCKET] = f"{os.environ['SIM_SERVERS']}/{rank.bit_count() % 2}"
     words = sys.orig_argv[1:]
     hand_over(words[1:] if words[0] in ("-u", "-P") else words)
