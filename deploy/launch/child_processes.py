@@ -126,6 +126,8 @@ class Child:
         Such a script exits with a code of its own, which the launcher has always passed on.
         """
         record = self.record
+        if Reason.NODE in record.reasons and not record.kind:  # a loss has reached it through torch
+            return self._infer_record()
         if record.is_caught and not any(f"{record.kind}: " in line for line in self.tail):
             return ExitRecord()
         return record

@@ -65,7 +65,8 @@ ENDINGS = {
     "fails in its node": (GLOO, "has_failed_in_node", 1),
     "exits in its hook": ("sys.excepthook = lambda *_: os._exit(1); fail()", "has_lost_job", 1),
     "catches and exits": (CATCH + "session.close(); sys.exit(7)", "has_lost_job", 7),
-    "raises another": (CATCH + "raise ValueError from None", LOST, 4),
+    "raises another": (CATCH + "raise ValueError", LOST, 4),
+    "hides it, which 0.5 restarts": (CATCH + "raise ValueError from None", "has_lost_job", 1),
     "gets it from torch": ("lose(); raise RuntimeError('callback: PeerLost: gone')", LOST, 4),
     "has a later bug": ("sys.excepthook = print\n" + CATCH + "pass\n1 / 0", "", 1),
     "has trained on": ("errors.PeerLost('x'); session.pass_fence_point(); sys.exit(1)", "", 1),
@@ -84,6 +85,13 @@ def test_the_record_says_why_a_silent_worker_has_ended(run_worker, code, facts, 
 def test_a_script_that_catches_a_loss_keeps_the_exit_code_of_0_5(run_worker, handler, status):
     child = run_worker(f"import traceback\n{CATCH}{handler}; sys.exit(1)")
     assert child.has_lost_job and child.launcher_code == status
+
+
+@pytest.mark.parametrize(("handler", "status"), [("pass", 1), ("traceback.print_exc()", 4)])
+def test_so_does_one_that_catches_it_from_ddp(run_worker, handler, status):
+    backward = "lose(); raise RuntimeError('callback: PeerLost: gone')"
+    child = run_worker(f"import traceback\ntry: {backward}\nexcept Exception: {handler}; exit(1)")
+    assert child.launcher_code == status
 
 
 @pytest.mark.parametrize("end", ["os._exit(1)", "raise RuntimeError(PHRASES)"])

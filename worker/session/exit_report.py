@@ -1,6 +1,6 @@
 """Keeps the record from which a worker's launcher learns why it has ended.
 
-- An uncaught exception decides, together with those that were being handled when it was raised.
+- An uncaught exception decides, together with those that its traceback shows.
 - Otherwise, the errors that the script has been given since its last step do. It may have caught
   one and exited, which no hook can see.
 - With ``--failover``, the loss of the job is routine, so its traceback goes into the record.
@@ -120,7 +120,12 @@ class ExitReport:
         reasons: set[str] = set()
         for each in _walk_chain(error):
             reasons |= self._find_reasons(each)
-        return _describe(error, reasons)
+        record = _describe(error, reasons)
+        if reasons or isinstance(error, GradsumError) or error.__context__ is None:
+            return record
+        if self._find_reasons(error.__context__):  # the script has hidden it with "from None"
+            return self._given._replace(error=record.error, is_caught=bool(self._given.kind))
+        return record
 
     def _is_routine(self, error: BaseException) -> bool:
         """Return whether a traceback would show nothing but a loss that --failover handles."""
@@ -188,7 +193,7 @@ def _describe(error: BaseException, reasons: set[str]) -> ExitRecord:
 
 
 def _walk_chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception, its causes, those being handled at the time, and members of groups."""
+    """Yield an exception, and the others that its traceback shows."""
     pending: list[BaseException | None] = [error]
     seen = set()
     while pending:
@@ -197,7 +202,7 @@ def _walk_chain(error: BaseException) -> Iterator[BaseException]:
             continue
         seen.add(id(each))
         yield each
-        pending += each.__cause__, each.__context__
+        pending.append(each.__cause__ if each.__suppress_context__ else each.__context__)
         if isinstance(each, BaseExceptionGroup):
             pending += each.exceptions
 
