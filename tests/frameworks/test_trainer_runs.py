@@ -196,6 +196,20 @@ def test_a_script_that_starts_over_finds_its_own_copies_in_place(monkeypatch, tm
     assert list_folders("run") == ["checkpoint-8", "checkpoint-best"]
 
 
+def test_a_restart_leaves_what_a_callback_has_saved_before_the_crash(monkeypatch, tmp_path):
+    def save_best():
+        trainer.save_model("run/checkpoint-best")
+        trainer.state.save_to_json("run/checkpoint-best/trainer_state.json")
+
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    with pytest.raises(InterruptedError):
+        (trainer := build(False, At(3, save_best), At(10, interrupt))).train(True)
+    best = read_files("run/checkpoint-best")
+    launcher.restart()
+    assert train(True)[0] == 16
+    assert read_files("run/checkpoint-best") == best and "_kept-1" not in list_folders("run")
+
+
 def test_a_subclass_sees_the_rotation_of_a_stock_trainer():
     class Copying(Trainer):
         def save_model(self, *args, **kwargs):

@@ -11,7 +11,6 @@ import torch
 
 from tests.e2e.nodes import LIMIT, NodeJob
 from tests.nodes.trainers import OFFLINE
-from tests.support import ROOT
 from tests.support.launch import run
 from tests.support.polling import until
 
@@ -60,7 +59,6 @@ def require_stock_weights(folder, file, workers):
 
     env = OFFLINE | {"STOCK": str(workers), "NODE_RECORDS": str(folder / "stock.jsonl")}
     command = [sys.executable, str(TRAINER), "save_model", "{}"]
-    env["PYTHONPATH"] = str(ROOT / "src")  # without a simulated device
     done = run(command, LIMIT, DISK=str(folder / "stock"), **env)
     assert done.returncode == 0, done.stderr
     expected = load_file(folder / "stock/model.safetensors")

@@ -33,7 +33,7 @@ def describe_checkpoint(path: str | Path) -> Checkpoint:
     written = 0.0
     with suppress(OSError):
         state = read_state(path) or {}
-        written = Path(path, STATE_FILE).stat().st_mtime
+        written = Path(path, STATE_FILE).stat().st_mtime if state else 0.0
     entry, step = get_entry(state), state.get("global_step")
     if not isinstance(step, int):
         step = parse_step(Path(path)) or 0

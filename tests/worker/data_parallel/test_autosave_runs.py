@@ -14,6 +14,7 @@ import gradsum
 from gradsum.settings.node_files import CREATED
 from gradsum.system.run_notes import VARIABLE, Identity, RunNotes
 from gradsum.worker.checkpoint import autosave_files
+from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 from tests.promises.models import flatten, make_mlp
 from tests.samples.v0_6_0 import make_loop
 
@@ -167,6 +168,30 @@ def test_a_restart_resumes_a_save_without_a_stamp_if_its_script_has_just_made_it
     (node / CREATED).touch()
     os.utime(node / CREATED, 2 * ((saved / ".metadata").stat().st_mtime + age,))
     assert start(saved)[0] == first
+
+
+def test_a_restart_falls_back_to_the_backup_of_a_damaged_save_of_0_5(tmp_path, start):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RunTracker, "stamp", None)
+        train(saved := tmp_path / "saved", 6)
+    assert [each.checkpoint.stamp for each in autosave_files.list_saves(saved)] == [None, None]
+    assert start(saved, 6)[0] == 6
+    os.truncate(next(saved.glob("*.distcp")), 10)
+    assert start(saved) == (3, *train(tmp_path / "whole")[1:])
+
+
+def test_a_restart_resumes_what_its_script_has_saved_by_hand_before_the_crash(tmp_path, start):
+    for number, seconds in enumerate((1, 2**32)):
+        (node := tmp_path / f"node-{number}").mkdir()
+        (node / CREATED).touch()
+        os.utime(node / CREATED, (seconds, seconds))
+    start(saved := tmp_path / "saved", 3)
+    gradsum.init()
+    state = make_loop.build_state(0)
+    state.step = 8
+    gradsum.save_checkpoint(saved, state.model, state.optimizer, state=state)
+    gradsum.shutdown()
+    assert start(saved)[0] == 8 and not list(saved.glob("_kept-*"))
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

@@ -34,6 +34,7 @@ from gradsum.worker.features.nodes import Node
 _LOG = logging.getLogger("gradsum.worker")
 
 KEPT: Final = "_kept-"  # and a number; push_to_hub skips names with an underscore
+_FIRST_START: Final = "first start"  # in the notes: when this machine's workers first started
 _MAX_SENDERS: Final = 8  # of a job without nodes, besides the first rank of each machine
 
 
@@ -77,10 +78,12 @@ class RunTracker:
         self._identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
         self._record = self._read_record()
         self._is_settled = False
-        self._restarted_at = math.inf  # on a machine whose disk an earlier start has looked after
-        if self._record is not None and settings.node:
+        if settings.node and _FIRST_START not in self._notes.read_values():
             with contextlib.suppress(OSError):
-                self._restarted_at = Path(settings.node, CREATED).stat().st_mtime
+                self._notes.write_value(_FIRST_START, Path(settings.node, CREATED).stat().st_mtime)
+        self._began_at = math.inf  # on a machine whose disk an earlier start has looked after
+        if self._record is not None:
+            self._began_at = self._notes.read_values().get(_FIRST_START, math.inf)
 
     @property
     def stamp(self) -> Stamp | None:
@@ -98,15 +101,22 @@ class RunTracker:
         return self._identity.is_founder
 
     def _is_written_by_script(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the restarted script has made a checkpoint itself, before this stage."""
+        """Return whether a restarted script has made a checkpoint itself, in any of its starts."""
         is_known = self._record is not None and checkpoint.key in self._record.known
-        return not (checkpoint.stamp or is_known) and checkpoint.written > self._restarted_at
+        return not (checkpoint.stamp or is_known) and checkpoint.written > self._began_at
 
     def may_resume(self, checkpoint: Checkpoint) -> bool:
         """Return whether this start of the job may load a checkpoint of this disk."""
         if self._is_written_by_script(checkpoint):
             return True
         return lineage.may_resume(checkpoint, self._identity, self._record)
+
+    def precedes_origin(self, checkpoint: Checkpoint) -> bool:
+        """Return whether one without a stamp was there when the run began from a later one."""
+        record = self._record
+        if record is None or checkpoint.stamp is not None or checkpoint.key not in record.known:
+            return False
+        return bool(record.origin) and checkpoint.position < record.stamp.history[0].start
 
     def is_in_past(self, checkpoint: Checkpoint) -> bool:
         """Return whether the running job has passed through the state of a checkpoint."""
