@@ -24,6 +24,7 @@ from __future__ import annotations
 import argparse
 import sys
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -51,7 +52,7 @@ def transmit(values: Tensor, divisor: int) -> tuple[Tensor, int]:
     """Return float32 values as their receiver restores them, and their bytes on the link."""
     payload = values.numpy().data.cast("B")
     level = condensing.find_level(is_enabled=True)
-    body = condensing.condense(payload, CODES["float32"], divisor, level)
+    body: Any = condensing.condense(payload, CODES["float32"], divisor, level)
     sent = payload if body is None else memoryview(body)
     if sent.nbytes == payload.nbytes:  # it does not shrink, and is sent as it is
         return values, payload.nbytes

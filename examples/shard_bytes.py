@@ -17,6 +17,7 @@ import copy
 import math
 import sys
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -119,7 +120,7 @@ class ShardLinks:
     def _send_gradients(self, data: Bytes) -> Bytes:
         body = pieces.condense_piece(data, self._form, self.ranks)
         self.sent += len(body)
-        received = data ^ 0xFF  # so that a byte which is not decoded shows
+        received = ~data  # so that a byte which is not decoded shows
         pieces.decode_piece(received, None, self._form, False, body)
         if (received != data).any():
             raise RuntimeError("condensing has changed a bit")
@@ -139,7 +140,7 @@ def compute_gradients(
         weights = links.gather_weights(list(block.parameters()))
         for parameter, weight in zip(replica.parameters(), weights, strict=True):
             parameter.data = weight
-    gradients = []  # by rank and block
+    gradients: list[list[Any]] = []  # by rank and block
     for rank in range(links.ranks):
         gathered.zero_grad()
         compute_loss(gathered, rank).backward()
@@ -162,7 +163,7 @@ class LoraLinear(nn.Module):
         nn.init.zeros_(self.up.weight)
 
     def forward(self, x: Tensor) -> Tensor:
-        return self.frozen(x) + self.up(self.down(x))
+        return torch.add(self.frozen(x), self.up(self.down(x)))
 
 
 def build_model(lora: bool, seed: int) -> nn.Sequential:
