@@ -168,6 +168,12 @@ class Child:
         return self.code == 4 or Reason.PEER_LOST in self._find_verdict().reasons
 
     @property
+    def has_hidden_loss(self) -> bool:
+        """Whether only its record shows that the worker is a victim, and not its stderr."""
+        is_shown = self.code == 4 or Reason.PEER_LOST in self._infer_record().reasons
+        return self.victim and not (self.daemon or is_shown)
+
+    @property
     def has_lost_job(self) -> bool:
         """Whether the worker failed because it lost the coordinator, or peers that it needs."""
         return not self.daemon and (self.victim or not JOB_LOSSES.isdisjoint(self.record.reasons))

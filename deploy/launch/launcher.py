@@ -290,7 +290,7 @@ class Launcher:
 
     def _fail_node(self, child: Child, cause: str) -> None:
         """Kill the node's workers, which cannot go on without ``child``, and plan their restart."""
-        if child.victim or child.stopped or self._monitor.signals or self._failed:
+        if self._has_ended_with_job(child) or self._monitor.signals or self._failed:
             self._failed.append(child)  # the whole job is ending
             return
         self._kill_workers()
@@ -304,6 +304,12 @@ class Launcher:
             self._console.note(cause)
             child.process.wait(KILL_TIMEOUT)
         self._failed.append(child)
+
+    def _has_ended_with_job(self, child: Child) -> bool:
+        """Return whether a child has failed because its job is over, and so is not restarted."""
+        if child.has_hidden_loss and self._restartable and not self._launch.failover:
+            return False  # programs of 0.5 that redirect stderr rely on this restart
+        return child.victim or child.stopped
 
     def _kill_workers(self) -> None:
         self._node.announce_failure()
@@ -334,7 +340,7 @@ class Launcher:
           done.
         - Never a child that has failed because the job has, or because the job was stopped.
         """
-        if self._monitor.signals or child.victim or child.stopped or child.label == COORDINATOR:
+        if self._monitor.signals or self._has_ended_with_job(child) or child.label == COORDINATOR:
             return False
         if child.daemon:
             running = self._monitor.running(daemons=True)

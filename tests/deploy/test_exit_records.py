@@ -137,6 +137,14 @@ def test_only_a_finished_script_is_reported_as_finished(job, code, status):
     assert (job.folder / "finished").exists() == (status == 0)
 
 
+@pytest.mark.parametrize(("first", "status"), [("fail()", 4), ("(hide(), fail())", 0)])
+def test_a_loss_is_followed_by_the_restarts_of_0_5(job, first, status):
+    words = "launch --standalone --min-workers 1 --max-restarts 1 --".split()
+    code = f"session.close() if settings.restart_count else {first}"
+    launcher = job.gradsum(*words, *WORKER, code)
+    assert launcher.wait(START) == status, launcher.tail
+
+
 @long
 def test_each_preloaded_start_has_its_own_record(job):
     words = "launch --standalone --min-workers 1 --max-restarts 1 --leave-exit-code 75".split()

@@ -210,6 +210,26 @@ def test_a_restart_leaves_what_a_callback_has_saved_before_the_crash(monkeypatch
     assert read_files("run/checkpoint-best") == best and "_kept-1" not in list_folders("run")
 
 
+def test_a_restart_leaves_stock_checkpoints_that_the_script_has_pruned(monkeypatch, tmp_path):
+    train(None, True, max_steps=8)
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    train_until(18, True)
+    os.remove("run/checkpoint-8/optimizer.pt")
+    launcher.restart()
+    assert train(True)[0] == 8
+    assert list_folders("run") == ["checkpoint-16", "checkpoint-24", "checkpoint-8"]
+
+
+def test_a_restart_may_go_back_before_the_stock_checkpoint_that_it_began_from(
+    monkeypatch, tmp_path
+):
+    train(None, True, max_steps=16)
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    train_until(18, True)
+    launcher.restart()
+    assert train("run/checkpoint-8")[0] == 16
+
+
 def test_a_subclass_sees_the_rotation_of_a_stock_trainer():
     class Copying(Trainer):
         def save_model(self, *args, **kwargs):

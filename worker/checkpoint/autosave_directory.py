@@ -110,7 +110,8 @@ class AutosaveDirectory:
             selected = resume_choice.select_saves(saves, policy)
             best, damage = next((each for each in own if each in selected), None), None
             if best is not None and best != loaded:
-                damage = self._try_loading(self.directory / os.path.relpath(best.path, listed_in))
+                relative = os.path.relpath(best.path, os.fsdecode(listed_in))
+                damage = self._try_loading(self.directory / relative)
                 loaded = None if damage else best
                 if damage:
                     damaged[best.path] = damage
@@ -130,14 +131,14 @@ class AutosaveDirectory:
         self.tracker.loaded, self._is_whole = loaded.checkpoint, loaded.path == self.directory
         return loaded.path
 
-    def _list_offers(self) -> tuple[str, list[Any]]:
+    def _list_offers(self) -> tuple[bytes, list[Any]]:
         saves, host = autosave_files.list_saves(self.directory), socket.gethostname()
         admitted = [each for each in saves if self.tracker.may_resume(each.checkpoint)]
         if any(s.path == self.directory and (s in admitted or not s.is_readable) for s in saves):
             backups = [s for s in autosave_files.list_previous(self.directory) if s not in admitted]
             admitted += [s for s in backups if self.tracker.precedes_origin(s.checkpoint)]
         offers = [_encode_save(each._replace(host=host)) for each in admitted[:_MAX_OFFERS]]
-        return str(self.directory), offers
+        return os.fsencode(self.directory), offers
 
     def _gather_saves(self, own: list[Save]) -> tuple[list[Save], Policy]:
         """Return the saves of all disks, and the most careful of the ranks' policies."""

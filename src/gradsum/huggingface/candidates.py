@@ -10,7 +10,7 @@ from gradsum.huggingface.checkpoints import list_candidates
 from gradsum.huggingface.disk import describe_checkpoint, has_state
 from gradsum.huggingface.integrity import is_whole
 from gradsum.settings.node_files import FAILOVER_VARIABLE
-from gradsum.worker.data_parallel.elastic.lineage import Checkpoint
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, is_related
 from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 
 
@@ -48,7 +48,15 @@ class Candidates:
         is_input = path.parent.resolve() != Path(self._output_dir).resolve()
         if is_input and (tracker.is_founder or not tracker.is_restart):
             return True  # also if only replacements reach this call
-        return tracker.may_resume(describe_checkpoint(path))
+        checkpoint = describe_checkpoint(path)
+        if tracker.may_resume(checkpoint):
+            return True
+        return tracker.precedes_origin(checkpoint) and self._has_successor(checkpoint)
+
+    def _has_successor(self, checkpoint: Checkpoint) -> bool:
+        """Return whether a checkpoint of the run on this disk continues one without a stamp."""
+        found = map(describe_checkpoint, list_candidates(self._output_dir, True, joins=False))
+        return any(self._tracker.is_in_past(it) and is_related(checkpoint, it) for it in found)
 
     def _find_stage(self, checkpoint: Checkpoint) -> int | None:
         """Return which call has saved a checkpoint, or None if it is of another run."""

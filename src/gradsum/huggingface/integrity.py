@@ -95,14 +95,16 @@ def check_weights(directory: str | Path) -> str | None:
 
 
 def compute_fingerprint(directory: Path) -> str:
-    """Return a hash of a checkpoint's state, and of samples of its weights and its optimizer."""
+    """Return a hash of a checkpoint's state and of samples of its weights.
+
+    It leaves out the optimizer, which a script may delete from its older checkpoints.
+    """
     digest = hashlib.sha256()
     with suppress(OSError):
         digest.update((directory / STATE_FILE).read_bytes())
         weights, _ = list_exported_files(directory)
-        for path in sorted(
-            (*weights, *directory.glob("optimizer.*"), *directory.glob("*/*.distcp"))
-        ):
+        shards = set(directory.glob("*/*.distcp")) - set(directory.glob("optimizer*/*"))
+        for path in sorted((*weights, *shards)):
             last = max(0, path.stat().st_size - _SAMPLE_SIZE)
             with path.open("rb") as file:
                 for sample in range(_SAMPLES):

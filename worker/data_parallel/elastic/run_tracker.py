@@ -145,6 +145,8 @@ class RunTracker:
         (run, _, _), is_noted, _ = seen[root]
         origins = {key for (other, _, keys), *_ in seen.values() if other == run for key in keys}
         is_founder = self._identity.is_founder and (run == self.run or not is_noted)
+        if self._node is None:  # all ranks share one disk, so a replacement has a founder's
+            is_founder |= any(other == run and founds for (other, founds, _), *_ in seen.values())
         self._identity = Identity(run, is_founder, tuple(sorted(origins)))
         records = filter(None, (_decode_record(each[2]) for each in seen.values()))
         self._record = lineage.choose_record(run, list(records))
@@ -315,7 +317,7 @@ class RunTracker:
                 f"{folder.absolute()}, where no save replaces them. To resume them, {remedy}"
             )
         _LOG.warning("%s", text)
-        return text
+        return text.encode(errors="backslashreplace").decode()  # a path need not be UTF-8
 
     def _repeat_on_leader(self, texts: dict[int, str]) -> None:
         session = self._session
@@ -370,14 +372,15 @@ def create_kept_folder(directory: Path) -> Path:
 
 def encode_checkpoint(checkpoint: Checkpoint) -> dict[str, Any]:
     """Return a checkpoint's description in a form that fits a gather."""
-    stamp = checkpoint.stamp
-    return checkpoint._asdict() | {"stamp": stamp and stamp.encode()}
+    path, stamp = os.fsencode(checkpoint.path), checkpoint.stamp
+    return checkpoint._asdict() | {"path": path, "stamp": stamp and stamp.encode()}
 
 
 def decode_checkpoint(fields: dict[str, Any]) -> Checkpoint:
     """Return the checkpoint that another rank has described."""
     (step, epoch), stamp = fields["position"], lineage.decode_stamp(fields["stamp"])
-    return Checkpoint(**fields)._replace(position=(step, epoch), stamp=stamp)
+    path = os.fsdecode(fields["path"])
+    return Checkpoint(**fields)._replace(path=path, position=(step, epoch), stamp=stamp)
 
 
 def _encode_record(record: Record | None) -> list[Any] | None:
