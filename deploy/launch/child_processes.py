@@ -176,7 +176,9 @@ class Child:
     @property
     def has_lost_job(self) -> bool:
         """Whether the worker failed because it lost the coordinator, or peers that it needs."""
-        return not self.daemon and (self.victim or not JOB_LOSSES.isdisjoint(self.record.reasons))
+        has_chosen_code = (self.process.returncode or 0) > 1  # then the script may mean to end
+        record = self._find_verdict() if has_chosen_code else self.record
+        return not self.daemon and (self.victim or not JOB_LOSSES.isdisjoint(record.reasons))
 
     @property
     def has_missed_start(self) -> bool:
