@@ -49,6 +49,17 @@ def test_a_joiner_that_comes_to_lead_keeps_another_experiment(tmp_path, size):
     assert f"the model is in {disk}/run on {socket.gethostname()} (node 1, this one)" in joiner
 
 
+def test_a_joiner_on_a_shared_disk_leaves_what_the_script_has_saved_by_itself(tmp_path):
+    with run_trainers(tmp_path, "", 1, 1, places=2) as run:
+        run.train_to(2)
+        best = tmp_path / "run/checkpoint-best"
+        files = read_files(shutil.copytree(ROOT / "tests/samples/v0_4_0/trainer", best))
+        run.join()
+        run.train_until(2)
+        run.finish()
+    assert read_files(best) == files and not list(tmp_path.glob("run/_kept-*"))
+
+
 @pytest.mark.long
 def test_strict_ends_a_job_that_has_begun_anew_without_the_machine_that_has_its_work(tmp_path):
     files = fill_disk(disk := tmp_path / "late")

@@ -35,6 +35,7 @@ _LOG = logging.getLogger("gradsum.worker")
 
 KEPT: Final = "_kept-"  # and a number; push_to_hub skips names with an underscore
 _FIRST_START: Final = "first start"  # in the notes: when this machine's workers first started
+_MAX_MADE: Final = 100  # keys from each machine, so that all fit in a gather
 _MAX_SENDERS: Final = 8  # of a job without nodes, besides the first rank of each machine
 
 
@@ -78,6 +79,7 @@ class RunTracker:
         self._identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
         self._record = self._read_record()
         self._is_settled = False
+        self._made: set[str] = set()  # keys of what the script has saved by itself, on any machine
         if settings.node and _FIRST_START not in self._notes.read_values():
             with contextlib.suppress(OSError):
                 self._notes.write_value(_FIRST_START, Path(settings.node, CREATED).stat().st_mtime)
@@ -131,7 +133,7 @@ class RunTracker:
             return False
         if checkpoint.key in self.passed_over:
             return True
-        if self._is_written_by_script(checkpoint):
+        if self._is_written_by_script(checkpoint) or checkpoint.key in self._made:
             return False
         return self._record is not None and lineage.must_set_aside(checkpoint, self._record)
 
@@ -166,7 +168,7 @@ class RunTracker:
         tag, is_new = f"run at fence {fence}", not self._is_settled
         has_disk = is_new and self._has_own_disk()
         found = self._disk.list_checkpoints() if has_disk else []
-        offer = self._describe_offer(position, found)
+        offer = self._describe_offer(position, found) | {"made": self._list_made(found)}
         try:
             offers = self._gather(tag, offer if self._is_sender() else None)
             self._adopt_offers(list(offers.values()) or [offer], position)
@@ -223,6 +225,14 @@ class RunTracker:
             offer["known"] = keys[: lineage.MAX_KNOWN]
         return offer
 
+    def _list_made(self, found: list[Checkpoint]) -> list[str]:
+        """Return the keys of the script's own saves, which a new node may find on a shared disk."""
+        made = [each for each in found if self._is_written_by_script(each)]
+        if self._is_settled and self._node is not None and self._has_own_disk():
+            with contextlib.suppress(OSError):  # it has set the foreign ones aside already
+                made = [each for each in self._disk.list_checkpoints() if each.stamp is None]
+        return [each.key for each in made][:_MAX_MADE]
+
     def _may_rotate(self, checkpoint: Checkpoint, position: Position) -> bool:
         """Return whether a job that starts leaves a checkpoint in place, even outside its past.
 
@@ -239,6 +249,7 @@ class RunTracker:
 
     def _adopt_offers(self, offers: list[dict[str, Any]], position: Position) -> None:
         """Take the record of the running job, or begin a segment if all ranks are new."""
+        self._made = {key for offer in offers for key in offer["made"]}
         running = (_decode_record(offer.get("record")) for offer in offers)
         self._record = next(filter(None, running), None) or self._begin_segment(offers, position)
         if self._record.stamp.run != self.run:
