@@ -307,7 +307,7 @@ class CoordinatorCore:
         """
         if self._resync.dismiss(peer, gone, message):
             return
-        if isinstance(message, Leave) and peer in dict(self.deferred):  # a relay that stood by
+        if isinstance(message, Leave):  # of a relay that stood by, or overtaken by its disconnect
             self._rendezvous.forget(peer)
             return
         if not isinstance(message, Heartbeat):

@@ -224,6 +224,7 @@ def test_a_fence_ack_that_the_end_of_its_connection_has_overtaken_is_no_error() 
     driver.send(b"w2", Leave("shutdown"))
     driver.close(b"w2")
     assert not driver.step(Received(b"w2", FenceAck(1, False, 0)))
+    assert not driver.step(Received(b"w2", Leave("shutdown")))
 
 
 def test_the_list_of_jobs_counts_the_workers_that_are_there() -> None:
