@@ -339,6 +339,7 @@ class Launcher:
           this command has failed, even if workers on other hosts continue: its own task is not
           done.
         - Never a child that has failed because the job has, or because the job was stopped.
+          ``_has_ended_with_job`` has the one exception.
         """
         if self._monitor.signals or self._has_ended_with_job(child) or child.label == COORDINATOR:
             return False

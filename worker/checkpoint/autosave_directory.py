@@ -135,8 +135,10 @@ class AutosaveDirectory:
         saves, host = autosave_files.list_saves(self.directory), socket.gethostname()
         admitted = [each for each in saves if self.tracker.may_resume(each.checkpoint)]
         if any(s.path == self.directory and (s in admitted or not s.is_readable) for s in saves):
-            backups = [s for s in autosave_files.list_previous(self.directory) if s not in admitted]
-            admitted += [s for s in backups if self.tracker.precedes_origin(s.checkpoint)]
+            for save in saves:
+                is_backup = save.path.name == autosave_files.PREVIOUS_INDEX and save not in admitted
+                if is_backup and self.tracker.precedes_origin(save.checkpoint):
+                    admitted.append(save)
         offers = [_encode_save(each._replace(host=host)) for each in admitted[:_MAX_OFFERS]]
         return os.fsencode(self.directory), offers
 

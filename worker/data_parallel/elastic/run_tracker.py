@@ -114,7 +114,7 @@ class RunTracker:
         return lineage.may_resume(checkpoint, self._identity, self._record)
 
     def precedes_origin(self, checkpoint: Checkpoint) -> bool:
-        """Return whether one without a stamp was there when the run began from a later one."""
+        """Return whether an unstamped checkpoint was present when the run resumed a later one."""
         record = self._record
         if record is None or checkpoint.stamp is not None or checkpoint.key not in record.known:
             return False
