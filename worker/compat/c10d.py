@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -104,6 +105,9 @@ def register_backends(group: Any, gloo: Any, nccl: Any, other_device: str | None
     kinds = ProcessGroup.BackendType
     if not BEFORE_TORCH_2_6:
         group._set_default_backend(kinds.GLOO)
+    # Gloo must outlive the group. Older torch frees a group with the GIL held, and would then wait
+    # for a thread of Gloo that needs the GIL to free the tensors of its last collective.
+    weakref.finalize(group, lambda backend: None, gloo).atexit = False
     group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
     cuda = (kinds.GLOO, gloo) if nccl is None else (kinds.NCCL, nccl)
     group._register_backend(torch.device("cuda"), *cuda)

@@ -3,6 +3,8 @@
 import logging
 import os
 import resource
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from unittest.mock import Mock
@@ -12,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from gradsum.errors import PeerLost, UsageError
-from gradsum.worker.compat.c10d import create_lazy_gloo_options
+from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, create_lazy_gloo_options
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.exchange import gloo
 
@@ -144,6 +146,21 @@ def test_a_wait_for_a_connection_ends_at_its_timeout_or_with_the_job():
     check.side_effect = None
     works += [groups[peer].send([torch.ones(1)], rank, 0) for rank, peer in pairs]
     assert all(work.wait() for work in works)
+
+
+FREE_AT_ONCE = """
+import datetime, torch, torch.distributed as dist
+from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
+for _ in range(300):
+    group = GradsumGroup(dist.HashStore(), 0, 1, datetime.timedelta(seconds=60), None, None)
+    group.alltoall_base(torch.ones(10**5), torch.ones(10**5), [], [], dist.AllToAllOptions()).wait()
+    del group
+"""
+
+
+@pytest.mark.skipif(not BEFORE_TORCH_2_6, reason="only the oldest torch is known to deadlock")
+def test_a_group_can_be_freed_while_gloo_frees_its_last_tensors():
+    assert subprocess.run([sys.executable, "-c", FREE_AT_ONCE], timeout=300).returncode == 0
 
 
 def is_started(work):
