@@ -16,7 +16,7 @@ FAULTS := tests/sim tests/chaos $(patsubst %,tests/e2e/test_%.py,bad_input captu
 COMPILE := tests/platforms/test_compile.py
 PROGRAMS := tests/promises/v0_4_0
 NODES  := tests/nodes $(PROGRAMS)
-FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py --ignore=$(PROGRAMS)
+FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py --ignore=$(PROGRAMS)
 
 # The option for so many pytest workers per core. Most tests wait for a part of their time.
 workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))

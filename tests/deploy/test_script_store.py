@@ -8,10 +8,12 @@ from tests.support.daemons import START, Daemons
 pytestmark = pytest.mark.usefixtures("forked_jobs")
 
 SCRIPT = """
-import os, sys, torch, torch.distributed as dist
+import os, socket, sys, time, torch, torch.distributed as dist
 rank, (first, second, third) = int(os.environ["RANK"]), sys.argv[1:]
 own = dist.TCPStore("127.0.0.1", int(third), 2, rank == 0)
 agent, url = os.environ["MASTER_PORT"], f"tcp://127.0.0.1:{second}"
+while rank and socket.socket().connect_ex(("127.0.0.1", int(first))):
+    time.sleep(0.05)  # so that this rank finds the first port taken
 for port, method in (first, None), (agent, url), (third, None), (agent, None):
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
     dist.init_process_group("gloo", method, rank=rank, world_size=2)

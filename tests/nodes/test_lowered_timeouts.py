@@ -1,8 +1,12 @@
 """Under ``gradsum run``, a call fails after the timeout that the script has lowered."""
 
+import sys
+from contextlib import closing
+
 import pytest
 
 from tests.nodes.rented import rent
+from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 
 pytestmark = pytest.mark.usefixtures("forked_jobs")
@@ -44,3 +48,24 @@ def test_every_rank_notices_one_that_hangs(tmp_path, options, call):
         command = f"run {options} --nnodes 2 --nproc-per-node 2 --master-addr {net.private(0)}"
         nodes = [net.start(n, f"{command} --node-rank {n} train.py {call}") for n in (0, 1)]
         until(lambda: sum(node.out.count("noticed") for node in nodes) == 3, 300, "three errors")
+
+
+LATE = """
+import os, time, torch, torch.distributed as dist, gradsum, gradsum.torch
+gradsum.init(stall_warning=2, stall_timeout=5)
+rank = gradsum.rank()
+time.sleep(9 * rank)
+dist.init_process_group("gradsum", f"file://{os.getcwd()}/store", rank=rank, world_size=2)
+dist.all_reduce(total := torch.ones(1))
+print("sum", total.item())
+"""
+
+
+@pytest.mark.long
+def test_a_lowered_stall_timeout_does_not_limit_the_wait_for_a_late_rank_to_connect(tmp_path):
+    (tmp_path / "train.py").write_text(LATE)
+    with closing(Daemons(tmp_path, GLOO_SOCKET_IFNAME="lo")) as job:
+        words = "launch --standalone --nproc-per-node 2 --"
+        launcher = job.gradsum(*words.split(), sys.executable, "train.py")
+        assert launcher.wait(2 * START) == 0, launcher.tail
+        assert launcher.out.count("sum 2.0") == 2

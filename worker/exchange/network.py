@@ -91,6 +91,9 @@ def choose_gloo_interface(session: Session) -> None:
     host = hosts[_agree(session, "Gloo", networks, is_gloo=True)]
     if host != usual and (interface := interfaces.find_interface(host)):
         _gloo_interfaces[session] = interface
+        if not session.settings.local_rank:
+            text = "Gloo listens on %s; for another interface, start the launcher with %s"
+            log.info(text, interface, interfaces.GLOO)
 
 
 @contextmanager

@@ -39,6 +39,7 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
+from gradsum.proto.limits import MAX_TIMEOUT
 from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
@@ -704,8 +705,13 @@ def _find_start(client: Client, options: Any) -> JobStart | None:
     is_whole = not dist.is_initialized() and options.group_size == client.session.size
     if not is_whole:
         return None
-    choose_gloo_interface(client.session)
-    return agree_on_start(client.session)
+    session = client.session
+    start = agree_on_start(session)
+    if start is None and session.size > 1:  # a late rank has as long as Gloo would give it
+        limit = max(options.timeout.total_seconds(), session.settings.stall_timeout)
+        session.gather_async("init_process_group", None)(min(limit, MAX_TIMEOUT))
+    choose_gloo_interface(session)
+    return start
 
 
 def _sums(
