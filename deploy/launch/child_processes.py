@@ -121,16 +121,13 @@ class Child:
         return record or self._infer_record()
 
     def _find_verdict(self) -> ExitRecord:
-        """Return the record, without an error that the script has caught and not reported.
+        """Return the record, or what the script has printed if it has caught an error.
 
-        Such a script exits with a code of its own, which the launcher has always passed on.
+        The exit code of such a script has always depended on whether it reports the error.
         """
         record = self.record
-        if Reason.NODE in record.reasons and not record.kind:  # a loss has reached it through torch
-            return self._infer_record()
-        if record.is_caught and not any(f"{record.kind}: " in line for line in self.tail):
-            return ExitRecord()
-        return record
+        is_caught_from_torch = Reason.NODE in record.reasons and not record.kind
+        return self._infer_record() if record.is_caught or is_caught_from_torch else record
 
     def _infer_record(self) -> ExitRecord:
         text = "\n".join(self.tail)
@@ -177,8 +174,10 @@ class Child:
     def has_lost_job(self) -> bool:
         """Whether the worker failed because it lost the coordinator, or peers that it needs."""
         has_chosen_code = (self.process.returncode or 0) > 1  # then the script may mean to end
-        record = self._find_verdict() if has_chosen_code else self.record
-        return not self.daemon and (self.victim or not JOB_LOSSES.isdisjoint(record.reasons))
+        reasons = set(self._find_verdict().reasons)
+        if not has_chosen_code:
+            reasons.update(self.record.reasons)
+        return not self.daemon and (self.victim or not JOB_LOSSES.isdisjoint(reasons))
 
     @property
     def has_missed_start(self) -> bool:

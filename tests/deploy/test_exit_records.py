@@ -95,6 +95,13 @@ def test_so_does_one_that_catches_it_from_ddp(run_worker, handler, status):
     assert child.launcher_code == status
 
 
+@pytest.mark.parametrize(("kind", "status"), [("PeerLost", 4), ("Unreachable", 1)])
+def test_so_does_one_that_reports_it_and_later_raises_its_own_error(run_worker, kind, status):
+    report = f"import traceback\ntry: fail({kind!r})\nexcept Exception: traceback.print_exc()"
+    child = run_worker(f"{report}\nsession.close(); raise RuntimeError('unfinished')")
+    assert child.has_lost_job and child.launcher_code == status
+
+
 @pytest.mark.parametrize("end", ["os._exit(1)", "raise RuntimeError(PHRASES)"])
 def test_printed_phrases_do_not_count(run_worker, end):
     child = run_worker(f"print(PHRASES, file=sys.stderr); {end}")

@@ -121,11 +121,11 @@ class ExitReport:
         for each in _walk_chain(error):
             reasons |= self._find_reasons(each)
         record = _describe(error, reasons)
-        if reasons or isinstance(error, GradsumError) or error.__context__ is None:
+        if reasons or isinstance(error, GradsumError):
             return record
-        if self._find_reasons(error.__context__):  # the script has hidden it with "from None"
-            return self._given._replace(error=record.error, is_caught=bool(self._given.kind))
-        return record
+        if error.__context__ is not None and self._find_reasons(error.__context__):  # "from None"
+            record = record._replace(reasons=self._given.reasons)
+        return record._replace(is_caught=bool(self._given.kind) or self._has_seen_loss)
 
     def _is_routine(self, error: BaseException) -> bool:
         """Return whether a traceback would show nothing but a loss that --failover handles."""

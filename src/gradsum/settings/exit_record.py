@@ -49,7 +49,7 @@ class ExitRecord(NamedTuple):
         kind: The name of its exception's class.
         error: That exception, as at the end of a traceback.
         withheld: The traceback, if the worker has not printed it.
-        is_caught: Whether the script has handled the exception, and so chosen its exit code.
+        is_caught: Whether the script has handled an error of gradsum, and so chosen its end.
     """
 
     reasons: tuple[str, ...] = ()
