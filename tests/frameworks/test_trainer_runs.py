@@ -196,7 +196,10 @@ def test_a_script_that_starts_over_finds_its_own_copies_in_place(monkeypatch, tm
     assert list_folders("run") == ["checkpoint-8", "checkpoint-best"]
 
 
-def test_a_restart_leaves_what_a_callback_has_saved_before_the_crash(monkeypatch, tmp_path):
+@pytest.mark.parametrize("is_rebooted", [False, True])
+def test_a_restart_leaves_what_a_callback_has_saved_before_the_crash(
+    monkeypatch, tmp_path, is_rebooted
+):
     def save_best():
         trainer.save_model("run/checkpoint-best")
         trainer.state.save_to_json("run/checkpoint-best/trainer_state.json")
@@ -205,6 +208,9 @@ def test_a_restart_leaves_what_a_callback_has_saved_before_the_crash(monkeypatch
     with pytest.raises(InterruptedError):
         (trainer := build(False, At(3, save_best), At(10, interrupt))).train(True)
     best = read_files("run/checkpoint-best")
+    if is_rebooted:
+        identity = Identity(launcher.notes.read_identity().run, is_founder=False)
+        Launcher(monkeypatch, tmp_path).notes.write_identity(identity)
     launcher.restart()
     assert train(True)[0] == 16
     assert read_files("run/checkpoint-best") == best and "_kept-1" not in list_folders("run")
@@ -263,6 +269,15 @@ def test_kept_checkpoints_find_their_own_best_model():
     os.rename("run", "kept")
     assert train(None, learning_rate=0.5, **options)[1] != best
     assert train(True, output_dir="kept", **options) == (0, best)
+
+
+def test_a_best_model_that_was_set_aside_is_loaded_and_no_other_of_its_name():
+    options = {"eval_strategy": "steps", "eval_steps": 8, "load_best_model_at_end": True}
+    options |= {"metric_for_best_model": "score", "metrics": lambda _: {"score": 1}}
+    _, best = train(None, True, max_steps=16, **options)
+    assert train(None, True, output_dir="run/_kept-1", learning_rate=0.5, max_steps=8)[1] != best
+    os.renames("run/checkpoint-8", "run/_kept-2/checkpoint-8")
+    assert train(True, **options) == (8, best)
 
 
 @pytest.mark.parametrize("is_rescue", [False, True])

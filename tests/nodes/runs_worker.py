@@ -12,8 +12,14 @@ import torch
 from records import report, wait_for_file
 
 import gradsum
+from gradsum.system import run_notes
+from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 
 kind, *habits = sys.argv[1:]
+if "unstamped" in habits:  # as release 0.5.0
+    RunTracker.stamp = None
+if "noted" in habits:  # the notes outlive the launcher, so the next launch is like a restart
+    os.environ[run_notes.VARIABLE] = f"{os.environ['DISK']}.notes"
 gradsum.init() if kind == "single" else gradsum.torch.init_node_group()
 disk, has_crashed = os.environ["DISK"], os.path.exists("crash")
 

@@ -11,6 +11,7 @@ import torch
 
 import gradsum
 from gradsum.settings.node_files import FAILOVER_VARIABLE
+from gradsum.system.run_notes import RunNotes
 from tests.e2e.nodes import LIMIT, NodeJob
 from tests.nodes.survivors import kill_victim, list_disk, run_job
 from tests.support.polling import until
@@ -147,6 +148,13 @@ def test_a_restart_resumes_the_scripts_own_save_and_no_other_run(tmp_path, comma
         assert "no step is left" not in launcher.err
     assert list(tmp_path.glob("*/_kept-*")) == [tmp_path / "a/_kept-1"]
     assert run_other_experiment(tmp_path / "a/_kept-1") == OTHER_STEPS
+
+
+def test_a_survivor_resumes_its_own_copy_of_the_step_of_0_5_that_the_run_began_from(tmp_path):
+    RunNotes.create([str(tmp_path / f"{disk}.notes") for disk in "ab"])
+    assert finish(tmp_path, "ab", "ddp unstamped")[0] == 0
+    for disks in "ab", "b":
+        assert finish(tmp_path, disks, "ddp noted")[:2] == (None, ALL_VALIDATED)  # no step is left
 
 
 def test_joiners_keep_what_they_bring_from_another_run(tmp_path):

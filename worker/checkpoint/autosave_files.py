@@ -71,8 +71,9 @@ def _read_save(path: Path, position: Position = START, kind: Kind = Kind.REGULAR
         for key in reader.keys & {(name, rank_key(rank)) for name in _STATE_NAMES}:
             values = unpack_entry(reader.read(key)[KEY], rank).shared["values"]
             position = int(values["step"]), int(values["epoch"])
-            written = (directory / (storage.METADATA + suffix)).stat().st_mtime
-            checkpoint = Checkpoint(str(path), position, stamp, str(header["id"]), "", written)
+            status = (directory / (storage.METADATA + suffix)).stat()
+            times = status.st_mtime, status.st_ctime
+            checkpoint = Checkpoint(str(path), position, stamp, str(header["id"]), "", *times)
             return Save(checkpoint, Kind(header.get("kind", kind)), True)
     index = b""
     with contextlib.suppress(OSError):

@@ -26,6 +26,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import compute_checksums, digest_checksums, gather_nodes
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.data_parallel.ddp.node_models import align_weights
+from gradsum.worker.data_parallel.elastic.run_tracker import KEPT
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Resumed
@@ -103,12 +104,27 @@ def _has_best(trainer: Any, path: str) -> bool:
     return check_weights(path) is None
 
 
+def _find_kept_best(trainer: Any, name: str) -> str | None:
+    """Return the best checkpoint if it was set aside, since no stamp ties it to this run."""
+    best = trainer.state.best_global_step, trainer.state.best_metric
+    for path in sorted(Path(trainer.args.output_dir).glob(f"{KEPT}*")):
+        saved = read_state(path / name) or {}
+        is_same_result = (saved.get("best_global_step"), saved.get("best_metric")) == best
+        if is_same_result and _has_best(trainer, str(path / name)):
+            return str(path / name)
+    return None
+
+
 def load_best_model(client: Client, node: Node, trainer: Any, load: Callable[[], None]) -> None:
     """Load the best checkpoint, and send its weights to nodes that cannot see it. Collective."""
     path = trainer.state.best_model_checkpoint = locate_best(trainer)
     model = trainer.model
     reshard(model)
     found = client.session.gather("Trainer's best checkpoint", _has_best(trainer, str(path)))
+    if not any(found.values()):
+        kept = _find_kept_best(trainer, Path(str(path)).name)
+        trainer.state.best_model_checkpoint = kept or path
+        found = client.session.gather("Trainer's kept checkpoint", kept is not None)
     has_loaded = all(found.get(rank) for rank in node.ranks)
     if has_loaded:
         load()

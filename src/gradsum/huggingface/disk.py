@@ -16,6 +16,7 @@ from gradsum.huggingface.integrity import (
     STATE_FILE,
     compute_fingerprint,
     get_entry,
+    get_last_entry,
     list_exported_files,
     read_state,
 )
@@ -30,16 +31,20 @@ _LOG = logging.getLogger("gradsum.worker")
 def describe_checkpoint(path: str | Path) -> Checkpoint:
     """Return where a checkpoint comes from, however damaged it is."""
     state: dict[str, Any] = {}
-    written = 0.0
+    times = 0.0, 0.0
     with suppress(OSError):
         state = read_state(path) or {}
-        written = Path(path, STATE_FILE).stat().st_mtime if state else 0.0
+        if state:
+            status = Path(path, STATE_FILE).stat()
+            times = status.st_mtime, status.st_ctime
     entry, step = get_entry(state), state.get("global_step")
     if not isinstance(step, int):
         step = parse_step(Path(path)) or 0
     stamp = decode_stamp(entry.get("stamp"))
     fingerprint = "" if stamp else compute_fingerprint(Path(path))
-    return Checkpoint(str(path), (step, 0), stamp, fingerprint, str(entry.get("run", "")), written)
+    last_stamp = decode_stamp(get_last_entry(state).get("stamp"))
+    family, author = str(entry.get("run", "")), last_stamp.run if last_stamp else ""
+    return Checkpoint(str(path), (step, 0), stamp, fingerprint, family, *times, author)
 
 
 def has_state(path: Path) -> bool:

@@ -50,11 +50,15 @@ def read_state(directory: str | Path) -> dict[str, Any] | None:
 
 def get_entry(state: dict[str, Any]) -> dict[str, Any]:
     """Return gradsum's entry of a saved state, which is empty if a stock Trainer has saved it."""
+    entry = get_last_entry(state)
+    return entry if entry.get("step") == state.get("global_step") else {}  # or it was passed on
+
+
+def get_last_entry(state: dict[str, Any]) -> dict[str, Any]:
+    """Return gradsum's entry of a saved state, even if it describes an earlier step."""
     callbacks = state.get("stateful_callbacks")
     entry = callbacks.get(ENTRY) if isinstance(callbacks, dict) else None
-    if not isinstance(entry, dict):
-        return {}
-    return entry if entry.get("step") == state.get("global_step") else {}  # or it was passed on
+    return entry if isinstance(entry, dict) else {}
 
 
 def is_whole(directory: str | Path) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 
 from transformers.trainer_utils import has_length
 
-from gradsum.huggingface.integrity import get_entry
+from gradsum.huggingface.integrity import ENTRY, get_entry
 from gradsum.strict import warn_of_result
 from gradsum.worker.tensors.serialization import decode, encode
 
@@ -38,6 +38,12 @@ def describe_lineage(run: Any) -> dict[str, Any]:
     """Return the part of the entry that tells this run's checkpoints from others."""
     stamp = run.tracker.stamp
     return {"stamp": stamp and stamp.encode()}
+
+
+def stamp_state(trainer: Any) -> None:
+    """Name the run in the Trainer's state, so that a callback's own saves name it too."""
+    entry = trainer.state.stateful_callbacks.setdefault(ENTRY, {})
+    entry.update(describe_lineage(trainer.elastic_run))
 
 
 def describe_position(source: Any) -> dict[str, Any]:

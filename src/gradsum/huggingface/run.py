@@ -21,6 +21,7 @@ from gradsum.huggingface.batches import Batches
 from gradsum.huggingface.logs import JobLogs
 from gradsum.huggingface.phases import Event, Phase, Phases
 from gradsum.huggingface.progress import Progress
+from gradsum.huggingface.resuming import stamp_state
 from gradsum.huggingface.saving import Saver
 from gradsum.huggingface.starting import Start
 from gradsum.huggingface.versions import compare_versions
@@ -200,6 +201,7 @@ class Run(ExitStack):
             _LOG.info("each step trains %d samples, as on %d workers", total, self.workers)
         self._state.sync()
         self._start.announce()
+        stamp_state(trainer)
         if self.progress.due is not None:
             with set_temporarily(self, "_is_making_up", True):
                 self._make_up(self.progress.due)

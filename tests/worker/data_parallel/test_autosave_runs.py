@@ -194,6 +194,20 @@ def test_a_restart_resumes_what_its_script_has_saved_by_hand_before_the_crash(tm
     assert start(saved)[0] == 8 and not list(saved.glob("_kept-*"))
 
 
+def test_a_restart_resumes_each_model_that_its_script_copies_into_place(tmp_path, start):
+    for step in 4, 5:
+        train(tmp_path / f"input-{step}", step, seed=step)
+    saved = shutil.copytree(tmp_path / "input-4", tmp_path / "saved")
+    assert start(saved, 4)[0] == 4
+    shutil.rmtree(saved)
+    shutil.copytree(tmp_path / "input-5", saved)
+    (node := tmp_path / "node-1").mkdir()
+    (node / CREATED).touch()
+    os.utime(node / CREATED, 2 * ((saved / ".metadata").stat().st_ctime - 0.001,))
+    assert [start(saved, 5)[0], start(saved, 5)[0]] == [5, 5]
+    assert not list(saved.glob("_kept-*"))
+
+
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_restart_that_finds_only_another_run_begins_anew(tmp_path, start, caplog, is_damaged):
     expected = start(saved := tmp_path / "saved")

@@ -3,6 +3,7 @@
 import json
 import random
 
+from gradsum.system.run_notes import Identity
 from gradsum.worker.data_parallel.elastic import lineage
 from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Stamp
 
@@ -36,3 +37,10 @@ def test_a_damaged_stamp_is_none_or_usable():
     mixed = [{name: rng.choice(values) for name in Stamp._fields} for _ in range(2000)]
     found = map(lineage.decode_stamp, (*values, *mixed))
     assert {stamp.history for stamp in found if stamp} == {((0, "a", (1, 2)),)}
+
+
+def test_a_stage_may_resume_what_another_stage_of_its_run_has_begun_from():
+    ours, other = (Checkpoint("", (2, 0), None, name) for name in ("ours", "other"))
+    record = lineage.Record(Stamp("run", 0, lineage.extend_history(None, "s", (0, 0))))
+    identity = Identity("run", True, (ours.key,))
+    assert [lineage.may_resume(each, identity, record) for each in (ours, other)] == [True, False]

@@ -6,12 +6,14 @@ to it. So a job can tell its own past from another experiment, and from the othe
 
 - At a first launch, the machines that are present choose among all of their checkpoints.
 - A later start resumes only a checkpoint of the run, or the one that the run has begun from.
+- What the script has saved or copied into the directory by itself counts as the run's.
 - A checkpoint that is neither in the job's past nor was present at the first launch is set aside.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -71,6 +73,8 @@ class Checkpoint(NamedTuple):
         fingerprint: Identifies the content of one without a stamp.
         family: A name that all checkpoints of one training have, if the front end stores one.
         written: When its last file was written, in Unix time.
+        arrived: When that file came to this disk. Some ways of copying keep ``written``.
+        author: The run whose script has saved it without a stamp, if it tells.
     """
 
     path: str
@@ -79,6 +83,8 @@ class Checkpoint(NamedTuple):
     fingerprint: str = ""
     family: str = ""
     written: float = 0.0
+    arrived: float = 0.0
+    author: str = ""
 
     @property
     def key(self) -> str:
@@ -95,12 +101,25 @@ class Record(NamedTuple):
         origin: The key of the checkpoint from which the stage has begun, or "".
         known: The keys of the checkpoints that were present then, or that a restart has left.
         missing: The ranks without which it has begun at step 0, and which have not come since.
+        copies: The keys under which other disks had the state of ``origin``.
     """
 
     stamp: Stamp
     origin: str = ""
     known: tuple[str, ...] = ()
     missing: tuple[int, ...] = ()
+    copies: tuple[str, ...] = ()
+
+    def descends_from(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the job has begun from a checkpoint's state, or passed through it."""
+        return checkpoint.key in (self.origin, *self.copies) or is_in_past(checkpoint, self.stamp)
+
+
+class StartTimes(NamedTuple):
+    """When a machine has first and last started the script. The defaults are for a new machine."""
+
+    first: float = math.inf
+    last: float = math.inf
 
 
 def is_in_past(checkpoint: Checkpoint, stamp: Stamp) -> bool:
@@ -138,15 +157,42 @@ def choose_record(run: str, records: Sequence[Record]) -> Record | None:
     return max(own, key=lambda r: (r.stamp.history[-1].number, -len(r.missing)), default=None)
 
 
+def is_from_script(
+    checkpoint: Checkpoint, run: str, record: Record | None, times: StartTimes
+) -> bool:
+    """Return whether the script has put a checkpoint on the disk without the run's stamp."""
+    stamp = checkpoint.stamp
+    if record is not None and checkpoint.key in record.known:
+        return False
+    if stamp is not None and stamp.run == run:
+        return False
+    if checkpoint.arrived > times.last:
+        return True
+    return stamp is None and (checkpoint.written > times.first or checkpoint.author == run)
+
+
+def precedes_origin(checkpoint: Checkpoint, record: Record | None) -> bool:
+    """Return whether an unstamped checkpoint was present when the run resumed a later one."""
+    if record is None or checkpoint.stamp is not None or checkpoint.key not in record.known:
+        return False
+    return bool(record.origin) and checkpoint.position < record.stamp.history[0].start
+
+
 def may_resume(checkpoint: Checkpoint, identity: Identity, record: Record | None) -> bool:
     """Return whether a machine may offer a checkpoint. ``record`` is None if a stage is new."""
     if record is None and identity.is_founder:
         return True
     if checkpoint.stamp is not None and checkpoint.stamp.run == identity.run:
         return True
-    if record is None:
-        return checkpoint.key in identity.origins
-    return checkpoint.key == record.origin or is_in_past(checkpoint, record.stamp)
+    if checkpoint.key in identity.origins:  # a script that skips stages changes their numbers
+        return True
+    return record is not None and record.descends_from(checkpoint)
+
+
+def is_new_origin(source: Checkpoint, record: Record) -> bool:
+    """Return whether a restarted script resumes a checkpoint from outside of its history."""
+    is_of_run = source.stamp is not None and source.stamp.run == record.stamp.run
+    return not (is_of_run or record.descends_from(source))
 
 
 def extend_history(source: Checkpoint | None, name: str, position: Position) -> tuple[Segment, ...]:
@@ -162,5 +208,4 @@ def must_set_aside(checkpoint: Checkpoint, record: Record) -> bool:
     own, stamp = record.stamp, checkpoint.stamp
     if stamp is not None and stamp.run == own.run and stamp.stage != own.stage:
         return False
-    was_present = checkpoint.key == record.origin or checkpoint.key in record.known
-    return not (was_present or is_in_past(checkpoint, own))
+    return not (checkpoint.key in record.known or record.descends_from(checkpoint))

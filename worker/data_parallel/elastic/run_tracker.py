@@ -80,12 +80,9 @@ class RunTracker:
         self._record = self._read_record()
         self._is_settled = False
         self._made: set[str] = set()  # keys of what the script has saved by itself, on any machine
-        if settings.node and _FIRST_START not in self._notes.read_values():
-            with contextlib.suppress(OSError):
-                self._notes.write_value(_FIRST_START, Path(settings.node, CREATED).stat().st_mtime)
-        self._began_at = math.inf  # on a machine whose disk an earlier start has looked after
-        if self._record is not None:
-            self._began_at = self._notes.read_values().get(_FIRST_START, math.inf)
+        times = _note_start(self._notes, settings.node)
+        is_new_machine = self._record is None and not self.stage  # its disk may just be a copy
+        self._times = lineage.StartTimes() if is_new_machine else times
 
     @property
     def stamp(self) -> Stamp | None:
@@ -103,9 +100,7 @@ class RunTracker:
         return self._identity.is_founder
 
     def _is_written_by_script(self, checkpoint: Checkpoint) -> bool:
-        """Return whether a restarted script has made a checkpoint itself, in any of its starts."""
-        is_known = self._record is not None and checkpoint.key in self._record.known
-        return not (checkpoint.stamp or is_known) and checkpoint.written > self._began_at
+        return lineage.is_from_script(checkpoint, self.run, self._record, self._times)
 
     def may_resume(self, checkpoint: Checkpoint) -> bool:
         """Return whether this start of the job may load a checkpoint of this disk."""
@@ -115,17 +110,11 @@ class RunTracker:
 
     def precedes_origin(self, checkpoint: Checkpoint) -> bool:
         """Return whether an unstamped checkpoint was present when the run resumed a later one."""
-        record = self._record
-        if record is None or checkpoint.stamp is not None or checkpoint.key not in record.known:
-            return False
-        return bool(record.origin) and checkpoint.position < record.stamp.history[0].start
+        return lineage.precedes_origin(checkpoint, self._record)
 
     def is_in_past(self, checkpoint: Checkpoint) -> bool:
         """Return whether the running job has passed through the state of a checkpoint."""
-        record = self._record
-        if record is None:
-            return False
-        return checkpoint.key == record.origin or lineage.is_in_past(checkpoint, record.stamp)
+        return self._record is not None and self._record.descends_from(checkpoint)
 
     def must_keep(self, checkpoint: Checkpoint) -> bool:
         """Return whether no save of the running job may replace or delete a checkpoint."""
@@ -220,6 +209,7 @@ class RunTracker:
             # None has the job's position if the script has set its counters after loading.
             is_current = self.loaded.position == position
             offer["fit"] = [is_current, not self.is_replaced, *self.loaded.position]
+            offer["is_equal"] = is_current and not self.is_replaced
         if self._session.rank not in self._session.roster.joined:
             keys = [each.key for each in found if self._may_rotate(each, position)]
             offer["known"] = keys[: lineage.MAX_KNOWN]
@@ -262,9 +252,11 @@ class RunTracker:
         history = lineage.extend_history(self.source, offers[0]["name"], position)
         stamp = Stamp(offers[0]["run"], self.stage, history)
         keys = [key for offer in offers for key in offer["known"]]
+        equal = [decode_checkpoint(offer["source"]) for offer in loaded if offer["is_equal"]]
+        copies = tuple(dict.fromkeys(each.key for each in equal))
         if (record := self._record) is not None:
-            if self.source is not None and self.source.stamp is None:  # the script has rewritten it
-                record = record._replace(origin=self.source.key)
+            if self.source is not None and lineage.is_new_origin(self.source, record):
+                record = record._replace(origin=self.source.key, copies=copies)
             known = tuple(dict.fromkeys((*keys, *record.known)))
             return record._replace(stamp=stamp, known=known[: lineage.MAX_KNOWN])
         known = tuple(dict.fromkeys(keys))
@@ -272,7 +264,7 @@ class RunTracker:
         if position == lineage.START and not self.stage:
             missing = tuple(range(self._session.settings.world_size or 0))
         origin = "" if self.source is None else self.source.key
-        return Record(stamp, origin, known[: lineage.MAX_KNOWN], self._list_absent(missing))
+        return Record(stamp, origin, known[: lineage.MAX_KNOWN], self._list_absent(missing), copies)
 
     def _list_absent(self, ranks: tuple[int, ...]) -> tuple[int, ...]:
         return tuple(sorted(set(ranks).difference(self._session.ranks)))
@@ -370,6 +362,17 @@ class RunTracker:
         self._notes.write_value(self._key, value)
 
 
+def _note_start(notes: RunNotes, node_directory: str | None) -> lineage.StartTimes:
+    """Return when the launcher has first and last started this machine's workers."""
+    last = math.inf
+    if node_directory:
+        with contextlib.suppress(OSError):
+            last = Path(node_directory, CREATED).stat().st_mtime
+            if _FIRST_START not in notes.read_values():
+                notes.write_value(_FIRST_START, last)
+    return lineage.StartTimes(notes.read_values().get(_FIRST_START, math.inf), last)
+
+
 def create_kept_folder(directory: Path) -> Path:
     """Create a new folder for checkpoints that are set aside, and return it."""
     for number in itertools.count(1):
@@ -397,10 +400,11 @@ def decode_checkpoint(fields: dict[str, Any]) -> Checkpoint:
 def _encode_record(record: Record | None) -> list[Any] | None:
     if record is None:
         return None
-    return [record.stamp.encode(), record.origin, list(record.known), list(record.missing)]
+    lists = list(record.known), list(record.missing), list(record.copies)
+    return [record.stamp.encode(), record.origin, *lists]
 
 
 def _decode_record(value: Any) -> Record | None:
     if value is None or (stamp := lineage.decode_stamp(value[0])) is None:
         return None
-    return Record(stamp, value[1], tuple(value[2]), tuple(value[3]))
+    return Record(stamp, value[1], tuple(value[2]), tuple(value[3]), tuple(value[4]))
