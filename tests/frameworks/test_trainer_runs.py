@@ -14,9 +14,12 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 import gradsum.strict
+from gradsum.huggingface import starting
 from gradsum.huggingface.disk import describe_checkpoint
+from gradsum.huggingface.integrity import compute_fingerprint
 from gradsum.huggingface.resuming import describe_entry
 from gradsum.system.run_notes import Identity
+from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker, encode_checkpoint
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
 from tests.promises.models import flatten
 from tests.samples.v0_4_0 import make_trainer
@@ -129,6 +132,36 @@ def test_a_failover_returns_to_a_named_checkpoint_until_it_has_saved(
         launcher.restart()
     assert describe_checkpoint("run/checkpoint-16").stamp.history[0].start == (8, 0)
     assert train(wanted) == (8, expected)
+
+
+@pytest.mark.parametrize(("rate", "steps"), [(0.1, 8), (0.5, 24)])
+def test_a_restart_resumes_a_disks_own_save_of_the_first_step_only_if_it_is_equal(
+    monkeypatch, tmp_path, rate, steps
+):
+    """Two nodes have step 16 of 0.5, from one base. The first is lost, and this is the second."""
+
+    def add_offer(client, _, tag, own):
+        weights = compute_fingerprint(Path(first.path), weights_only=True)
+        return {-1: starting.Offer(*own)._replace(weights=weights), 0: own}
+
+    def add_source(tracker, offers, position):
+        source = {"source": encode_checkpoint(first), "fit": [True, True, 16, 0], "is_equal": True}
+        adopt_offers(tracker, [offers[0] | source, *offers], position)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RunTracker, "stamp", None)
+        train_until(9, None, output_dir="base", save_only_model=True)
+        for name, lr in ("first", 0.1), ("run", rate):
+            train_until(17, "base/checkpoint-8", output_dir=name, learning_rate=lr)
+    first, adopt_offers = describe_checkpoint("first/checkpoint-16"), RunTracker._adopt_offers
+    assert first.key != describe_checkpoint("run/checkpoint-16").key
+    launcher = Launcher(monkeypatch, tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(starting, "gather_nodes", add_offer)
+        patch.setattr(RunTracker, "_adopt_offers", add_source)
+        train_until(18, True)
+    launcher.restart()
+    assert train(True)[0] == steps
 
 
 def test_stock_checkpoints_with_the_same_state_differ_by_their_weights():

@@ -98,14 +98,15 @@ def check_weights(directory: str | Path) -> str | None:
     return _check_files(Path(directory), _list_model_files(Path(directory)))
 
 
-def compute_fingerprint(directory: Path) -> str:
+def compute_fingerprint(directory: Path, *, weights_only: bool = False) -> str:
     """Return a hash of a checkpoint's state and of samples of its weights.
 
     It leaves out the optimizer, which a script may delete from its older checkpoints.
     """
     digest = hashlib.sha256()
     with suppress(OSError):
-        digest.update((directory / STATE_FILE).read_bytes())
+        if not weights_only:
+            digest.update((directory / STATE_FILE).read_bytes())
         weights, _ = list_exported_files(directory)
         shards = set(directory.glob("*/*.distcp")) - set(directory.glob("optimizer*/*"))
         for path in sorted((*weights, *shards)):

@@ -18,6 +18,7 @@ from gradsum.huggingface.candidates import Candidates, has_failover
 from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates, read_entry
 from gradsum.huggingface.disk import TrainerDisk, describe_checkpoint
 from gradsum.huggingface.integrity import (
+    compute_fingerprint,
     find_damage,
     get_entry,
     has_optimizer,
@@ -45,6 +46,7 @@ class Offer(NamedTuple):
         is_survivors: Whether it was saved because of a failure.
         family: The name of its training.
         regular: The step and path of the node's last one that the Trainer had asked for.
+        weights: A fingerprint of its weights.
     """
 
     path: str
@@ -56,6 +58,13 @@ class Offer(NamedTuple):
     is_survivors: bool
     family: str | None
     regular: tuple[int, str] | None
+    weights: str
+
+    def is_copy_of(self, other: Offer) -> bool:
+        """Return whether two nodes have saved the same state of one training."""
+        if not self.family:
+            return self is other
+        return (self.family, self.step, self.weights) == (other.family, other.step, other.weights)
 
     @property
     def merit(self) -> tuple[bool, int, bool, bool]:
@@ -100,6 +109,7 @@ class Start:
         # An older checkpoint serves if the newest is lost. One of the same step could replace it.
         if own and best and (self._is_newest or (own.step < best.step and not own.damage)):
             self.path = own.path
+            self.tracker.is_replaced = not own.is_copy_of(best)
         elif own and own.damage and Path(own.path).exists():
             self._skip(Path(own.path))
         if self._speaks and best and best.damage:
@@ -150,6 +160,7 @@ class Start:
             is_survivors=is_unplanned and not entry.get("stopped"),
             family=family,
             regular=_find_regular(candidates, family),
+            weights=compute_fingerprint(Path(path), weights_only=True),
         )
 
     def _name_best(self) -> str:

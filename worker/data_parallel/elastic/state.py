@@ -408,13 +408,12 @@ class State:
                 self._autosave.pass_fence_point((self.step, self.epoch))
             roster = session.roster
             if roster.fence != self._fence:
-                standing = self._describe_standing(begins, joins)
-                ranks = self._hand_over(standing)
+                ranks = self._hand_over(self._describe_standing(begins, joins))
                 if joins and node is not None:  # its checkpoint's generators are of an earlier step
                     self._loaded = {}
-                tracker, loaded = self._autosave.tracker, self._loaded_weights or standing.weights
-                if begins and loaded and tracker and tracker.loaded:
-                    tracker.is_replaced = digest_weights(client, self._parts()) != loaded
+                if begins and self._loaded_weights and (tracker := self._autosave.tracker):
+                    weights = digest_weights(client, self._parts())
+                    tracker.is_replaced = weights != self._loaded_weights
                 self._divide(ranks)
                 self._restart_drift_checks(roster.fence)
             self._fence = roster.fence
