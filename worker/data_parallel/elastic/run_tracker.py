@@ -81,6 +81,8 @@ class RunTracker:
         self._is_settled = False
         self._made: set[str] = set()  # keys of what the script has saved by itself, on any machine
         times = _note_start(self._notes, settings.node)
+        if self._node is None and settings.restart_count:  # it may have kept its first directory
+            times = times._replace(last=math.inf)
         is_new_machine = self._record is None and not self.stage  # its disk may just be a copy
         self._times = lineage.StartTimes() if is_new_machine else times
 
