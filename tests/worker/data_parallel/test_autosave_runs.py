@@ -221,6 +221,16 @@ def test_a_restart_that_finds_only_another_run_begins_anew(tmp_path, start, capl
     assert {file.name: file.read_bytes() for file in saved.glob("_kept-1/*")} == files
 
 
+@pytest.mark.parametrize("pattern", ["*.distcp", ".metadata"])
+def test_a_restart_keeps_its_only_save_if_that_is_unreadable(tmp_path, start, caplog, pattern):
+    start(saved := tmp_path / "saved", 3)
+    os.truncate(next(saved.glob(pattern)), 10)
+    files = {file.name: file.read_bytes() for file in saved.iterdir()}
+    assert start(saved) == train(tmp_path / "whole")
+    assert "no machine has a whole checkpoint of its run" in caplog.text
+    assert {file.name: file.read_bytes() for file in saved.glob("_kept-1/*")} == files
+
+
 def test_the_save_before_the_last_stays_when_the_last_is_set_aside(tmp_path, start):
     start(tmp_path, 6)
     train(tmp_path, 7)  # another launch has continued it meanwhile
