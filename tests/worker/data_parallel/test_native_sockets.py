@@ -44,6 +44,7 @@ def test_the_sockets_of_the_script_are_left_alone():
 
 def test_either_end_of_the_store_is_kept_alive_and_outlasts_outages():
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store.num_keys()  # old torch returns before the server has accepted the connection
     native_sockets.keep_store_clients_alive(store.port)
     native_sockets.keep_store_alive(store.port)
     found = read_options(store.port)
