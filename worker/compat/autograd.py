@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from gradsum.worker.compat.missing import (
     report_missing_names,
@@ -45,6 +46,18 @@ def will_accumulate(parameter: torch.Tensor) -> bool:
 def share_gradient_hooks(source: torch.Tensor, target: torch.Tensor) -> None:
     """Give ``target`` the hooks that ``register_hook`` has added to ``source``."""
     target._backward_hooks = source._backward_hooks
+
+
+def protect_hook(handle: RemovableHandle) -> RemovableHandle:
+    """Shield a tensor's hooks from the garbage collector while the returned handle lives.
+
+    Old torch shows them to the collector only while no C++ object refers to the tensor. If an
+    operator changes that during another thread's collection, they look like garbage. Python then
+    clears the weak references that they hold, and the one that ``handle.remove()`` needs.
+    The parameters of DDP are safe, because its reducer always refers to them.
+    """
+    vars(handle)["_gradsum_hooks"] = handle.hooks_dict_ref()
+    return handle
 
 
 def has_accumulation_hooks(parameter: torch.Tensor) -> bool:

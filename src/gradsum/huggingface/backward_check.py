@@ -14,6 +14,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.autograd import protect_hook
 from gradsum.worker.compat.fsdp import get_local_shard
 
 
@@ -59,7 +60,8 @@ class BackwardCheck:
         """Enclose calls of ``training_step``, which may also assign gradients."""
         for parameter in self._names:  # a callback may have unfrozen some
             if parameter.requires_grad and parameter not in self._hooks:
-                self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(self._note)
+                hook = parameter.register_post_accumulate_grad_hook(self._note)
+                self._hooks[parameter] = protect_hook(hook)
         self._is_in_batch = True
         self._list_empty()
         try:

@@ -1,6 +1,7 @@
 """Parameters that only some ranks hold, against one process that has all of them."""
 
 import copy
+import gc
 import math
 
 import pytest
@@ -173,6 +174,18 @@ def test_all_ranks_skip_an_overflow_of_one(layout, fused):
         assert scaler.get_scale() == 16
 
     compare(layout, train)
+
+
+def test_the_collector_finds_gradient_hooks_without_their_parameters():
+    """With torch 2.4, a parameter can hide them in the middle of a collection."""
+
+    def work(client):
+        model = Model(OVERLAPPING, client)
+        return model, wrap(client, make_sgd(model))
+
+    model, _optimizer = NaiveCluster(SIZE).run(work)[1]
+    for name in "_backward_hooks", "_post_accumulate_grad_hooks":
+        assert dict in map(type, gc.get_referrers(getattr(model.a, name))), name
 
 
 @layouts

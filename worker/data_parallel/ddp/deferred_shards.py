@@ -18,6 +18,7 @@ from gradsum.worker.compat.autograd import (
     get_running_node,
     has_accumulation_hooks,
     is_in_backward,
+    protect_hook,
 )
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import call_when_final, get_local_shard, list_shards
@@ -199,7 +200,8 @@ class DeferredShards:
         trained = [p for _, p in list_shards(module) if p.requires_grad]
         if running is not None and trained and not obstacle and not call.is_trial:
             call.defer()
-            self._hooks = [p.register_post_accumulate_grad_hook(call.guard) for p in trained]
+            hooks = (p.register_post_accumulate_grad_hook(call.guard) for p in trained)
+            self._hooks = list(map(protect_hook, hooks))
             call_when_final(module, self._finish_deferred)
         else:
             self._finish_deferred(module)

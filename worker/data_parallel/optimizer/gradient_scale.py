@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat.autograd import will_accumulate
+from gradsum.worker.compat.autograd import protect_hook, will_accumulate
 from gradsum.worker.compat.dynamo import untraced
 
 
@@ -43,7 +43,8 @@ class GradientScale:
         """Hook the parameter last, since the hooks of its optimizers may call ``apply``."""
         self.remove_hook()
         parameter: Any = self._parameter
-        self._hook = parameter.register_hook(partial(_scale_addend, weakref.ref(self)))
+        hook = partial(_scale_addend, weakref.ref(self))
+        self._hook = protect_hook(parameter.register_hook(hook))
 
     def remove_hook(self) -> None:
         """Stop scaling what autograd adds to a scaled gradient."""

@@ -14,6 +14,7 @@ import torch
 
 from gradsum.errors import NonFinite, UsageError
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.compat.autograd import protect_hook
 from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.compression_state import Segment
@@ -60,8 +61,8 @@ class Tracked:
         """Register hooks that run before and after autograd accumulates the gradient."""
         parameter: Any = self.parameter  # torch leaves these two methods untyped
         self.hooks = [
-            parameter.register_hook(before),
-            parameter.register_post_accumulate_grad_hook(after),
+            protect_hook(parameter.register_hook(before)),
+            protect_hook(parameter.register_post_accumulate_grad_hook(after)),
         ]
         if self.scale is not None:
             self.scale.register_hook()
