@@ -10,6 +10,7 @@ import pytest
 from benchmarks.driver import Options, measure_rows
 from benchmarks.harness.job import preload_modules
 from benchmarks.harness.turns import time_in_turns
+from benchmarks.measures import BEST_GAIN
 from benchmarks.report import format_row
 from benchmarks.rows import ROWS
 from tests.benchmarks.timings import find_row
@@ -63,7 +64,7 @@ NAMES = """
 DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits", "ring-ddp-last", "ring-lora"]
 
 
-def shrink_job(spec):
+def shrink_job(spec, mbit):
     options = TINY.get(spec.workload, {})
     if dict(spec.options).get("sync_every"):
         options = {"sync_every": 4, "overlap": min(1, dict(spec.options).get("overlap", 0))}
@@ -71,12 +72,14 @@ def shrink_job(spec):
     if spec.per_machine == 1 and not needs_all_ranks:
         counts = ("workers", "servers", "table_servers")
         spec = replace(spec, **{name: min(getattr(spec, name), 2) for name in counts})
-    spec = replace(spec, nbytes=min(spec.nbytes, 1 << 20), mbit=spec.mbit and 1000, latency=0.0)
+    spec = replace(spec, nbytes=min(spec.nbytes, 1 << 20), mbit=spec.mbit and mbit, latency=0.0)
     return spec.with_options(**options)
 
 
 def shrink_row(row):
-    jobs = {label: tuple(map(shrink_job, jobs[:1])) for label, jobs in row.list_jobs().items()}
+    # A slow processor hides a fast link, and then no order of transfers can gain anything.
+    mbit = 200 if row.measure is BEST_GAIN else 1000
+    jobs = {label: (shrink_job(jobs[0], mbit),) for label, jobs in row.list_jobs().items()}
     return replace(row, contenders=jobs)
 
 
