@@ -56,7 +56,7 @@ def protect_hook(handle: RemovableHandle) -> RemovableHandle:
     clears the weak references that they hold, and the one that ``handle.remove()`` needs.
     The parameters of DDP are safe, because its reducer always refers to them.
     """
-    vars(handle)["_gradsum_hooks"] = handle.hooks_dict_ref()
+    vars(handle)["gradsum_hooks"] = handle.hooks_dict_ref()
     return handle
 
 
