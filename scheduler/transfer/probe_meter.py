@@ -26,6 +26,8 @@ FRAMES: Final = 32  # in a window, as far as these sizes allow
 MAX_WINDOW: Final = FRAMES * LARGEST_FRAME
 QUEUE_SECONDS: Final = 0.015  # the window grows until frames wait for this long
 MIN_POINTS: Final = 4  # arrivals that give a slope
+MIN_BYTES: Final = 512 << 10  # for a reliable slope, since a shaped link passes 64 KiB at a time
+SLOW_SECONDS: Final = 0.4  # up to which a probe is prolonged to count that many bytes
 BUSY: Final = 0.6  # fraction of the time from which a thread, and not the link, may be the limit
 
 
@@ -53,8 +55,13 @@ class ProbeMeter:
 
     def is_over(self, now: float) -> bool:
         """Return whether the probe is over. One with too few echoes is prolonged instead."""
-        if now >= self.end and len(self._list_counted()) < MIN_POINTS:
-            self._seconds = 2 * (now - self.start)
+        if now < self.end:
+            return False
+        points, elapsed = self._list_counted(), now - self.start
+        if len(points) < MIN_POINTS:
+            self._seconds = 2 * elapsed
+        elif points[-1].nbytes - points[0].nbytes < MIN_BYTES and elapsed < SLOW_SECONDS:
+            self._seconds = min(2 * elapsed, SLOW_SECONDS)
         return now >= self.end
 
     def take_frame(self, now: float) -> int:
