@@ -94,6 +94,13 @@ def _rng_state_for_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(torch, "get_rng_state", lambda: read_rng_state(torch.default_generator))
 
 
+@pytest.fixture(autouse=True)
+def _no_earlier_split_models() -> None:
+    """Copied slices are matched by name and shape, so uncollected models would match as well."""
+    if (split_state := sys.modules.get("gradsum.worker.steps.split_state")) is not None:
+        split_state.split_modules.clear()
+
+
 @pytest.fixture(scope="module")
 def forked_jobs() -> Iterator[None]:
     """Opt in: jobs share their imports. It is not for tests of how a process starts or exits."""
