@@ -55,7 +55,7 @@ help:
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
-	@echo "make paper      all figures of the manual, into build/paper.json and build/paper: about three hours; needs root, installs into $(PAPER)"
+	@echo "make paper      all figures of the manual, into build/paper.json and build/paper: about four hours; needs root, installs into $(PAPER)"
 	@echo "make install    only install, into $(VENV)"
 	@echo "make lint       ruff, mypy, import-linter, and actionlint if it is installed"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"
