@@ -95,10 +95,17 @@ def test_a_delayed_link_has_its_round_trip(options) -> None:
 
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nft")
 def test_a_lossy_link_drops_packets() -> None:
+    # Datagrams, because TCP's backoff leaves a stream without a deadline at this loss.
+    send = (
+        "import socket, sys\n"
+        "udp = socket.socket(type=socket.SOCK_DGRAM)\n"
+        "for _ in range(2000): udp.sendto(b'x', (sys.argv[1], 9))"
+    )
     with Lab(["a", "b"], 200.0, network=Network(loss=0.1)) as lab:
-        run_streams(lab, [("a", "b")], 0.5)
-        rules = [run(*lab.command(node, ["nft", "list", "ruleset"])) for node in lab.nodes]
-    assert sum(int(count) for count in re.findall(r"counter packets (\d+)", "".join(rules))) > 0
+        run(*lab.command("a", [sys.executable, "-c", send, lab.address("b")]))
+        rules = run(*lab.command("b", ["nft", "list", "ruleset"]))
+    (dropped,) = re.findall(r"counter packets (\d+)", rules)
+    assert 100 < int(dropped) < 300
 
 
 def test_the_namespaces_of_a_killed_run_are_removed() -> None:
