@@ -64,6 +64,7 @@ class LinkProbes:
         pairs: The highest rate between a worker's and a server's machine, on quiet links.
         checked: The latest rate of each server's machine beside the job's traffic.
         deadline: When the running round times out, or -inf if there is none.
+        is_hurried: Whether the job's timeout is too short to prolong the probes of slow links.
     """
 
     def __init__(self, members: Membership, outbox: Outbox) -> None:
@@ -71,6 +72,7 @@ class LinkProbes:
         self.pairs: dict[tuple[str, str], float] = {}
         self.checked: dict[str, float] = {}
         self.deadline = -math.inf
+        self.is_hurried = False
         self._members = members
         self._outbox = outbox
         self._hosts: defaultdict[str, list[Host]] = defaultdict(list)  # of each site and machine
@@ -149,8 +151,9 @@ class LinkProbes:
         tokens = [secrets.token_bytes(16) for _ in flows]
         for token, (worker, server) in zip(tokens, flows, strict=True):
             self._flows[token] = worker, server
+            order = Probe(token, server_info(server), seconds, self.is_hurried)
             for member in (server, worker):
-                self._outbox.peer(member.peer, Probe(token, server_info(server), seconds))
+                self._outbox.peer(member.peer, order)
         self._round.append((sample, tokens))
 
     def _choose_host(self, hosts: list[Host]) -> Host:

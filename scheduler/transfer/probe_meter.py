@@ -28,6 +28,7 @@ QUEUE_SECONDS: Final = 0.015  # the window grows until frames wait for this long
 MIN_POINTS: Final = 4  # arrivals that give a slope
 MIN_BYTES: Final = 512 << 10  # for a reliable slope, since a shaped link passes 64 KiB at a time
 SLOW_SECONDS: Final = 0.4  # up to which a probe is prolonged to count that many bytes
+SHORT_TIMEOUT: Final = 20.0  # seconds below which a job's timeout leaves no time for that
 BUSY: Final = 0.6  # fraction of the time from which a thread, and not the link, may be the limit
 
 
@@ -39,8 +40,9 @@ class _Point(NamedTuple):
 class ProbeMeter:
     """Paces a probe that begins at ``now`` and lasts about ``seconds``."""
 
-    def __init__(self, seconds: float, now: float) -> None:
+    def __init__(self, seconds: float, now: float, *, is_hurried: bool = False) -> None:
         self.start = now
+        self._min_bytes = 0 if is_hurried else MIN_BYTES
         self._seconds = seconds
         self._window = 4 * SMALLEST_FRAME
         self._frames: deque[_Point] = deque()  # those in flight, with the time of sending
@@ -60,7 +62,7 @@ class ProbeMeter:
         points, elapsed = self._list_counted(), now - self.start
         if len(points) < MIN_POINTS:
             self._seconds = 2 * elapsed
-        elif points[-1].nbytes - points[0].nbytes < MIN_BYTES and elapsed < SLOW_SECONDS:
+        elif points[-1].nbytes - points[0].nbytes < self._min_bytes and elapsed < SLOW_SECONDS:
             self._seconds = min(2 * elapsed, SLOW_SECONDS)
         return now >= self.end
 

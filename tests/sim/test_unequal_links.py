@@ -18,7 +18,7 @@ from gradsum.proto.control import Probe
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.handshake import Terms
 from gradsum.scheduler.changes import share_controller
-from gradsum.scheduler.transfer.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT
+from gradsum.scheduler.transfer.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT, ProbeMeter
 from gradsum.server.network.echo import Echo
 from gradsum.worker.network import server_connections
 from gradsum.worker.network.prober import Prober
@@ -106,9 +106,10 @@ def sum_and_check(worker, key, version):
 
 
 @contextmanager
-def run_unequal(seed):
+def run_unequal(seed, **config):
     job = elastic.ElasticJob(seed, len(HOMES), len(HOMES), 0.0, 1)
     job.pace, job.config = 0.3, replace(job.config, servers=len(HOMES), slice_bytes=16 << 10)
+    job.config = replace(job.config, **config)
     job.coordinator = service.CoordinatorPort(job.config, job.clock)
     job.network.wires = defaultdict(lambda: Wire(FAST))
     for name in ("pushes", "sums"):
@@ -176,6 +177,37 @@ def test_sums_stay_exact_while_shares_follow_the_links():
 @pytest.mark.parametrize("seed", range(2, 8))
 def test_sums_stay_exact_while_shares_follow_the_links_in_many_jobs(seed):
     follow_links(seed)
+
+
+@pytest.mark.parametrize(
+    ("owner", "is_late"), [("script", False), ("script", True), ("coordinator", True), ("", True)]
+)
+def test_a_spare_on_slow_links_is_probed_within_a_short_timeout(owner, is_late):
+    timeout = 0.9
+    config = {"stall_timeout": timeout, "stall_warning": 0.5} if owner == "coordinator" else {}
+    spy = patch.object(
+        ProbeMeter, "compute_rate", autospec=True, side_effect=ProbeMeter.compute_rate
+    )
+    with run_unequal(1, servers=3 if is_late else 4, **config) as job, spy as finished:
+        job.network.rates.update(dict.fromkeys(job.network.rates, Faults(delay=0.0001)))
+        for machine in HOSTS:
+            set_rate(job, machine, 3.5e6)
+        for index in range(job.config.servers):
+            Server(index, job.coordinator, **job.common)
+        job.start(*range(len(HOMES)))
+        if owner == "script":
+            for worker in job.workers:
+                worker.session.declare_timeout(timeout)
+        job.train()
+        if is_late:
+            finished.reset_mock()
+            Server(3, job.coordinator, **job.common)
+            job.until(lambda: "x" in read_shares(job))
+        longest = max(meter.end - meter.start for (meter,), _ in finished.call_args_list)
+        assert (longest < share_controller.PAUSE_PART * timeout) == bool(owner), longest
+        job.sleep(5.0)
+        assert read_shares(job) == pytest.approx({"a": 0.2, "b": 0.2, "c": 0.2, "x": 0.4})
+        job.finish()
 
 
 def test_a_probe_needs_its_token_and_keeps_its_limits():
