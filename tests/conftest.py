@@ -13,7 +13,7 @@ import hypothesis
 import pytest
 
 from tests.support import ROOT, clean_environment, warm
-from tests.support.frozen_heap import frozen_heap
+from tests.support.frozen_heap import freezing_imports, frozen_heap
 from tests.support.held_port import held_port
 from tests.support.open_files import list_open_files
 from tests.support.polling import until
@@ -46,6 +46,12 @@ os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # so would numpy's, after
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     with frozen_heap():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol():
+    with freezing_imports():
         return (yield)
 
 
@@ -101,9 +107,15 @@ def _no_earlier_split_models() -> None:
         split_state.split_modules.clear()
 
 
+@pytest.fixture
+def forked_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Opt in: jobs share their imports. It is not for tests of how a process starts or exits."""
+    monkeypatch.setenv(warm.WHOLE_JOBS, "1")
+
+
 @pytest.fixture(scope="module")
 def forked_jobs() -> Iterator[None]:
-    """Opt in: jobs share their imports. It is not for tests of how a process starts or exits."""
+    """Apply ``forked_job`` to a whole file and its fixtures. Use it only in ``pytestmark``."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(warm.WHOLE_JOBS, "1")
         yield

@@ -88,7 +88,7 @@ class Reader:
         self.port = self._held.getsockname()[1]
         (folder / "examples").symlink_to(ROOT / "examples")
         bin_folder = str(Path(sys.executable).parent)
-        self.environment = (
+        self.environment = warm.extend_environment(
             os.environ
             | {"PATH": os.pathsep.join((bin_folder, os.environ["PATH"])), "OMP_NUM_THREADS": "1"}
             | warm.variables([str(ROOT / "examples/smallest.py")])
@@ -163,6 +163,7 @@ class Reader:
     [pytest.param(p, marks=[pytest.mark.long] if p.name in LONG else []) for p in PROGRAMS],
     ids=title,
 )
+@pytest.mark.usefixtures("forked_job")
 def test_every_block_of_the_page_runs(page: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, page)
     try:

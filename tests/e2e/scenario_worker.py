@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.doorbell import Doorbell
-from tests.support.frozen_heap import frozen_heap
+from tests.support.frozen_heap import freezing_imports, frozen_heap
 
 with frozen_heap():
     import torch
@@ -68,7 +68,9 @@ def main(folder: Path, rank: int, parent: int) -> None:
         task = json.loads(inbox.read_text())
         inbox.unlink()
         try:
-            publish(outbox, run_scenario(task, rank, Meeting(Path(task["folder"]), rank)))
+            with freezing_imports():
+                value = run_scenario(task, rank, Meeting(Path(task["folder"]), rank))
+            publish(outbox, value)
             result_bell.ring()
         except BaseException:
             traceback.print_exc()

@@ -72,6 +72,7 @@ def check_weights_and_bytes(gloo, ours):
     assert (sent <= 0.53 * theirs).all(), sent / theirs
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_a_tiny_model_gets_the_weights_of_gloo_with_half_of_its_bytes(lab, tmp_path):
     check_weights_and_bytes(*train_twice(lab, tmp_path, "tiny"))
 

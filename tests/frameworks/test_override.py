@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 
 from tests.support.unmodified import NOTE, count_sums, launch
@@ -9,6 +10,7 @@ from tests.support.unmodified import NOTE, count_sums, launch
 WORKER = Path(__file__).with_name("override_worker.py")
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_five_frameworks_give_the_weights_that_gloo_gives(tmp_path):
     options = ("--standalone", "--nproc-per-node", 2, "--trace", tmp_path, "--override-backend")
     code, out, err = launch(tmp_path, *options, "--", WORKER, HF_HUB_OFFLINE="1")

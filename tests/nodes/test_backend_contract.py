@@ -37,6 +37,7 @@ def test_timeouts_errors_storages_and_exit_handlers(tmp_path):
 
 
 @pytest.mark.parametrize("backend, flags", [("gloo", [FLAG]), ("gradsum", [])])
+@pytest.mark.usefixtures("forked_job")
 def test_the_service_tells_the_master_address(backend, flags, daemons, tmp_path):
     def run(node):
         (folder := tmp_path / str(node)).mkdir()

@@ -128,6 +128,7 @@ dist.destroy_process_group()
         pytest.param("--nnodes 2:2 " + C10D, marks=long),
     ],
 )
+@pytest.mark.usefixtures("forked_job")
 def test_a_script_finds_torchruns_store_before_it_has_a_group(machines, tmp_path, options):
     (tmp_path / "train.py").write_text(STORE)
     port, count = find_lasting_port(), 2 if "2:2" in options else 1

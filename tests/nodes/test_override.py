@@ -99,6 +99,7 @@ def test_the_note_is_no_false_alarm(options, script, code, notes, tmp_path):
 
 
 @pytest.mark.parametrize("options", [(), pytest.param(("--join",), marks=pytest.mark.long)])
+@pytest.mark.usefixtures("forked_job")
 def test_an_elastic_job_is_refused(options, daemons, tmp_path):
     daemons.start(1, 1, None, "--min-workers", "1")
     words = ("--coordinator", daemons.address, FLAG, *options, "--", "python", "-c", PLAIN)
@@ -106,6 +107,7 @@ def test_an_elastic_job_is_refused(options, daemons, tmp_path):
     assert code and f"UsageError: {FLAG} needs fixed members" in err and "init_node_group" in err
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_a_rank_that_waits_for_gloo_hears_that_the_job_has_failed(daemons, tmp_path):
     script = """
 import sys, gradsum, torch.distributed as dist
@@ -126,6 +128,7 @@ dist.init_process_group("gradsum", store=store, rank=gradsum.rank(), world_size=
     assert "PeerLost: worker rank 0" in second.err and "ValueError: no route" in second.err
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_the_launcher_names_its_flag_for_a_missing_master_address(daemons, tmp_path):
     daemons.start(2, 1)
     options = ("--coordinator", daemons.address, "--nnodes", 2, "--node-rank", 0)
@@ -142,6 +145,7 @@ def test_a_failed_connection_to_loopback_names_the_remedy(monkeypatch):
         gloo.connect(None, 0, 2, None)
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_the_group_of_a_node_is_not_overridden(tmp_path):
     script = """
 import gradsum.torch, torch.distributed as dist

@@ -56,6 +56,7 @@ def test_unequal_machines_train_as_one_process_through_a_restart(machines, tmp_p
     check_results(tmp_path, 3, first_step=2)
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_the_service_grows_with_a_range_of_nodes(machines, tmp_path):
     words = f"run --nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{find_lasting_port()}"
     words += " --rdzv-conf last_call_timeout=1 --keys keys --no-python"
@@ -97,6 +98,7 @@ def test_a_taken_port_is_avoided_and_sigkill_leaves_no_process(machines, tmp_pat
     until(lambda: not machines.find_pids(), LIMIT)
 
 
+@pytest.mark.usefixtures("forked_job")
 def test_different_keys_are_named_on_both_machines(machines, tmp_path):
     generate(tmp_path / "other")
     shared = f"run --nnodes 2 --master-port {find_lasting_port()}"
@@ -122,6 +124,7 @@ def test_different_keys_are_named_on_both_machines(machines, tmp_path):
         ("launch --standalone --max-restarts 2", 1, "use gradsum run"),
     ],
 )
+@pytest.mark.usefixtures("forked_job")
 def test_mistakes_are_named_with_their_remedy(machines, words, code, remedy):
     with socket.create_server(("127.0.0.1", 0)) as other:
         words = words.format(taken=other.getsockname()[1], free=find_lasting_port())

@@ -6,6 +6,9 @@ copies the whole heap. Objects created after the block are collected as usual.
 
 import contextlib
 import gc
+import sys
+
+MANY_MODULES = 20
 
 
 @contextlib.contextmanager
@@ -17,3 +20,16 @@ def frozen_heap():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@contextlib.contextmanager
+def freezing_imports():
+    """If the block imports many modules, exempt the objects that outlive it from collection.
+
+    This also shortens the search for optimizers in each later ``gradsum.init()``.
+    """
+    before = len(sys.modules)
+    yield
+    if len(sys.modules) - before >= MANY_MODULES:
+        gc.collect()
+        gc.freeze()

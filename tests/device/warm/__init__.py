@@ -13,15 +13,7 @@ import sys
 import tempfile
 
 from tests.support import ROOT, clean_environment
-from tests.support.warm import START
-
-_AT_IMPORT = {
-    "OMP_NUM_THREADS": "1",
-    "OPENBLAS_NUM_THREADS": "1",
-    "HF_HUB_OFFLINE": "1",
-    "HF_HUB_DISABLE_TELEMETRY": "1",
-    "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",  # its effect depends on the variables of each rank
-}
+from tests.support.warm import AT_IMPORT, START
 
 
 @functools.cache
@@ -37,7 +29,7 @@ def start_servers(*modules):
         server = subprocess.Popen(
             [sys.executable, "-m", f"{__name__}.server", f"{folder.name}/{index}", *modules],
             cwd=ROOT,
-            env=clean_environment() | _AT_IMPORT,
+            env=clean_environment() | AT_IMPORT | {"HF_HUB_OFFLINE": "1"},
             stdout=subprocess.PIPE,
             start_new_session=True,
         )
@@ -54,8 +46,7 @@ def run_in_fork():
     """Have a server run this process's command, and exit as the fork does. Returns in the fork."""
     if "tests.device.simulator" in sys.modules:
         return
-    for name in "WARM_SOCKET", "WARM_OVERRIDE_SOCKET":
-        os.environ.pop(name, None)  # or the import below would use a server without a device
+    os.environ.pop("WARM_SOCKET", None)  # or the import below would use a server without a device
     from tests.support.warm.sitecustomize import SOCKET, hand_over
 
     # With an even number of GPUs, ranks of both servers meet within and between machines.

@@ -5,8 +5,8 @@ of a command has ``variables(words)``, every Python process below it that would 
 hands its work over (``sitecustomize.py``) and stands for it, with the same output, signals and exit
 code. Tests of how a process starts, and of what importing does, leave the variables out.
 
-Within the fixture ``forked_jobs``, the same holds for ``gradsum run`` and for all ranks of any
-command, also with ``--override-backend`` and on emulated machines.
+Within the fixtures ``forked_job`` and ``forked_jobs``, the same holds for ``gradsum run`` and for
+all ranks of any command, also with ``--override-backend`` and on emulated machines.
 """
 
 from __future__ import annotations
@@ -22,11 +22,17 @@ from pathlib import Path
 
 FOLDER = Path(__file__).parent
 START = 120.0  # seconds to import torch on a busy machine
-WHOLE_JOBS = "WARM_JOBS"  # the variable that ``forked_jobs`` sets
+WHOLE_JOBS = "WARM_JOBS"  # the variable that those fixtures set
+AT_IMPORT = {
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",  # its effect depends on the variables of each rank
+}
 
 
 @functools.cache
-def _socket(**settings: str) -> str:
+def _socket() -> str:
     folder = tempfile.TemporaryDirectory(prefix="warm-")
     path = f"{folder.name}/socket"
     clean = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
@@ -34,7 +40,7 @@ def _socket(**settings: str) -> str:
     server = subprocess.Popen(
         [sys.executable, str(FOLDER / "server.py"), path],
         stdout=subprocess.PIPE,
-        env=clean | settings | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+        env=clean | AT_IMPORT,
         start_new_session=True,
     )
 
@@ -65,7 +71,6 @@ def extend_environment(env: Mapping[str, str]) -> Mapping[str, str]:
         **env,
         "PYTHONPATH": os.pathsep.join(paths),
         "WARM_SOCKET": _socket(),
-        "WARM_OVERRIDE_SOCKET": _socket(GRADSUM_OVERRIDE_BACKEND="1"),
         "WARM_NAMESPACES": "net uts mnt",
     }
 

@@ -60,6 +60,13 @@ def become(ask, files):
     return ask["words"]
 
 
+def _register_backend():
+    """Run gradsum's entry point with this process's variables, as ``import torch`` would have."""
+    if "torch" in sys.modules and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") == "1":
+        with contextlib.suppress(ModuleNotFoundError):  # samples are recorded with old releases
+            importlib.import_module("_gradsum_autoload").register()
+
+
 def _run(words):
     """As the interpreter would."""
     if words[0] == "-m":
@@ -81,6 +88,7 @@ def finish(words):
     torch apart takes seconds."""
     code = 0
     try:
+        _register_backend()
         _run(words)
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else int(end.code is not None)

@@ -15,7 +15,7 @@ from pathlib import Path
 import process
 
 ROOT = Path(__file__).parents[3]
-HEAVY = ("torch", "accelerate", "lightning", "transformers")
+HEAVY = ("torch", "accelerate", "lightning", "peft", "transformers")
 LAUNCHERS = ("-m torch.distributed.run ", "-m gradsum run ")
 FIRST = re.compile(r"^\s*(?:import|from) (\w+)", re.MULTILINE)
 
@@ -30,9 +30,9 @@ def preload(words):
     for name in HEAVY:
         if name in FIRST.findall(text):
             importlib.import_module(name)
-    if re.search(r"^from transformers import .*Trainer", text, re.MULTILINE):
+    if re.search(r"^from transformers import .*Trainer|transformers\.Trainer", text, re.MULTILINE):
         importlib.import_module("transformers.trainer")  # the package imports lazily
-    if re.search(r"^from trl import .*SFTTrainer", text, re.MULTILINE):
+    if re.search(r"^from trl import .*SFTTrainer|trl\.SFTTrainer", text, re.MULTILINE):
         importlib.import_module("trl.trainer.sft_trainer")
 
 
@@ -53,8 +53,7 @@ def become(ask, files, parent):
     if "WARM_NAMESPACES" in ask["env"]:
         enter_namespaces(ask["pid"], ask["env"]["WARM_NAMESPACES"].split())
     if not " ".join(ask["words"]).startswith(LAUNCHERS):
-        for name in "WARM_SOCKET", "WARM_OVERRIDE_SOCKET":  # what it starts itself is its own
-            ask["env"].pop(name, None)
+        ask["env"].pop("WARM_SOCKET", None)  # what it starts itself is its own
     return process.become(ask, files)
 
 

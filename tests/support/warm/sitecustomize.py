@@ -8,15 +8,18 @@ WARM_MODULES = (
     "gradsum.deploy.bench.worker",
     "torch.distributed.run",
 )
-# --override-backend acts when torch is imported, so it has a server of its own.
-SOCKET = "WARM_OVERRIDE_SOCKET" if "GRADSUM_OVERRIDE_BACKEND" in os.environ else "WARM_SOCKET"
+SOCKET = "WARM_SOCKET"
 
 
 def script(words):
     """The words from the script, -m or -c on, if that imports much; else None."""
+    if "GRADSUM_OVERRIDE_BACKEND" in os.environ and "WARM_JOBS" not in os.environ:
+        return None  # --override-backend acts when torch is imported
     words = list(words)
     while words and words[0] in ("-u", "-P"):
         del words[0]
+    if words[1:2] == ["run"] and os.path.basename(words[0]) == "gradsum":
+        words[:1] = ["-m", "gradsum"]
     if len(words) > 1 and words[0] == "-m":
         is_of_job = words[1:3] == ["gradsum", "run"] or words[1].startswith("tests.")
         if is_of_job and "WARM_JOBS" in os.environ:
