@@ -433,7 +433,6 @@ class Probe(NamedTuple):
     token: bytes
     server: ServerInfo
     seconds: float
-    is_hurried: bool = False  # a short timeout leaves no time to count more packets of a slow link
 
 
 class Probed(NamedTuple):

@@ -21,7 +21,7 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import listens_on_loopback
-from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT
+from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT, fit_probe
 
 SECONDS: Final = 0.12  # of a probe
 SHARED_SECONDS: Final = 0.4  # of several between two machines, which must mostly overlap
@@ -64,7 +64,7 @@ class LinkProbes:
         pairs: The highest rate between a worker's and a server's machine, on quiet links.
         checked: The latest rate of each server's machine beside the job's traffic.
         deadline: When the running round times out, or -inf if there is none.
-        is_hurried: Whether the job's timeout is too short to prolong the probes of slow links.
+        job_timeout: The shortest timeout of the job's ranks, in seconds.
     """
 
     def __init__(self, members: Membership, outbox: Outbox) -> None:
@@ -72,7 +72,7 @@ class LinkProbes:
         self.pairs: dict[tuple[str, str], float] = {}
         self.checked: dict[str, float] = {}
         self.deadline = -math.inf
-        self.is_hurried = False
+        self.job_timeout = math.inf
         self._members = members
         self._outbox = outbox
         self._hosts: defaultdict[str, list[Host]] = defaultdict(list)  # of each site and machine
@@ -147,13 +147,12 @@ class LinkProbes:
         source = self._choose_host([host for host in self._hosts[sample.sender] if host.workers])
         target = self._choose_host([host for host in self._hosts[sample.server] if host.servers])
         flows = list(zip(source.workers, target.servers, strict=False))[:MAX_FLOWS]
-        seconds = SECONDS if len(flows) == 1 else SHARED_SECONDS
+        seconds = fit_probe(SECONDS if len(flows) == 1 else SHARED_SECONDS, self.job_timeout)
         tokens = [secrets.token_bytes(16) for _ in flows]
         for token, (worker, server) in zip(tokens, flows, strict=True):
             self._flows[token] = worker, server
-            order = Probe(token, server_info(server), seconds, self.is_hurried)
             for member in (server, worker):
-                self._outbox.peer(member.peer, order)
+                self._outbox.peer(member.peer, Probe(token, server_info(server), seconds))
         self._round.append((sample, tokens))
 
     def _choose_host(self, hosts: list[Host]) -> Host:

@@ -27,7 +27,6 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.transfer.link_report import LinkReport
-from gradsum.scheduler.transfer.probe_meter import SHORT_TIMEOUT
 
 START: Final = 0  # in place of a fence's number, for the survey before the first plan
 SURVEY_TIMEOUT: Final = 4.0  # seconds of a pause after which no further round begins
@@ -106,9 +105,8 @@ class ShareController:
             self._pause, self._began_at = pause, now
             self._probes.begin(Survey.measure)
         timeouts = (worker.report.timeout for worker in self._members.workers.values())
-        shortest = min([timeout, *filter(None, timeouts)])
-        limit, elapsed = PAUSE_PART * shortest, now - self._began_at
-        self._probes.is_hurried = shortest < SHORT_TIMEOUT
+        self._probes.job_timeout = min([timeout, *filter(None, timeouts)])
+        limit, elapsed = PAUSE_PART * self._probes.job_timeout, now - self._began_at
         self._probes.deadline = min(self._probes.deadline, self._began_at + limit)
         may_send = elapsed < min(SURVEY_TIMEOUT, limit / 2)
         if self._probes.advance(now, is_quiet=True, may_send=may_send):

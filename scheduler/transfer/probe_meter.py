@@ -29,7 +29,15 @@ MIN_POINTS: Final = 4  # arrivals that give a slope
 MIN_BYTES: Final = 512 << 10  # for a reliable slope, since a shaped link passes 64 KiB at a time
 SLOW_SECONDS: Final = 0.4  # up to which a probe is prolonged to count that many bytes
 SHORT_TIMEOUT: Final = 20.0  # seconds below which a job's timeout leaves no time for that
+BRIEF_SECONDS: Final = 0.11  # a probe that is ordered for no longer does not wait for MIN_BYTES
 BUSY: Final = 0.6  # fraction of the time from which a thread, and not the link, may be the limit
+
+
+def fit_probe(seconds: float, timeout: float) -> float:
+    """Return the seconds to order for a probe in a job with this timeout, which is 0 if unset."""
+    if 0 < timeout < SHORT_TIMEOUT and seconds < SLOW_SECONDS:
+        return BRIEF_SECONDS
+    return seconds
 
 
 class _Point(NamedTuple):
@@ -40,10 +48,10 @@ class _Point(NamedTuple):
 class ProbeMeter:
     """Paces a probe that begins at ``now`` and lasts about ``seconds``."""
 
-    def __init__(self, seconds: float, now: float, *, is_hurried: bool = False) -> None:
+    def __init__(self, seconds: float, now: float) -> None:
         self.start = now
-        self._min_bytes = 0 if is_hurried else MIN_BYTES
         self._seconds = seconds
+        self._min_bytes = MIN_BYTES if seconds > BRIEF_SECONDS else 0
         self._window = 4 * SMALLEST_FRAME
         self._frames: deque[_Point] = deque()  # those in flight, with the time of sending
         self._in_flight = self._echoed = 0

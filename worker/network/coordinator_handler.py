@@ -22,7 +22,7 @@ from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.monitoring.frame_cost import FrameCostMeter
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.transfer.probe_meter import SHORT_TIMEOUT
+from gradsum.scheduler.transfer.probe_meter import fit_probe
 from gradsum.system import machine_limits
 from gradsum.worker.network.job_state import DriftError, JobState
 from gradsum.worker.network.server_io import ServerIO
@@ -142,9 +142,9 @@ class CoordinatorHandler:
         """Process a batch of messages from the coordinator."""
         for message in client.receive():
             if type(message) is control.Probe:
-                if 0 < self._job.script_timeout < SHORT_TIMEOUT:  # it may not be reported yet
-                    message = message._replace(is_hurried=True)
-                self._start_probe(message, now)
+                # At the start, the coordinator may not know the script's timeout yet.
+                seconds = fit_probe(message.seconds, self._job.script_timeout)
+                self._start_probe(message._replace(seconds=seconds), now)
             core, fence = self._server_io.core, self._job.step_gate.fence
             table = 0 if core is None else len(core.table)
             self._coordinator_protocol.receive(message, table, fence, now)

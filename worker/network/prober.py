@@ -126,7 +126,7 @@ class _Probe:
 
     def _feed(self, event: Any, now: float) -> None:
         if isinstance(event, Connected):
-            self._meter = ProbeMeter(self.order.seconds, now, is_hurried=self.order.is_hurried)
+            self._meter = ProbeMeter(self.order.seconds, now)
             self._busy_before = self._read_busy()
         elif isinstance(event, Disconnected):
             self._meter = None  # it begins again if there is time to reconnect
