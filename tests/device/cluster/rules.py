@@ -2,6 +2,7 @@
 
 import copy
 import os
+import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -254,5 +255,7 @@ def lone_exit(place):
     torch.cuda.synchronize()
     place.meet("trained")
     if place.rank == 1:
+        # Rank 0 may finish its shutdown first, and torchrun's SIGTERM would then hide the code.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
         sys.exit(3)
     compare_step(reference, model, 2)
