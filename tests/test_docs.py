@@ -91,7 +91,6 @@ class Reader:
         self.environment = warm.extend_environment(
             os.environ
             | {"PATH": os.pathsep.join((bin_folder, os.environ["PATH"])), "OMP_NUM_THREADS": "1"}
-            | warm.variables([str(ROOT / "examples/smallest.py")])
         )
 
     def close(self) -> None:

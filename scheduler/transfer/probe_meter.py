@@ -28,13 +28,13 @@ QUEUE_SECONDS: Final = 0.015  # the window grows until frames wait for this long
 MIN_POINTS: Final = 4  # arrivals that give a slope
 MIN_BYTES: Final = 512 << 10  # for a reliable slope, since a shaped link passes 64 KiB at a time
 SLOW_SECONDS: Final = 0.4  # up to which a probe is prolonged to count that many bytes
-SHORT_TIMEOUT: Final = 20.0  # seconds below which a job's timeout leaves no time for that
-BRIEF_SECONDS: Final = 0.11  # a probe that is ordered for no longer does not wait for MIN_BYTES
+SHORT_TIMEOUT: Final = 20.0  # seconds; a job with a shorter timeout uses brief probes
+BRIEF_SECONDS: Final = 0.11  # the duration of a brief probe, which does not wait for MIN_BYTES
 BUSY: Final = 0.6  # fraction of the time from which a thread, and not the link, may be the limit
 
 
 def fit_probe(seconds: float, timeout: float) -> float:
-    """Return the seconds to order for a probe in a job with this timeout, which is 0 if unset."""
+    """Return a probe's duration, shortened if the job's timeout is short. 0 means no timeout."""
     if 0 < timeout < SHORT_TIMEOUT and seconds < SLOW_SECONDS:
         return BRIEF_SECONDS
     return seconds

@@ -19,7 +19,7 @@ from tests.support.launch import LIMIT, results
 pytestmark = pytest.mark.netns
 
 PRETRAINED = "distilbert/distilgpt2"
-# As a module, the worker is not forked from a warm process outside the namespace.
+# As a module, the worker is forked only with ``forked_job``, which keeps it in its namespace.
 WORKER = "-m", "tests.e2e.autocast_worker"
 ENVIRONMENT = {
     "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
