@@ -30,6 +30,8 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("shared machine")
 
+collect_ignore = ["cuda"]  # unless it is named: it needs the environment of make test-cuda
+
 LONGEST = (
     "tests/e2e/test_scenarios.py",
     "tests/combinations/",

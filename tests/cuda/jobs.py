@@ -1,0 +1,201 @@
+"""Runs the same cases under torchrun and under ``gradsum run``, and compares their values.
+
+A case is a public function without arguments in a module of cases/, named as in "training.ddp".
+Every rank calls it, and it returns a JSON value. Cases share jobs, since torch's import is slow.
+"""
+
+import ast
+import json
+import math
+import sys
+import tempfile
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from gradsum.proto.transport.keys import generate
+from tests.cuda.machines import emulate_machines
+from tests.support import ROOT
+from tests.support.polling import until
+from tests.support.processes import Processes
+
+CASES = Path(__file__).with_name("cases")
+LAUNCHERS = {"torchrun": "torch.distributed.run", "gradsum": "gradsum run --keys keys"}
+LIMIT = 900.0
+"""Seconds for a job on a busy machine."""
+
+
+def list_cases(*modules):
+    """Return the names of the modules' cases, without importing what those need."""
+    return [
+        f"{module}.{node.name}"
+        for module in modules
+        for node in ast.parse((CASES / f"{module}.py").read_text()).body
+        if isinstance(node, ast.FunctionDef) and not node.name.startswith("_")
+    ]
+
+
+def select_cases(request, cases):
+    """Return the cases that this file's selected tests have as their parameter ``case``, or all."""
+    tests = [item for item in request.session.items if item.path == request.path]
+    chosen = {test.callspec.params.get("case") for test in tests if hasattr(test, "callspec")}
+    return [case for case in cases if case in chosen] or cases
+
+
+@dataclass
+class Job:
+    """The launchers of a job, and the folder with their logs and the ranks' records."""
+
+    folder: Path
+    gpus: int
+    machines: list
+    processes: Processes
+    launchers: list
+
+    @property
+    def logs(self):
+        """The output of each launcher and its ranks."""
+        return [launcher.out + launcher.err for launcher in self.launchers]
+
+    @property
+    def log(self):
+        return "".join(self.logs)
+
+    @property
+    def tail(self):
+        return "".join(f"\n--- {self.folder}, {each.name}\n{each.tail}" for each in self.launchers)
+
+    @property
+    def exit_codes(self):
+        """The exit code of each launcher, or None while it runs."""
+        return [launcher.poll() for launcher in self.launchers]
+
+    def launch(self, node, words, folder=None):
+        """Start ``python -m`` with these words on a machine."""
+        machine = self.machines[node]
+        command = machine.command([sys.executable, "-m", *words], folder or self.folder)
+        launcher = self.processes.spawn(command, name=machine.name, FAKE_MACHINE=str(node))
+        self.launchers.append(launcher)
+
+    def wait(self, limit=LIMIT):
+        until(lambda: None not in self.exit_codes, limit, lambda: f"the job ends{self.tail}")
+
+    def stop(self):
+        for launcher in self.launchers:
+            launcher.stop(45.0)  # torchrun kills its ranks after 30 s
+        self.processes.close()
+
+    def read_records(self, case):
+        """Return what rank.py has recorded of a case on each rank, also if it has raised."""
+        ranks = range(len(self.machines) * self.gpus)
+        files = [self.folder / f"{case}.{rank}.json" for rank in ranks]
+        assert all(map(Path.exists, files)), f"{case} has not ended{self.tail}"
+        return [json.loads(file.read_text()) for file in files]
+
+    def read(self, case, field="value"):
+        """Return a field of each rank's record. Fail if the case has raised."""
+        records = self.read_records(case)
+        for rank, record in enumerate(records):
+            if "skipped" in record:
+                pytest.skip(record["skipped"])
+            if "error" in record:
+                pytest.fail(f"{self.folder}, rank {rank}: {record['error']}", pytrace=False)
+        return [record[field] for record in records]
+
+
+@contextmanager
+def prepare_job(folder, machines=2, gpus=2, mbit=0, variables=None):
+    """Yield a job that has machines and keys, but no launchers yet."""
+    folder.mkdir(parents=True, exist_ok=True)
+    generate(folder / "keys")
+    with ExitStack() as stack:
+        temporary = stack.enter_context(tempfile.TemporaryDirectory())  # short, for Unix sockets
+        usual = {
+            "FAKE_DIR": temporary,
+            "FAKE_GPUS": str(gpus),
+            "MBIT": str(mbit),
+            "TMPDIR": temporary,
+            "PYTHONPATH": str(ROOT),
+            "OMP_NUM_THREADS": "1",
+            "HF_HUB_OFFLINE": "1",
+            "GRADSUM_LEASE": "120",  # the ranks share few cores
+        }
+        processes = Processes(folder, **usual | (variables or {}))
+        processes.logs_to_files = True
+        emulated = stack.enter_context(emulate_machines(folder, machines, mbit))
+        job = Job(folder, gpus, emulated, processes, [])
+        stack.callback(job.stop)
+        yield job
+
+
+def run_job(
+    folder, launcher, cases, *, backend="nccl", device_id=True, flags="", limit=LIMIT, **shape
+):
+    """Run cases to the end of their job, and return it, whatever its exit codes.
+
+    Args:
+        folder: The working directory of all ranks.
+        launcher: "torchrun" or "gradsum".
+        cases: Their names, in the order in which they run.
+        backend: Of the default group. With "default" torch chooses, and with None the cases
+            select their device and create the group themselves.
+        device_id: Whether ``init_process_group`` is given the device.
+        flags: For the launcher, such as "--collectives all".
+        limit: Seconds after which the test fails.
+        shape: ``machines``, ``gpus`` of each, ``mbit`` of their links, and ``variables``.
+    """
+    script = ["-m", "tests.cuda.rank", *cases]
+    if backend:
+        script.append(f"--backend={backend}")
+    if device_id:
+        script.append("--device-id")
+    with prepare_job(folder, **shape) as job:
+        command = f"{LAUNCHERS[launcher]} {flags} --master-addr {job.machines[0].address}"
+        command += f" --nnodes {len(job.machines)} --nproc-per-node {job.gpus}"
+        for node in range(len(job.machines)):
+            job.launch(node, [*command.split(), f"--node-rank={node}", *script])
+        job.wait(limit)
+    return job
+
+
+def run_both(folder, cases, *, flags="", **options):
+    """Return the jobs of torchrun and of gradsum. Only the latter has the flags."""
+    stock = run_job(folder / "torchrun", "torchrun", cases, **options)
+    return stock, run_job(folder / "gradsum", "gradsum", cases, flags=flags, **options)
+
+
+def is_close(a, b, tolerance):
+    """Return whether two JSON values are equal, with a relative tolerance for floats."""
+    if isinstance(a, dict) and isinstance(b, dict):
+        return a.keys() == b.keys() and all(is_close(a[key], b[key], tolerance) for key in a)
+    if isinstance(a, list) and isinstance(b, list):
+        pairs = zip(a, b, strict=False)
+        return len(a) == len(b) and all(is_close(x, y, tolerance) for x, y in pairs)
+    if isinstance(a, float) and isinstance(b, float):
+        return math.isclose(a, b, rel_tol=tolerance, abs_tol=1e-6)
+    return a == b
+
+
+def assert_same_values(stock, ours, case):
+    """Require that each rank has torchrun's value."""
+    columns = stock.read(case), ours.read(case), stock.read(case, "tolerance")
+    for rank, (expected, value, tolerance) in enumerate(zip(*columns, strict=True)):
+        message = f"{case}, rank {rank}: {expected} under torchrun, but {value}"
+        assert is_close(expected, value, tolerance), message
+
+
+def assert_own_contexts(job, case):
+    """Require that a case has created no CUDA context on another rank's GPU."""
+    for rank, gpus in enumerate(job.read(case, "new_contexts")):
+        assert set(gpus) <= {rank % job.gpus}, f"{case}, rank {rank}: contexts on the GPUs {gpus}"
+
+
+def assert_success(job):
+    assert job.exit_codes == [0] * len(job.launchers), f"exit codes {job.exit_codes}{job.tail}"
+
+
+def measure_nccl_share(stock, ours, case):
+    """Return NCCL's bytes between machines under gradsum, as a fraction of those under torchrun."""
+    return sum(ours.read(case, "crossing_bytes")) / sum(stock.read(case, "crossing_bytes"))
