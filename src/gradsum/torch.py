@@ -26,7 +26,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel import node_group
 from gradsum.worker.data_parallel import sparse_option as sparse
-from gradsum.worker.data_parallel.backend import override, process_group
+from gradsum.worker.data_parallel.backend import creation, override, process_group
 from gradsum.worker.data_parallel.backend.timeouts import find_script_timeout
 from gradsum.worker.data_parallel.ddp import ddp_hook, fsdp_hook
 from gradsum.worker.features.conflicts import FSDP, SPARSE, refuse
@@ -140,9 +140,9 @@ def _join(
 
 def _create_group(options: Any, pg_options: Any) -> process_group.GradsumGroup:
     """Create a process group for torch; also called by ``_gradsum_autoload``."""
-    return process_group.create_group(options, pg_options, _override.join_job)
+    return creation.create_group(options, pg_options, _override.join_job)
 
 
 _override = override.BackendOverride(api.load_settings, _join)  # for ``_gradsum_autoload``
-process_group.register(_create_group)
+creation.register(_create_group)
 observe_state_dicts()  # a script may load its optimizer before attach() calls init()

@@ -27,10 +27,11 @@ from gradsum.settings.table import Settings
 from gradsum.system.kept_backend import record_kept_backend
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, GroupRequest, rename_backend
+from gradsum.worker.data_parallel.backend.creation import Join, Replacement
 from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.job_start import find_master_address
 from gradsum.worker.data_parallel.backend.nccl_links import pass_on_device
-from gradsum.worker.data_parallel.backend.process_group import GradsumGroup, Join, Replacement
+from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.script_store import needs_own_store, open_own_store
 from gradsum.worker.exchange.default_device import set_default_device

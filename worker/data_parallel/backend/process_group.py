@@ -1,9 +1,5 @@
 """The process group of the backend "gradsum": servers run all-reduce, Gloo and NCCL the rest.
 
-- Groups are identified by the order of their creation, which torch requires to be the same on all
-  ranks of a group.
-- The service knows a group's ranks only if torch's world is the whole job. Otherwise it is not
-  used.
 - With ``GRADSUM_LOCAL=group`` a group is summed inside each machine first, if it has equally many
   ranks on each. On GPUs a call then blocks until the sum has arrived, unless it is a bucket of DDP.
 - With NCCL, the calls of DDP and FSDP2 have a path of their own (model_calls.py), and NCCL runs the
@@ -32,14 +28,13 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
-from gradsum.proto.limits import MAX_TIMEOUT
 from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
@@ -56,9 +51,6 @@ from gradsum.worker.compat.ddp import find_hook_group, is_inside_join
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, overrides
 from gradsum.worker.compat.stack import (
-    GROUP_BACKEND,
-    GROUP_DEVICE,
-    GROUP_TIMEOUT,
     JOIN,
     P2P_BATCH,
     find_argument,
@@ -67,21 +59,19 @@ from gradsum.worker.compat.stack import (
     is_called_by_autograd,
     is_called_by_powersgd,
 )
-from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
-from gradsum.worker.data_parallel.backend.comparison import Comparison, Route
-from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
+from gradsum.worker.data_parallel.backend.comparison import Route
+from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
-from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
+from gradsum.worker.data_parallel.backend.job_start import JobStart
 from gradsum.worker.data_parallel.backend.late_division import LateDivision
 from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls, explain_model
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
-from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
+from gradsum.worker.data_parallel.backend.plaintext import warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.same_choices import require_same_settings
 from gradsum.worker.data_parallel.backend.same_scales import SameScales
-from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls, create_sharded_calls
+from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.data_parallel.backend.work import (
@@ -93,13 +83,10 @@ from gradsum.worker.data_parallel.backend.work import (
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
-from gradsum.worker.data_parallel.hierarchical.choice import Seats, exchange_group_seats
+from gradsum.worker.data_parallel.hierarchical.choice import Seats
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
-from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.data_parallel.sharded.calls import Call
-from gradsum.worker.exchange.gloo import connect_in_background
-from gradsum.worker.exchange.network import choose_gloo_interface, use_gloo_interface
-from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
+from gradsum.worker.features.conflicts import ALL_REDUCES
 from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
@@ -123,17 +110,6 @@ the method of GradsumGroup that forwards them."""
 
 _SUMS: Final = (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM)
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
-
-Join = Callable[[int, int, timedelta | None], tuple[Client, Callable[[], None] | None]]
-"""Joins the job as (rank, size, timeout). Returns the client and, if it joined, a way to leave."""
-
-
-class Replacement(NamedTuple):
-    """The ``pg_options`` of a group that replaces another backend, with that one's arguments."""
-
-    backend: str
-    pg_options: Any
-    leave: Callable[[], None] | None
 
 
 def _call(
@@ -610,138 +586,6 @@ def _find_gpu(value: Any) -> torch.device | None:
     if isinstance(value, list | tuple):
         return next(filter(None, map(_find_gpu, value)), None)
     return value.device if isinstance(value, torch.Tensor) and value.is_cuda else None
-
-
-def register(create: Callable[[Any, Any], GradsumGroup]) -> None:
-    """Register the backend with torch, unless the entry point has done so."""
-    if not hasattr(dist.Backend, NAME.upper()):
-        dist.Backend.register_backend(NAME, create, extended_api=True, devices=list(BACKENDS))
-
-
-@raises_runtime_errors
-def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
-    """Create a process group for ``init_process_group`` or ``new_group``.
-
-    Args:
-        options: The group's store, rank, size and timeout, as passed by torch.
-        pg_options: The user's NCCL options, if any, or a ``Replacement``.
-        join: Joins the job, if this process has not.
-    """
-    store, rank, size = options.store, options.group_rank, options.group_size
-    # This group replaces all backends of a string such as "cpu:gradsum,cuda:nccl".
-    chosen = devices.parse_backends(find_argument(GROUP_BACKEND) or NAME)
-    timeout = find_argument(GROUP_TIMEOUT)  # unlike its copy in options, it may be torch's default
-    client, leave = join(rank, size, timeout)
-    timeouts = client.features.find(Timeouts) or client.features.keep(Timeouts(client.session))
-    limit = timeouts.apply_timeout(timeout)
-    announce_plaintext(client)
-    if start := _find_start(client, options):
-        store = options.store = start.isolate_store(store)
-    ranks = tuple(options.global_ranks_in_group or range(size))
-    is_drop_in = client.session.settings.drop_in and isinstance(pg_options, Replacement)
-    is_local = is_drop_in and start is not None and start.is_local(ranks)
-    sums = None if is_local else _sums(client, rank, ranks, store)
-    world: Any = dist.group.WORLD
-    replaced = pg_options if isinstance(pg_options, Replacement) else None
-    if replaced is not None:
-        pg_options, leave = replaced.pg_options, replaced.leave
-        use_nccl = ("nccl" in replaced.backend or replaced.backend == "undefined") and (
-            getattr(world, "has_nccl", False)
-            or devices.can_use_nccl(store, rank, size, "nccl" in replaced.backend)
-        )
-    elif chosen["cuda"] != NAME:
-        use_nccl = chosen["cuda"] == "nccl"
-    elif isinstance(world, GradsumGroup):  # a subgroup cannot tell whether GPUs are shared
-        use_nccl = world.has_nccl
-    else:
-        use_nccl = devices.can_use_nccl(store, rank, size)
-    nccl = devices.create_nccl(options, pg_options) if use_nccl else None
-    excluded = [device for device, backend in chosen.items() if backend != NAME]
-    check = client.session.check
-    seats = None
-    if use_nccl and sums is not None and size > 1:
-        seats = connect_in_background(partial(exchange_group_seats, client, ranks, store), check)
-    comparison = client.features.find(Comparison) if sums is not None else None
-    if comparison is not None and world is None:
-        comparison.enroll(store)
-    if 1 < size == client.session.size:
-        require_same_settings(client.session, store)
-    with use_gloo_interface(client.session):
-        group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
-    if client.session.settings.carries_shards and size > 1:
-        group.shards = create_sharded_calls(
-            client, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded
-        )
-    group.is_replacement, group.features = replaced is not None, client.features
-    group.job_start = start
-    device = find_argument(GROUP_DEVICE)
-    if nccl is not None:
-        asked = "" if replaced is None else replaced.backend
-        group.nccl_links = NcclLinks(client.session, nccl, asked, device)
-        if options.global_ranks_in_group:
-            group.nccl_links.inherit_device()
-        if sums is not None:
-            sums.separates_devices = group.is_replacement
-    group.watch_calls(client, limit, start is None or start.spans_machines(ranks), seats)
-    if sums is not None:
-        label = f"group {hash(ranks)}"
-        group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")
-        group.drift.follow(group)
-    if comparison is not None and (world is None or getattr(world, "route", None)):
-        if world is None:
-            comparison.connect(store)
-        label = f"route {hash(ranks)}"
-        group.route = comparison.create_route(f"{label} #{client.turn(label)}", group.has_nccl)
-    if world is not None:  # DeviceMesh would split a bound default group, bypassing the service
-        group.bound_device_id = device
-    return group
-
-
-def _find_start(client: Client, options: Any) -> JobStart | None:
-    """Return the start of the job that a new group belongs to. Collective for the default group."""
-    require_compatible(PROCESS_GROUPS, client.features)
-    if options.global_ranks_in_group:
-        return getattr(dist.group.WORLD, "job_start", None)
-    is_whole = not dist.is_initialized() and options.group_size == client.session.size
-    if not is_whole:
-        return None
-    session = client.session
-    start = agree_on_start(session)
-    if start is None and session.size > 1:  # a late rank has as long as Gloo would give it
-        limit = max(options.timeout.total_seconds(), session.settings.stall_timeout)
-        session.gather_async("init_process_group", None)(min(limit, MAX_TIMEOUT))
-    choose_gloo_interface(session)
-    return start
-
-
-def _sums(
-    client: Client, group_rank: int, ranks: tuple[int, ...], store: Store
-) -> AllReduce | None:
-    """Return the server-based all-reduce for ``ranks``, or None if Gloo or NCCL must be used."""
-    session = client.session
-    whole = ranks == tuple(range(session.size))
-    known = whole or (dist.is_initialized() and dist.get_world_size() == session.size)
-    if not known or len(ranks) == 1 < session.size:
-        return None
-    if ranks[group_rank] != session.rank:
-        raise UsageError(
-            f"the process group has this process as rank {ranks[group_rank]}, gradsum as rank "
-            f"{session.rank}",
-            hint="omit rank= and world_size= in init_process_group() and gradsum.init(): both "
-            "get them from the launcher",
-        )
-    if whole:  # the script may not have chosen its device yet
-        group_by_machine(client, torch.device("cpu"), ready=True)
-    all_machines = client.features.find(MachineRanks)
-    machines = all_machines.among(ranks) if all_machines else None
-    kind = AllReduce if machines is None else MachineAllReduce
-    if whole:
-        allreduce = kind(client, session.next_group("group"))
-    else:
-        allreduce = kind.among(client, ranks, "group")
-    if isinstance(allreduce, MachineAllReduce) and machines is not None:
-        allreduce.connect(machines, store)
-    return allreduce
 
 
 def flatten_pair(output: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
