@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 import functools
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
@@ -35,6 +35,23 @@ class Conversion(NamedTuple):
     divisor: float = 1
     dtype: Any = None
     has_hook: bool = False
+
+
+class Origin(NamedTuple):
+    """The code that has called an all-reduce.
+
+    Attributes:
+        module: The innermost running module of torch that may have made the call, if any.
+        is_autograd: Whether C++ code of a backward pass, such as DDP's reducer, has made it.
+        is_wrapped: Whether other code stands between that module and the backend. Such code may
+            read the sum at once.
+        shards: The FSDP2 parameter group whose gradients the call reduces, if any.
+    """
+
+    module: str = ""
+    is_autograd: bool = False
+    is_wrapped: bool = False
+    shards: Any = None
 
 
 NO_CONVERSION: Final = Conversion()
@@ -79,7 +96,9 @@ _WRAPPERS: Final = (
     "torch._compile",
     "torch._dynamo.",
 )
-_WRAPPERS_AND_C10D: Final = (*_WRAPPERS, C10D, "torch.distributed.c10d_logger")
+_C10D_AND_LOGGER: Final = (C10D, "torch.distributed.c10d_logger")
+_AUTOGRAD: Final = ("torch.autograd", "torch.autograd.graph")
+_CALLERS: Final = ("torch.distributed.", "torch.autograd", "torch.nn.")
 
 
 def _walk() -> Iterator[FrameType]:
@@ -204,15 +223,41 @@ def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
     return False
 
 
-def find_fsdp_group() -> Any:
-    """Return the FSDP2 parameter group whose gradients the running collective reduces, if any."""
-    caller = calling_module(_WRAPPERS_AND_C10D)
+def find_origin(group: Any) -> Origin:
+    """Return the code that is calling an all-reduce of a process group."""
+    is_direct, is_wrapped = True, False
+    for frame in _walk():
+        module: str = frame.f_globals.get("__name__", "")
+        if module.startswith(_WRAPPERS):
+            continue
+        if is_direct and module in _AUTOGRAD:
+            break
+        is_direct = False
+        if module in _C10D_AND_LOGGER:
+            continue
+        if not module.startswith(_CALLERS):
+            is_wrapped = True
+            continue
+        shards = _find_fsdp_group(module)
+        if shards is not None and is_wrapped:
+            if frame.f_locals.get("all_reduce_group") is not group:
+                shards = None  # FSDP2 has called a hook of the script, which has sums of its own
+        return Origin(module, is_wrapped=is_wrapped, shards=shards)
+    return Origin(is_autograd=is_direct)
+
+
+def _find_fsdp_group(caller: str) -> Any:
     if caller.startswith(_FSDP.rpartition(".")[0]) and not _is_defined(FSDP_GROUP):
         _report_missing(FSDP_GROUP)
     if not caller.endswith("._fsdp_collectives"):
         return None
     group, *_ = next(list_first_arguments(FSDP_GROUP.function.rpartition(".")[2]), (None,))
     return group if hasattr(group, "fsdp_params") else None
+
+
+def is_torch_collective(function: Callable[..., Any]) -> bool:
+    """Return whether a function of torch.distributed is torch's own, and not a wrapper of it."""
+    return getattr(function, "__globals__", {}).get("__name__") in _C10D_AND_LOGGER
 
 
 def find_fsdp_conversion() -> Conversion | None:
@@ -234,18 +279,3 @@ def find_fsdp_conversion() -> Conversion | None:
 def find_current_frame(thread: int) -> FrameType | None:
     """Return the innermost frame of a thread, if it runs."""
     return sys._current_frames().get(thread)
-
-
-def is_called_by_autograd() -> bool:
-    """Return whether C++ code of a backward pass, such as DDP's reducer, has called the backend."""
-    return calling_module() in ("", "torch.autograd", "torch.autograd.graph")
-
-
-def find_collective_caller() -> str:
-    """Return the name of the module that has called the running function of torch.distributed."""
-    return calling_module(_WRAPPERS_AND_C10D)
-
-
-def is_called_by_powersgd() -> bool:
-    """Return whether one of torch's PowerSGD hooks has called the running collective."""
-    return POWERSGD in sys.modules and calling_module(_WRAPPERS_AND_C10D) == POWERSGD

@@ -30,7 +30,6 @@ from gradsum.worker.compat.ddp import (
     set_reducer_group,
 )
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.compat.stack import is_called_by_autograd
 from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
 from gradsum.worker.steps.parallel_models import ParallelModels
@@ -140,8 +139,6 @@ class LateDivision:
     def inspect_bucket(self, bucket: torch.Tensor) -> None:
         """Look at a model's first buckets. On a device that would block, so autocast is assumed."""
         if not self._samples_left or bucket.dtype != torch.float32 or bucket.is_sparse:
-            return
-        if not is_called_by_autograd():
             return
         self._samples_left -= 1
         if not bucket.is_cpu or _had_zero_bits(bucket, self._size):

@@ -5,7 +5,7 @@ may pass through bounded host memory, be summed on the GPUs first, and complete 
 backward pass. Any other call keeps the path of its job, and waits where its caller does.
 
 Torch's 16-bit hooks count as the reducer, unless some rank has another hook, as when rank 0 wraps
-it for a log. Such a hook may wait for its sum at once.
+it for a log. Such a hook may wait for its sum at once, and so may a wrapper of ``all_reduce``.
 """
 
 from __future__ import annotations
@@ -38,11 +38,10 @@ from gradsum.worker.compat.stack import (
     DEFAULT_HOOKS,
     FSDP1,
     POWERSGD,
+    Origin,
     calling_module,
-    find_collective_caller,
     find_fsdp_conversion,
-    find_fsdp_group,
-    is_called_by_autograd,
+    is_torch_collective,
     read_all_variables,
 )
 from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
@@ -56,6 +55,7 @@ _HOOK_PATIENCE: Final = 20.0
 """Seconds after which a rank is assumed to have the same hook. It may be in ``gradsum.join()``."""
 _LARGE_ELEMENTS: Final = 1 << 18
 """Smaller all-reduces in a backward pass, such as SyncBatchNorm's, are not taken for gradients."""
+_WRAPPED: Final = "the script wraps torch.distributed.all_reduce, and may read each sum at once"
 
 
 class Hook(Enum):
@@ -164,25 +164,22 @@ class ModelCalls:
         if reducer.hooks_differ:
             reducer.total = 0
 
-    def is_called_by_16_bit_hook(self) -> bool:
-        """Return whether the running all-reduce is a bucket from a 16-bit hook."""
-        if find_collective_caller() != DEFAULT_HOOKS or (bucket := _find_bucket()) is None:
-            return False
-        return self._find_reducer(bucket) is not None
-
-    def find_caller(self, tensor: torch.Tensor) -> Caller | None:
+    def find_caller(self, origin: Origin, tensor: torch.Tensor) -> Caller | None:
         """Return the model that is all-reducing ``tensor``, if any. Call it once for each call."""
         if not is_in_backward():
             return None
-        if (shards := find_fsdp_group()) is not None:
-            return Caller(shards)
+        if origin.shards is not None:
+            if origin.is_wrapped:
+                explain_blocking(self._client, _WRAPPED)
+            return Caller(origin.shards)
         if not tensor.is_floating_point() and not tensor.is_complex():
             return None
         bucket = None
-        if not is_called_by_autograd():
-            module = find_collective_caller()
-            if module != DEFAULT_HOOKS or (bucket := _find_bucket()) is None:
-                self._explain_call(module, tensor)
+        if not origin.is_autograd:
+            if origin.module == DEFAULT_HOOKS and not origin.is_wrapped:
+                bucket = _find_bucket()
+            if bucket is None:
+                self.explain_call(origin, [tensor])
                 return None
         if (reducer := self._find_reducer(bucket)) is None:
             return None
@@ -216,17 +213,18 @@ class ModelCalls:
         parameter = id(getattr(node, "variable", None))
         return next((each for each in reducers if parameter in each.parameters), None)
 
-    def _explain_call(self, module: str, tensor: torch.Tensor) -> None:
+    def explain_call(self, origin: Origin, tensors: list[torch.Tensor]) -> None:
         """Say why an all-reduce of gradients from another module is slower."""
-        if module == FSDP1:
+        elements = sum(t.numel() for t in tensors if t.is_floating_point() or t.is_complex())
+        if origin.module == FSDP1:
             reason = "FSDP1 (FullyShardedDataParallel) reads each at once; use fully_shard()"
             explain_blocking(self._client, reason)
-        elif module == POWERSGD:
+        elif origin.module == POWERSGD:
             explain_blocking(self._client, "PowerSGD's hook chains its all-reduces")
-        elif self._may_take_relay and tensor.numel() >= _LARGE_ELEMENTS:
+        elif self._may_take_relay and elements >= _LARGE_ELEMENTS:
             if not any(each.obstacle for each in self._reducers.values()):
                 reason = "their all-reduces come neither from DDP's buckets nor from FSDP2"
-                explain_relay_on(self._client, tensor.device, reason)
+                explain_relay_on(self._client, tensors[0].device, reason)
 
     def find_series(self, caller: Caller, tensor: torch.Tensor, timeout: float) -> Series | None:
         """Return the series of a model's call, or None for a plain sum."""
@@ -303,6 +301,8 @@ def _update_reducer(reducer: _Reducer, ddp: Any) -> None:
         reducer.obstacle = "DDP uses its Python reducer, or delays all of its all-reduces"
     elif reducer.has_hook and reducer.hook is Hook.OTHER:
         reducer.obstacle = f"the communication hook {hook} is not one of torch's 16-bit hooks"
+    elif reducer.has_hook and not is_torch_collective(torch.distributed.all_reduce):
+        reducer.hook, reducer.obstacle = Hook.OTHER, _WRAPPED
     reducer.total = reducer.left = total
     reducer.is_delayed = delays_buckets(ddp)
 

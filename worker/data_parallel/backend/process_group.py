@@ -53,11 +53,9 @@ from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, ov
 from gradsum.worker.compat.stack import (
     JOIN,
     P2P_BATCH,
+    POWERSGD,
     find_argument,
-    find_collective_caller,
-    find_fsdp_group,
-    is_called_by_autograd,
-    is_called_by_powersgd,
+    find_origin,
 )
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
@@ -303,23 +301,32 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             getattr(opts, "reduceOp", opts),
             getattr(opts, "timeout", given.get("timeout")),
         )
-        if is_in_backward() and not self._is_called_by_reducer():
+        origin, caller = find_origin(self), None
+        is_captured = self._is_captured(listed)
+        if self._models is not None and len(listed) == 1 and not is_captured:
+            caller = self._models.find_caller(origin, listed[0])
+        is_bucket = caller is not None and caller.shards is None
+        if not is_bucket and not origin.is_autograd:
             backward_calls.note_call()
-        if self._is_captured(listed):
+        if is_captured:
             return _call(self._plain.allreduce, "allreduce", args, kwargs)
         if self.drift is not None:
             self.drift.count_all_reduce()
-            if is_in_backward() and (shards := find_fsdp_group()):
-                self.drift.count_shard_reduction(shards)
+            if origin.shards is not None and is_in_backward():
+                self.drift.count_shard_reduction(origin.shards)
         self._inspect_gradients(listed)
-        if self._division is not None and is_in_backward():
+        if self._division is not None and origin.is_autograd and is_in_backward():
             self._division.inspect_bucket(listed[0])
         traffic.count_all_reduce(listed)
         change = None
         if self._scales is not None and len(listed) == 1 and not self._coalescing:
             change = self._scales.announce_sum(listed[0], divides_last)
-        # Several tensors in one call are also added to each other.
-        work = self._start_single_sum(listed[0], op, timeout) if len(listed) == 1 else None
+        work = None
+        is_awaited_by_model = caller is not None and not origin.is_wrapped
+        if self._models is not None and caller is not None and is_awaited_by_model:
+            work = self._start_model_sum(self._models, caller, listed[0], op, timeout)
+        elif len(listed) == 1:  # several tensors in one call are also added to each other
+            work = self._start_sums(listed, op, timeout, caller)
         if work is None and any(op == each for each in _SUMS):
             self._report_plaintext("all_reduce", listed)
         if work is None:
@@ -330,9 +337,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._scales is not None and change is not None:
             _, limit = self._find_timeout(listed).choose_limits(timeout)
             self._scales.confirm_change(change, work, limit)
-        if len(listed) == 1 and listed[0].shape == (1,) and find_collective_caller() == JOIN:
+        if origin.module == JOIN and listed[0].shape == (1,) and getattr(opts, "asyncOp", True):
             self._rank_count = work
-        if is_called_by_powersgd():
+        if origin.module == POWERSGD and work is not None:
             # Its callbacks start all-reduces and wait for them. Those of a completed future run on
             # this thread, as with NCCL, and so in the same order on all ranks.
             work.get_future().wait()
@@ -350,16 +357,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._inspect_gradients(tensors)
         traffic.count_all_reduce(tensors)
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
+        if work is not None and self._models is not None:
+            self._models.explain_call(find_origin(self), tensors)
         if work is None and any(opts.reduceOp == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
         if work is None:
             work = _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
             self._follow_nccl(work, tensors)
         return work
-
-    def _is_called_by_reducer(self) -> bool:
-        models = self._models
-        return is_called_by_autograd() or (models is not None and models.is_called_by_16_bit_hook())
 
     def _is_captured(self, tensors: list[torch.Tensor]) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
@@ -368,15 +373,18 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._announce_capture()
         return is_captured
 
-    def _start_single_sum(self, tensor: torch.Tensor, op: Any, timeout: timedelta | None) -> Any:
+    def _start_model_sum(
+        self,
+        models: ModelCalls,
+        caller: Caller,
+        tensor: torch.Tensor,
+        op: Any,
+        timeout: timedelta | None,
+    ) -> Any:
         """Like ``_start_sums``, but do not hold up the backward pass of DDP or FSDP2."""
-        models = self._models
-        caller = None if models is None else models.find_caller(tensor)
-        is_shard = caller is not None and caller.shards is not None  # DeferredShards needs an alias
+        is_shard = caller.shards is not None  # DeferredShards needs an alias
         work = self._start_sums([tensor.data if is_shard else tensor], op, timeout, caller)
-        if models is None or caller is None:
-            return work
-        if caller.shards is None:
+        if not is_shard:
             models.end_bucket(caller)
         elif isinstance(work, SumWork):
             models.defer_shards(caller, tensor, work.wait)
