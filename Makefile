@@ -18,6 +18,13 @@ PROGRAMS := tests/promises/v0_4_0
 NODES  := tests/nodes $(PROGRAMS)
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py --ignore=$(PROGRAMS)
 
+# Versions of torch's CUDA build. Each has an environment of 6 GB. TORCH=VERSION chooses another one.
+TORCH  :=
+NEWEST := 2.16.0
+CUDA   := .venv-cuda-$(or $(TORCH),2.14.1)
+ORACLE := $(if $(TORCH),$(CUDA),$(VENV))
+NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,eight_gpus frameworks pretrained spot)
+
 # The option for so many pytest workers per core. Most tests wait for a part of their time.
 workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
 BY_FILE := -q --dist loadfile --no-loadscope-reorder
@@ -30,7 +37,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Users' machines have payload threads, which two cores would not start.
 test-faults test-frameworks test-nodes: export TEST_PAYLOAD_THREADS ?= 3
 
-.PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -42,16 +49,18 @@ help:
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
 	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT; programs written for 0.4.0"
 	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
+	@echo "make test-cuda  torch 2.14.1's CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
+	@echo "make test-cuda-long  also failures, frameworks and distilgpt2 on torch $(NEWEST), and plain torch on 2.15.0 and 2.9.1: 20 GB of disk"
 	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
 	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
 	@echo "make test-long  the tests that take minutes; ARGS= selects tests"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
-	@echo "make test-torch the front ends with the oldest and the newest torch, and DeepSpeed: 12 GB of disk"
+	@echo "make test-torch the front ends with torch 2.4.0, 2.15.0 and $(NEWEST), and DeepSpeed: 18 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
 	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
 	@echo "make coverage   branch coverage of the tests and their subprocesses, into build/coverage; ARGS= selects tests"
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: half an hour"
-	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum"
+	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum; TORCH= chooses a version"
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
@@ -96,13 +105,36 @@ test-device: device-library
 device-library: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
 
+# Serial, since one job keeps several cores busy.
+test-cuda: $(CUDA)/.installed-test fake-cuda
+	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest -q -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
+
+test-cuda-long: test-cuda-long-$(NEWEST) test-cuda-long-2.15.0 test-cuda-long-2.9.1
+
+test-cuda-long-$(NEWEST): .venv-cuda-$(NEWEST)/.installed-frameworks
+	$(MAKE) test-cuda TORCH=$(NEWEST) CUDA_TESTS="-m ''"
+
+test-cuda-long-%:
+	$(MAKE) test-cuda TORCH=$* CUDA_TESTS="-m '' $(addprefix --ignore=,$(NEWEST_ONLY))"
+
+fake-cuda: $(CUDA)/.installed-torch
+	$(CUDA)/bin/python -m tests.cuda.fake.build
+
 test-long: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m "long and not download" $(ARGS)
 
 test-finetune: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py tests/frameworks/test_sharded_smollm.py
 
-test-torch: .venv-torch-oldest .venv-torch-newest .venv-torch-libraries .venv-torch-deepspeed
+test-torch: .venv-torch-oldest test-torch-2.15.0 test-torch-$(NEWEST) .venv-torch-libraries .venv-torch-deepspeed
+
+define test_front_ends
+$(1)/bin/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
+$(1)/bin/python -m pytest -q -m "not long and not alone" $(FRONTS) $(ARGS)
+endef
+
+test-torch-%: .venv-cuda-%/.installed-test
+	$(call test_front_ends,$(<D))
 
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
@@ -130,8 +162,8 @@ coverage: $(VENV)/.installed-frameworks
 chaos: $(VENV)/.installed-test
 	$(BIN)/python -m tests.chaos.run $(ARGS)
 
-oracle: $(VENV)/.installed-test
-	$(BIN)/python -m tests.oracle.run
+oracle: $(ORACLE)/.installed-test
+	$(ORACLE)/bin/python -m tests.oracle.run $(ARGS)
 
 gpu:
 	PYTHON=$(PYTHON) tests/gpu/run.sh
@@ -160,12 +192,13 @@ wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
 clean:
-	rm -rf $(VENV) $(PAPER) .venv-torch-* .venv-deploy .venv-platforms build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
+	rm -rf $(VENV) $(PAPER) .venv-torch-* .venv-cuda-* .venv-deploy .venv-platforms build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A stamp is as old as the files it depends on: change one of them and the next make installs anew.
-$(BIN)/python $(PAPER)/bin/python: %/bin/python:
+.PRECIOUS: %/bin/python .venv-cuda-%/.installed-torch .venv-cuda-%/.installed-test
+%/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "gradsum needs Python 3.11 or newer: make PYTHON=/path/to/python3.11 ..."; exit 1; }
 	@$(PYTHON) -m venv $* || \
@@ -194,16 +227,30 @@ $(PAPER)/.installed: pyproject.toml constraints.txt benchmarks/peers.txt $(KERNE
 	@$(PAPER)/bin/python $(INSTALL) --no-deps torchrec==1.8.0
 	@touch $@
 
-# Always installs: what is newest changes. No constraints.txt, which names one torch.
-.PHONY: .venv-torch-oldest .venv-torch-newest
-.venv-torch-oldest: TORCH = $(OLDEST)
-.venv-torch-newest: TORCH = torch numpy
-.venv-torch-oldest .venv-torch-newest:
+# torch comes apart from gradsum, whose installation writes into the tree and so must not overlap another.
+# Unlike ==, === does not match a build such as 2.14.1+cpu.
+CUDA_PIP = $(@D)/bin/python -m pip install -qq --disable-pip-version-check --no-compile -c $(@D)/constraints.txt
+.venv-cuda-%/.installed-torch: constraints.txt | .venv-cuda-%/bin/python
+	@echo "installing into $(@D) (torch's CUDA build is very large)"
+	@sed 's/^torch==.*/torch===$*/' constraints.txt > $(@D)/constraints.txt
+	@$(CUDA_PIP) torch numpy pytest pytest-timeout pytest-xdist hypothesis expecttest prometheus-client
+	@touch $@
+
+.venv-cuda-%/.installed-test: .venv-cuda-%/.installed-torch pyproject.toml $(KERNELS)
+	@$(CUDA_PIP) -e .
+	@touch $@
+
+.venv-cuda-%/.installed-frameworks: .venv-cuda-%/.installed-test tests/cuda/frameworks.txt
+	@DS_BUILD_OPS=0 $(CUDA_PIP) -r tests/cuda/frameworks.txt
+	@touch $@
+
+# No constraints.txt, which names another torch and numpy.
+.PHONY: .venv-torch-oldest
+.venv-torch-oldest:
 	$(PYTHON) -m venv $@
-	$@/bin/python -m pip install -qq --disable-pip-version-check --upgrade $(TORCH) \
+	$@/bin/python -m pip install -qq --disable-pip-version-check --upgrade $(OLDEST) \
 	  -e '.[examples]' pytest pytest-timeout hypothesis prometheus-client
-	$@/bin/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
-	$@/bin/python -m pytest -q -m "not long and not alone" $(FRONTS)
+	$(call test_front_ends,$@)
 
 # The minimums of docs/compatibility.md, in front of the usual environment, whose plugins need newer ones.
 # Left out: what transformers 5.0.0 and peft 0.18.0 cannot do with unsharded experts either.

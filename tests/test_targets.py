@@ -26,7 +26,7 @@ def read_matrix(workflow):
 def test_the_workflow_has_a_job_for_each_target_of_ci_run():
     commands = re.search(r"^targets='(.*?)'", (ROOT / ".ci/run").read_text(), re.M | re.S)[1]
     goals = " ".join(re.findall(r"\bmake ([^&;\n]+)", commands)).split()
-    preparations = {"device-library", ".venv/.installed-frameworks"}
+    preparations = {"device-library", "fake-cuda", ".venv/.installed-frameworks"}
     targets = read_matrix("ci.yml")["target"]
     assert targets == [goal for goal in goals if goal not in preparations]
     assert set(targets) <= TARGETS
@@ -48,7 +48,7 @@ def test_the_weekly_parts_of_test_long_leave_nothing_out():
 
 def test_make_help_names_every_target_for_people():
     helped = set(re.findall(r'@echo "make ([\w-]+)', MAKEFILE))
-    assert helped == TARGETS - {"help", "bytecode", "device-library"}
+    assert helped == TARGETS - {"help", "bytecode", "device-library", "fake-cuda"}
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,33 @@ def run(*words):
 def test_make_quick_passes_on_its_arguments_and_the_number_of_workers():
     last = run("make", "-n", "quick", "PYTEST_WORKERS=7", "ARGS=tests/sim -k seed").splitlines()[-1]
     assert re.search(r"pytest -p tests.support.quick -n 7 .* tests/sim -k seed$", last)
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+@pytest.mark.parametrize(
+    ("words", "versions"),
+    [
+        ("test-cuda", ["2.14.1"]),
+        ("test-cuda TORCH=2.15.0", ["2.15.0"]),
+        ("test-cuda-long", ["2.16.0", "2.15.0", "2.9.1"]),
+        ("test-torch", ["2.15.0", "2.16.0"]),
+        ("oracle", []),
+        ("oracle TORCH=2.16.0", ["2.16.0"]),
+    ],
+)
+def test_targets_install_and_test_exact_versions_of_torch(words, versions):
+    commands = run("make", "--dry-run", "--always-make", *words.split())
+    assert set(re.findall(r"torch===([\d.]+)", commands)) == set(versions)
+    tested = re.findall(r"venv-cuda-([\d.]+)/bin/python -m (?:pytest|tests.oracle)", commands)
+    assert tested == versions
+
+
+def test_the_tests_of_the_cuda_build_are_collected_only_on_request():
+    others = [f"--ignore={path}" for path in (ROOT / "tests").iterdir() if path.name != "cuda"]
+    words = sys.executable, "-m", "pytest", "--collect-only", "-q"
+    others.remove(f"--ignore={__file__}")  # pytest fails if it collects nothing
+    assert "tests/cuda/" not in run(*words, *others)
+    assert "tests/cuda/" in run(*words, "tests/cuda/test_habits.py")
 
 
 def test_paths_replace_the_quick_selection():

@@ -29,8 +29,9 @@ jobs:
             args: --ignore=tests/e2e --ignore=tests/nodes --ignore=tests/combinations
           - { target: test-torch, minutes: 180 }
           - { target: test-asan, minutes: 60 }
-          # It needs 16 GB of memory, which standard runners have only in public repositories.
+          # These two need 16 GB of memory, which standard runners have only in public repositories.
           - { target: test-finetune, minutes: 240 }
+          - { target: test-cuda-long, minutes: 240 }
           - { target: test-deploy, minutes: 90 }
           - { target: test-platforms, minutes: 120 }
           - { target: chaos, minutes: 90 }

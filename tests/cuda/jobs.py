@@ -7,9 +7,11 @@ Every rank calls it, and it returns a JSON value. Cases share jobs, since torch'
 import ast
 import json
 import math
+import os
+import signal
 import sys
 import tempfile
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -81,6 +83,15 @@ class Job:
 
     def wait(self, limit=LIMIT):
         until(lambda: None not in self.exit_codes, limit, lambda: f"the job ends{self.tail}")
+
+    def lose(self, node):
+        """Cut a machine's link, and kill its processes before they can react."""
+        self.machines[node].disconnect()
+        for number in signal.SIGSTOP, signal.SIGKILL:
+            for pid in self.processes.find_pids():
+                with suppress(OSError):  # it has exited
+                    if self.machines[node].has_process(pid):
+                        os.kill(pid, number)
 
     def stop(self):
         for launcher in self.launchers:
@@ -194,6 +205,11 @@ def assert_own_contexts(job, case):
 
 def assert_success(job):
     assert job.exit_codes == [0] * len(job.launchers), f"exit codes {job.exit_codes}{job.tail}"
+
+
+def assert_finalized(job):
+    warnings = [line for line in job.log.splitlines() if "not finalized" in line]
+    assert not warnings, "\n".join(warnings)
 
 
 def measure_nccl_share(stock, ours, case):

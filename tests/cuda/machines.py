@@ -57,6 +57,9 @@ class Machine(Namespaces):
         bucket = f"tbf rate {mbit}mbit burst {burst(mbit)} latency 50ms"
         self.configure(f"tc qdisc add dev eth0 root {bucket}")
 
+    def has_process(self, pid):
+        return os.path.samefile(f"/proc/{pid}/ns/net", f"/proc/{self.pid}/ns/net")
+
     def disconnect(self):
         """Let the switch drop this machine's packets without a sign."""
         self._switch.configure(f"ip link set {self.name} nomaster")
@@ -70,7 +73,8 @@ def emulate_machines(folder, count, mbit=0):
         switch.configure("ip link add switch up type bridge")
         machines = [Machine(stack, switch, number) for number in range(count)]
         names = "".join(f"{machine.address} {machine.name}\n" for machine in machines)
-        (folder / "hosts").write_text(f"127.0.0.1 localhost\n{names}")
+        mapped = "".join(f"::ffff:{each.address} {each.name}-ipv6\n" for each in machines)
+        (folder / "hosts").write_text(f"127.0.0.1 localhost\n{names}{mapped}")  # c10d asks for both
         for machine in machines:
             machine.configure("mount --no-mtab --bind hosts /etc/hosts", folder=folder)
             if mbit:

@@ -9,19 +9,25 @@ import traceback
 from importlib import import_module
 from pathlib import Path
 
-import torch
-import torch.distributed as dist
+from tests.support.frozen_heap import frozen_heap
 
-from tests.cuda.cases.common import DEVICE, RANK, count_crossing_bytes, list_contexts
+with frozen_heap():
+    import torch
+    import torch.distributed as dist
+
+    from tests.cuda.cases.common import DEVICE, RANK, count_crossing_bytes, list_contexts
 
 CASE_SECONDS = float(os.environ.get("CASE_SECONDS", 240))
 """After this time in one case, a rank prints its stacks and exits."""
 TOLERANCE = 1e-4
 
 
-def run_case(name):
+def import_case(name):
     module, function = name.split(".")
-    case = getattr(import_module(f"tests.cuda.cases.{module}"), function)
+    return getattr(import_module(f"tests.cuda.cases.{module}"), function)
+
+
+def run_case(case):
     if torch.__version__ < getattr(case, "oldest_torch", "0"):
         return {"skipped": f"needs torch {case.oldest_torch}"}
     start, crossed = time.monotonic(), count_crossing_bytes()
@@ -45,14 +51,16 @@ def main():
     parser.add_argument("--device-id", action="store_true")
     options = parser.parse_args()
     faulthandler.enable()
+    with frozen_heap():
+        cases = {name: import_case(name) for name in options.cases}
     if options.backend:
         torch.cuda.set_device(DEVICE)
         backend = None if options.backend == "default" else options.backend
         dist.init_process_group(backend, device_id=DEVICE if options.device_id else None)
     contexts = []
-    for name in options.cases:
+    for name, case in cases.items():
         faulthandler.dump_traceback_later(CASE_SECONDS, exit=True)
-        record = run_case(name)
+        record = run_case(case)
         record["new_contexts"] = [gpu for gpu in list_contexts() if gpu not in contexts]
         contexts += record["new_contexts"]
         Path(f"{name}.{RANK}.json").write_text(json.dumps(record))

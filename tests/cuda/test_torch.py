@@ -9,29 +9,8 @@ from tests.cuda import jobs
 
 MODULES = [name for name in ("training", "calls", "order") if (jobs.CASES / f"{name}.py").exists()]
 CASES = jobs.list_cases(*MODULES)
-FLAGS = {"default": "", "carried": "--collectives all"}
 REPLICATED = [case for case in CASES if case.startswith(("training.ddp", "training.hsdp"))]
 SHARDED = ["training.fsdp2", "training.fsdp2_bf16", "training.fsdp2_offload", "training.fsdp1"]
-
-
-@pytest.fixture(scope="module")
-def cases(request):
-    return jobs.select_cases(request, CASES)
-
-
-@pytest.fixture(scope="module", params=FLAGS)
-def flags(request):
-    return FLAGS[request.param]
-
-
-@pytest.fixture(scope="module")
-def stock(tmp_path_factory, cases):
-    return jobs.run_job(tmp_path_factory.mktemp("torchrun"), "torchrun", cases)
-
-
-@pytest.fixture(scope="module")
-def ours(tmp_path_factory, cases, flags):
-    return jobs.run_job(tmp_path_factory.mktemp("gradsum"), "gradsum", cases, flags=flags)
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -54,4 +33,4 @@ def test_shards_leave_nccl_on_request(stock, ours, flags, case):
 def test_the_job_ends_cleanly(stock, ours):
     jobs.assert_success(stock)
     jobs.assert_success(ours)
-    assert not [line for line in ours.log.splitlines() if "not finalized" in line]
+    jobs.assert_finalized(ours)

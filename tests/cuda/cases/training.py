@@ -16,9 +16,17 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
-from tests.cuda.cases.common import DEVICE, LOCAL, RANK, SIZE, WIDTH, make_model, train, within
-
-BF16 = 1e-2  # its last bit is up to 0.8% of a value
+from tests.cuda.cases.common import (
+    BF16,
+    DEVICE,
+    LOCAL,
+    RANK,
+    SIZE,
+    WIDTH,
+    make_model,
+    train,
+    within,
+)
 
 
 def _train(model, optimizer=None, steps=4):
