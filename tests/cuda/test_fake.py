@@ -1,0 +1,172 @@
+"""The fake CUDA's own tests. They use nothing of gradsum."""
+
+import contextlib
+import copy
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+pytestmark = pytest.mark.skipif("FAKE_PYTHON" not in os.environ, reason="needs the fake CUDA")
+
+ROOT = Path(__file__).parents[2]
+SECONDS = 240
+fake = ctypes.CDLL(None)
+
+
+@contextlib.contextmanager
+def held_stream():
+    """Yield a stream that runs nothing until the block ends."""
+    torch.cuda.synchronize()
+    stream = torch.cuda.Stream()
+    released = threading.Event()
+    hold = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: released.wait(SECONDS))
+    fake.cudaLaunchHostFunc(ctypes.c_void_p(stream.cuda_stream), hold, None)
+    try:
+        yield stream
+        assert not stream.query(), "the host has waited for the stream"
+    finally:
+        released.set()
+        torch.cuda.synchronize()
+
+
+def run_python(*words, **variables):
+    options = {"capture_output": True, "text": True, "timeout": SECONDS, "cwd": ROOT}
+    return subprocess.run([sys.executable, *words], env=os.environ | variables, **options)
+
+
+@pytest.mark.parametrize(("waits", "expected"), [(False, 10), (True, 30)])
+def test_a_missing_stream_wait_gives_a_wrong_value(waits, expected):
+    x = torch.ones(1, device="cuda")
+    with held_stream() as side:
+        with torch.cuda.stream(side):
+            x.add_(2)
+        if waits:
+            torch.cuda.current_stream().wait_stream(side)
+        y = x * 10
+    assert y.item() == expected
+
+
+@pytest.mark.parametrize(("records", "expected"), [(False, 70), (True, 10)])
+def test_a_missing_record_stream_lets_memory_be_reused_early(records, expected):
+    with torch.cuda.stream(torch.cuda.Stream()):  # the allocator has a pool for each stream
+        x = torch.ones(1, device="cuda")
+        with held_stream() as side:
+            with torch.cuda.stream(side):
+                y = x * 10
+            if records:
+                x.record_stream(side)
+            del x
+            torch.full((1,), 7.0, device="cuda")
+    assert y.item() == expected
+
+
+def test_a_copy_to_pinned_memory_is_asynchronous_and_counted():
+    x = torch.ones(3, device="cuda")
+    host = torch.zeros(3, pin_memory=True)
+    before = fake.fake_bus_bytes(True)
+    with held_stream() as side, torch.cuda.stream(side):
+        host.copy_(x, non_blocking=True)
+        event = side.record_event()
+        assert (event.query(), host.tolist()) == (False, [0, 0, 0])
+    assert (event.query(), host.tolist()) == (True, [1, 1, 1])
+    assert fake.fake_bus_bytes(True) - before == host.nbytes
+
+
+def test_a_queued_kernel_keeps_the_value_of_a_cpu_scalar():
+    x = torch.ones(1, device="cuda")
+    factor = torch.tensor(3.0)
+    with held_stream() as side, torch.cuda.stream(side):
+        y = x * factor
+        factor.zero_()
+    assert y.item() == 3
+
+
+def test_an_operator_without_a_cpu_kernel_is_an_error():
+    gates = torch.ones(1, 3, device="cuda")
+    with pytest.raises(NotImplementedError, match="no kernel for aten::_thnn_fused_gru_cell"):
+        torch.ops.aten._thnn_fused_gru_cell(gates, gates, gates[:, :1])
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_an_unknown_compiled_kernel_is_an_error():
+    x = torch.ones(2, 2, device="cuda:0")
+    with pytest.raises(RuntimeError, match="fake CUDA: cannot launch .*add_padding"):
+        torch.nested.nested_tensor([x, x[:1]]).to_padded_tensor(0)
+
+
+@pytest.mark.parametrize("other", ["cpu", "cuda:1"])
+def test_operands_on_two_devices_are_an_error(other):
+    with pytest.raises(RuntimeError, match="same device"):
+        torch.ones(2, device="cuda:0") + torch.ones(2, device=other)
+
+
+def test_the_host_cannot_read_device_memory():
+    script = """
+import ctypes, resource
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+pointer = ctypes.c_void_p()
+print(ctypes.CDLL(None).cudaMalloc(ctypes.byref(pointer), 8), flush=True)
+ctypes.string_at(pointer, 8)
+"""
+    done = run_python("-c", script)
+    assert done.stdout == "0\n"
+    assert -done.returncode in (signal.SIGSEGV, signal.SIGBUS)
+
+
+def test_restoring_the_generator_repeats_its_draws():
+    x = torch.ones(256, device="cuda")
+    state = torch.cuda.get_rng_state()
+    first = nn.functional.dropout(x)
+    assert not torch.equal(nn.functional.dropout(x), first)
+    torch.cuda.set_rng_state(state)
+    assert torch.equal(nn.functional.dropout(x), first)
+
+
+def test_a_graph_runs_only_when_it_is_replayed():
+    x = torch.ones(1, device="cuda")
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        x.add_(x * 2)
+        with pytest.raises(RuntimeError, match="captur"):
+            x.item()
+    for expected in (1, 3, 9):
+        assert x.item() == expected
+        graph.replay()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("is_affine", [False, True])
+@pytest.mark.parametrize("shape", [(5,), (4, 5)])
+def test_rms_norm_equals_the_cpu(shape, is_affine, dtype):
+    torch.manual_seed(0)
+    original = nn.RMSNorm(shape, elementwise_affine=is_affine, dtype=dtype)
+    for weight in original.parameters():
+        nn.init.normal_(weight)
+    data, gradient = torch.randn(2, 3, 4, 5, dtype=dtype)
+    results = []
+    for device in ("cuda", "cpu"):
+        norm = copy.deepcopy(original).to(device)
+        x = data.to(device).requires_grad_()
+        y = norm(x)
+        results.append([y, *torch.autograd.grad(y, [x, *norm.parameters()], gradient.to(device))])
+    torch.testing.assert_close(*results, check_device=False)
+
+
+def test_nccl_and_sync_batch_norm_give_the_right_values_on_three_ranks(tmp_path):
+    done = run_python("-m", "tests.cuda.fake.nccl_checks", FAKE_DIR=str(tmp_path), FAKE_GPUS="3")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count("passed on nccl.") == 3
+
+
+def test_the_build_names_a_missing_compiler(tmp_path):
+    done = run_python("-m", "tests.cuda.fake.build", tmp_path, CXX=str(tmp_path / "c++"))
+    assert done.returncode == 1
+    assert "needs a C++ compiler" in done.stderr
