@@ -8,7 +8,9 @@ import pytest
 from tests.cuda import jobs
 
 MODULES = [name for name in ("training", "calls", "order") if (jobs.CASES / f"{name}.py").exists()]
-CASES = jobs.list_cases(*MODULES)
+# Under torchrun too, it creates a context on GPU 0. That would hide those of later cases.
+LAST = "training.checkpoints"
+CASES = sorted(jobs.list_cases(*MODULES), key=lambda case: case == LAST)
 REPLICATED = [case for case in CASES if case.startswith(("training.ddp", "training.hsdp"))]
 SHARDED = ["training.fsdp2", "training.fsdp2_bf16", "training.fsdp2_offload", "training.fsdp1"]
 
@@ -16,7 +18,10 @@ SHARDED = ["training.fsdp2", "training.fsdp2_bf16", "training.fsdp2_offload", "t
 @pytest.mark.parametrize("case", CASES)
 def test_values(stock, ours, case):
     jobs.assert_same_values(stock, ours, case)
-    jobs.assert_own_contexts(ours, case)
+    if case == LAST:
+        assert ours.read(case, "new_contexts") == stock.read(case, "new_contexts")
+    else:
+        jobs.assert_own_contexts(ours, case)
 
 
 @pytest.mark.parametrize("case", REPLICATED)
