@@ -30,11 +30,11 @@ cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* 
 
 cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status,
                                      unsigned long long* id, cudaGraph_t* graph,
-                                     const cudaGraphNode_t** dependencies,
+                                     const cudaGraphNode_t**,
 #if CUDART_VERSION >= 13000
                                      const cudaGraphEdgeData**,
 #endif
-                                     size_t*) {
+                                     size_t* dependencies) {
   cudaGraph_t capture = stream ? resolve(stream)->capture : nullptr;
   if (id) {
     *id = uintptr_t(capture);  // unique, since graphs are never freed
@@ -42,8 +42,10 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
   if (graph) {
     *graph = capture;
   }
-  cudaStreamIsCapturing(stream, status);
-  return capture && dependencies ? fail(cudaErrorNotSupported) : cudaSuccess;
+  if (dependencies) {
+    *dependencies = 0;  // these graphs have no edges
+  }
+  return cudaStreamIsCapturing(stream, status);
 }
 
 cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t* nodes, size_t* count) {
