@@ -8,6 +8,7 @@ import ast
 import json
 import math
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -128,6 +129,7 @@ def prepare_job(folder, machines=2, gpus=2, mbit=0, variables=None):
             "FAKE_GPUS": str(gpus),
             "MBIT": str(mbit),
             "TMPDIR": temporary,
+            "TRITON_CACHE_DIR": temporary,
             "PYTHONPATH": str(ROOT),
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
@@ -208,7 +210,7 @@ def assert_success(job):
 
 
 def assert_finalized(job):
-    warnings = [line for line in job.log.splitlines() if "not finalized" in line]
+    warnings = re.findall(r"^.*(?:not finalized|finalize\(\) raised).*", job.log, re.MULTILINE)
     assert not warnings, "\n".join(warnings)
 
 

@@ -1,0 +1,37 @@
+"""A failed rank ends the job, and every machine names it, although torch's watchdog runs too."""
+
+import re
+
+import pytest
+
+from tests.cuda import jobs
+
+pytestmark = pytest.mark.long
+
+WAYS = {  # the other machine waits in the service, in NCCL, or in the exchange
+    "ddp": ("failures.ddp", ""),
+    "fsdp2": ("failures.fsdp2", ""),
+    "carried": ("failures.fsdp2", "--collectives all"),
+}
+
+
+@pytest.mark.parametrize("fault", ["killed", "exits", "hangs"])
+@pytest.mark.parametrize("way", WAYS)
+def test_the_job_ends_with_the_name_of_the_failed_rank(tmp_path, way, fault):
+    case, flags = WAYS[way]
+    variables = {"FAULT": fault, "TIMEOUT": "3600"}  # only a hang may need the timeout
+    if fault == "hangs":
+        variables |= {"TIMEOUT": "30", "GRADSUM_STALL_WARNING": "10"}
+    job = jobs.run_job(tmp_path, "gradsum", [case], backend=None, flags=flags, variables=variables)
+    assert "the fault begins" in job.logs[1], job.tail
+    assert all(job.exit_codes), job.tail
+    assert not list(tmp_path.glob(f"{case}.*")), "a rank has finished training"
+    assert "Timeout (" not in job.log, f"a rank has waited until rank.py ended it{job.tail}"
+    assert "Segmentation fault" not in job.log, job.tail
+    other, own = job.logs
+    assert "rank 3" in other, job.tail
+    if fault == "hangs":
+        assert "rank 3" in own, job.tail
+    else:
+        cause = re.search(r"Root Cause.*?rank +: (\d+).*?exitcode +: (\S+)", own, re.DOTALL)
+        assert cause.groups() == ("3", {"killed": "-9", "exits": "7"}[fault]), job.tail
