@@ -55,7 +55,7 @@ class OpenMemory:
             self._forget_done()
             here: dict[int, list[_Use]] = {}
             for name, tensor in pairs:
-                use, storage = _Use(name, _span(tensor), writes, None), _storage(tensor)
+                use, storage = _Use(name, find_span(tensor), writes, None), _storage(tensor)
                 for other in self._find_uses(storage) + here.get(storage, []):
                     _require_apart(use, other)
                 here.setdefault(storage, []).append(use)
@@ -77,7 +77,7 @@ class OpenMemory:
     def _find_uses(self, storage: int) -> list[_Use]:
         """Return the pending operations that use a storage, including those on tensor lists."""
         return self._uses.get(storage, []) + [
-            _Use(use.handle.name, _span(tensor), True, use.handle)
+            _Use(use.handle.name, find_span(tensor), True, use.handle)
             for use in self._lists
             if storage in use.storages
             for tensor in use.tensors
@@ -92,7 +92,7 @@ class OpenMemory:
 
     def add(self, name: str, tensor: torch.Tensor, writes: bool, handle: Handle) -> None:
         """Mark the tensor's memory as in use until the handle is done."""
-        use = _Use(name, _span(tensor), writes, handle)
+        use = _Use(name, find_span(tensor), writes, handle)
         with self._lock:
             self._uses.setdefault(_storage(tensor), []).append(use)
 
@@ -100,7 +100,7 @@ class OpenMemory:
         for handle in list(self.blocking):
             if (entry := self.blocking.get(handle)) is not None:  # its thread may have removed it
                 tensor, writes = entry
-                use = _Use(handle.name, _span(tensor), writes, handle)
+                use = _Use(handle.name, find_span(tensor), writes, handle)
                 self._uses.setdefault(_storage(tensor), []).append(use)
                 self.blocking.pop(handle, None)
         self._lists = [use for use in self._lists if not use.handle.done()]
@@ -129,7 +129,7 @@ def _storage(tensor: torch.Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
-def _span(tensor: torch.Tensor) -> range:
+def find_span(tensor: torch.Tensor) -> range:
     """Return the address range from the tensor's first to its last element."""
     if not tensor.numel():
         return range(0)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
@@ -26,6 +27,11 @@ BEFORE_TORCH_2_6: Final = not hasattr(ProcessGroup, "_set_default_backend")
 
 _NEEDS_SEQUENCE_NUMBER: Final = hasattr(ProcessGroup, "_set_sequence_number_for_group")
 """Before torch 2.14 the sequence numbers of a group must be initialized; since then that warns."""
+
+WORK_QUERIES: Final = tuple(
+    filter(re.compile(r"result|timeout|_get_\w+").fullmatch, vars(dist.Work))
+)
+"""The members of a Work that describe its call."""
 
 FLAT_COLLECTIVES: Final = ("_allgather_base", "_reduce_scatter_base")
 get_all_gather, get_reduce_scatter = map(attrgetter, FLAT_COLLECTIVES)
@@ -52,6 +58,7 @@ class GroupRequest:
         self.store: Store = given["store"]
         self.timeout: timedelta | None = given.get("timeout")
         self.is_default = not given["global_ranks_in_group"]
+        self.is_reconfigurable = bool(given.get("enable_reconfigure"))
         self.is_for_compiler = given.get("pg_tag") == "pt2_compile_pg"
         """Whether Dynamo creates the group for itself. It requires a single device type."""
 
@@ -83,6 +90,43 @@ def rename_backend(group: Any, backend: str) -> None:
     name: Any = dist.Backend(backend)
     world.pg_map[group] = (name, world.pg_map[group][1])
     world.pg_backend_config[group] = str(dist.BackendConfig(name))
+
+
+@report_missing_names("torch", "split_group")
+def create_unregistered_group(
+    ranks: list[int], backend: str, store: Store, name: str, **options: Any
+) -> ProcessGroup:
+    """Create a group that ``split_group`` will register. Only its members call this."""
+    c10d: Any = distributed_c10d
+    rank = ranks.index(dist.get_rank())
+    # The name prefixes the store's keys, but torch derives it from counts that may differ by rank.
+    store.set(f"name/{rank}", name)
+    names = set(store.multi_get([f"name/{peer}" for peer in range(len(ranks))]))
+    shared = name if len(names) == 1 else "split"
+    create, world = c10d._new_process_group_helper, c10d._world
+    group, _ = create(len(ranks), rank, ranks, dist.Backend(backend), store, shared, **options)
+    c10d._unregister_process_group(shared)
+    for tag in "", world.pg_to_tag[group]:
+        world.tags_to_pg[tag].remove(group)
+    recorder = getattr(world, "pg_flight_recorder_hooks", {}).pop(group, None)
+    if hasattr(recorder, "remove"):
+        recorder.remove()
+    world.pg_group_ranks[group] = {peer: index for index, peer in enumerate(ranks)}
+    group._set_group_name(name)
+    return cast(ProcessGroup, group)
+
+
+def find_hook_operation(name: str) -> Any:
+    """Return the value by which the hooks of a process group know an operation."""
+    return getattr(torch._C._distributed_c10d.HookOpName, name)  # type: ignore[attr-defined]  # noqa: TID251
+
+
+def find_backend_creator(name: str) -> Callable[[Any, Any], Any] | None:
+    """Return the function with which torch creates a backend, or None before torch 2.14."""
+    backends: Any = dist.Backend
+    if hasattr(backends, "_ensure_backend_registered"):
+        backends._ensure_backend_registered(name)
+    return getattr(backends._plugins.get(name.upper()), "creator_fn", None)
 
 
 @report_missing_names("torch")
@@ -155,6 +199,16 @@ def create_nccl_options(timeout: timedelta, given: Any = None) -> Any:
     return options
 
 
+def create_nccl_backend(
+    store: Store, rank: int, size: int, options: Any, device: torch.device | None
+) -> Any:
+    """Create an NCCL backend. In torch 2.16 it connects at once, on a guessed GPU without one."""
+    kind: Any = dist.ProcessGroupNCCL
+    if kind.__name__ == "ProcessGroupNCCL2":
+        return kind(store, rank, size, options, device)
+    return kind(store, rank, size, options)
+
+
 def read_reduction(op: Any) -> tuple[str, Any]:
     """Return the name of a ReduceOp, and its factor: a number or tensor for PREMUL_SUM, else 1."""
     name = getattr(op, "op", op).name
@@ -171,6 +225,14 @@ def unwrap_result(tensor: torch.Tensor) -> torch.Tensor:
 def end_nccl(backend: Any, method: str) -> None:
     """Call ``abort`` or ``shutdown``, which were one method before torch 2.6 and 2.7."""
     getattr(backend, method if hasattr(backend, method) else "_shutdown")()
+    if method == "abort":
+        finalize_aborted(backend)
+
+
+def finalize_aborted(backend: Any) -> None:
+    """Free an aborted backend of NCCL, which the classes behind "nccl2" leave to ``shutdown``."""
+    if type(backend).__name__ in ("ProcessGroupNCCL2", "ProcessGroupNCCLLazy"):
+        backend.shutdown()
 
 
 def list_gpu_uuids() -> list[str] | None:

@@ -18,6 +18,7 @@ class On(Enum):
     IMPORT = "`import torch`"
     OVERRIDE = "`import torch` with `--override-backend`"
     NCCL = "a group with NCCL under `--override-backend`, or from `init_node_group()`"
+    ORDER = "a group that replaces NCCL"
     RUN = "`gradsum run`, in the launcher's process only"
     INIT = "`init()`, or `import gradsum.torch`"
     RESUME = "`state_dict()` of an optimizer or `State`, if the program has imported the package"
@@ -66,6 +67,12 @@ GROUP_DEFAULT_DEVICE = Patch(
     On.NCCL,
     "the added Gloo backend would make checkpoints load meta tensors onto the CPU",
     since="2.4",
+)
+
+SYNCHRONIZE = Patch(
+    "torch._C:_cuda_synchronize|_accelerator_synchronizeDevice",
+    On.ORDER,
+    "must wait for sums too, also if `synchronize` was imported by name or is compiled",
 )
 
 TORCHRUN_RENDEZVOUS = Patch(
@@ -320,3 +327,4 @@ Need("gradsum's entry in optimizer state dicts").add_patches(OPTIMIZER_SAVE, OPT
 Need("the check for split tensors in torch.save").add_patches(TORCH_SAVE)
 Need("loading a stage's file before Pipeline").add_patches(STAGE_LOAD)
 Need("loading meta tensors onto the GPU of an NCCL group").add_patches(GROUP_DEFAULT_DEVICE)
+Need("the wait for sums in torch.cuda.synchronize()").add_patches(SYNCHRONIZE)

@@ -95,6 +95,14 @@ class Patch(NamedTuple):
             module, _, path = target.partition(":")
             call_on_import(module, (self, path), functools.partial(self._resolve, target, around))
 
+    def install_each(self, around: Callable[..., Any]) -> None:
+        """Like ``install``, but patch all of a module's functions ``a|b`` that exist."""
+        self.install(around)
+        module, _, names = self.targets.partition(":")
+        for name in names.split("|"):
+            if hasattr(sys.modules[module], name):
+                self.install_on(sys.modules[module], around, name)
+
     def install_on(self, owner: Any, around: Callable[..., Any], name: str = "") -> None:
         """Like ``install``, but patch the method of one subclass or instance."""
         _wrap(owner, name or self.name, self.trigger.name.lower(), around)

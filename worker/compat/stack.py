@@ -65,6 +65,7 @@ FSDP1: Final = "torch.distributed.fsdp._runtime_utils"
 CLIPPING: Final = "torch.nn.utils.clip_grad"
 DCP: Final = "torch.distributed.checkpoint"
 _FSDP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
+_FSDP_COLLECTIVES: Final = "._fsdp_collectives"
 
 GROUP_BACKEND: Final = Variable(C10D, "_new_process_group_helper", "backend")
 GROUP_DEVICE: Final = GROUP_BACKEND._replace(name="device_id")
@@ -238,6 +239,8 @@ def find_origin(group: Any) -> Origin:
         if not module.startswith(_CALLERS):
             is_wrapped = True
             continue
+        if module.endswith(_FSDP_COLLECTIVES) and frame.f_code.co_name == "__call__":
+            continue  # the default of set_custom_all_reduce(), which a subclass may wrap
         shards = _find_fsdp_group(module)
         if shards is not None and is_wrapped:
             if frame.f_locals.get("all_reduce_group") is not group:
@@ -249,7 +252,7 @@ def find_origin(group: Any) -> Origin:
 def _find_fsdp_group(caller: str) -> Any:
     if caller.startswith(_FSDP.rpartition(".")[0]) and not _is_defined(FSDP_GROUP):
         _report_missing(FSDP_GROUP)
-    if not caller.endswith("._fsdp_collectives"):
+    if not caller.endswith(_FSDP_COLLECTIVES):
         return None
     group, *_ = next(list_first_arguments(FSDP_GROUP.function.rpartition(".")[2]), (None,))
     return group if hasattr(group, "fsdp_params") else None
@@ -267,7 +270,13 @@ def find_fsdp_conversion() -> Conversion | None:
             values = frame.f_locals
             if "postdivide_factor" not in values:
                 return None
-            dtype = values.get("orig_dtype")
+            dtypes = {values.get("orig_dtype")}
+            if "orig_dtype" not in values:  # since torch 2.15 each parameter has its own
+                records = values.get("fsdp_params", ())
+                dtypes = {getattr(record, "sharded_grad_dtype", None) for record in records}
+            if len(dtypes) != 1:
+                return None
+            dtype = dtypes.pop()
             return Conversion(
                 values["postdivide_factor"] or 1,
                 None if dtype == values.get("reduce_dtype") else dtype,
@@ -279,3 +288,11 @@ def find_fsdp_conversion() -> Conversion | None:
 def find_current_frame(thread: int) -> FrameType | None:
     """Return the innermost frame of a thread, if it runs."""
     return sys._current_frames().get(thread)
+
+
+def is_called_by_split_group() -> bool:
+    """Return whether torch's ``split_group`` has called the caller of this function."""
+    frame = next(islice(_walk(), 1, None), None)
+    if frame is None:
+        return False
+    return frame.f_code.co_name == "split_group" and frame.f_globals.get("__name__") == C10D

@@ -10,9 +10,9 @@ from datetime import timedelta
 from typing import Any, Final
 
 import torch
-import torch.distributed as dist
 
-from gradsum.worker.compat.c10d import create_nccl_options, end_nccl
+from gradsum.worker.compat.c10d import create_nccl_backend, create_nccl_options, end_nccl
+from gradsum.worker.tensors.accelerators import synchronize_device
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ _BLOCKING_WAIT: Final = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 def connect(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
     """Create a backend, and block until all of its ranks have connected."""
     torch.cuda.set_device(device)  # a new thread would use device 0
-    backend: Any = dist.ProcessGroupNCCL(store, rank, size, create_nccl_options(timeout))
+    backend = create_nccl_backend(store, rank, size, create_nccl_options(timeout), device)
     warm_up(backend, device)
     return backend
 
@@ -49,7 +49,7 @@ def shut_down(backend: Any, device: torch.device) -> None:
 
     NCCL's shutdown waits for the machine's other ranks, which may be waiting for this one.
     """
-    torch.cuda.synchronize(device)  # NCCL's watchdog limits this
+    synchronize_device(device)  # NCCL's watchdog limits this
     if not _end_in_time(_finalize, backend, device):
         release(backend, device)
 

@@ -301,11 +301,11 @@ class DriftCheck:
                 # This thread's streams may not be those that write the parameters, or free them.
                 devices = {p.device for _, p in self._trained if accelerators.has_streams(p.device)}
                 for device in devices:
-                    accelerators.get_module(device.type).synchronize(device)
+                    accelerators.synchronize_device(device)
                 probe = copy.copy(self._probe)  # keeps its values allocated while they are read
                 self.finish()
                 for device in devices:
-                    accelerators.get_module(device.type).synchronize(device)
+                    accelerators.synchronize_device(device)
                 del probe
 
     def _is_due(self, clock: int) -> bool:

@@ -9,6 +9,7 @@ import functools
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Final
 
 import torch
@@ -17,6 +18,7 @@ import torch.distributed as dist
 from gradsum.worker.compat.tensors import get_custom_device_type
 
 _STREAM_FUNCTIONS: Final = ("Stream", "Event", "stream", "current_stream", "device", "set_device")
+_is_own_synchronization: Final = ContextVar("is_own_synchronization", default=False)
 
 
 @functools.cache
@@ -66,6 +68,20 @@ def use_stream(stream: Any) -> Iterator[None]:
     module = get_module(stream.device.type)
     with module.device(stream.device), module.stream(stream):
         yield
+
+
+def synchronize_device(device: torch.device) -> None:
+    """Wait for the kernels of a device, but not for the script's sums, as its own calls would."""
+    token = _is_own_synchronization.set(True)
+    try:
+        get_module(device.type).synchronize(device)
+    finally:
+        _is_own_synchronization.reset(token)
+
+
+def is_own_synchronization() -> bool:
+    """Return whether this thread is in ``synchronize_device``."""
+    return _is_own_synchronization.get()
 
 
 def get_rng_state(device: torch.device) -> torch.Tensor | None:

@@ -34,7 +34,10 @@ from gradsum.worker.tensors import accelerators
 CODING_THREAD: Final = "gradsum-coding"
 """The name of the thread that launches the kernels of codings."""
 
-_OWN_THREADS: Final = (IO_THREAD, COMPLETION_THREAD, CODING_THREAD)
+STALL_THREAD: Final = "gradsum-stalls"
+"""The name of the threads that look for the stalled calls of process groups."""
+
+_OWN_THREADS: Final = (IO_THREAD, COMPLETION_THREAD, CODING_THREAD, STALL_THREAD)
 
 RELAXED: Final = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED"""
@@ -57,7 +60,7 @@ class DeviceEvent:
         The I/O thread polls this. A query keeps the GIL, but freeing the event would release it.
         """
         if not self.completed:
-            _set_thread_device(self._device)
+            set_thread_device(self._device)
             self.completed = self.event.query()
         return self.completed
 
@@ -152,7 +155,7 @@ class Lanes:
 
     @contextlib.contextmanager
     def _on(self, stream: Any) -> Iterator[None]:
-        _set_thread_device(self._device)
+        set_thread_device(self._device)
         with accelerators.use_stream(stream):
             yield
 
@@ -195,7 +198,7 @@ def lanes_of(device: torch.device) -> Lanes | None:
 _thread: Final = threading.local()
 
 
-def _set_thread_device(device: torch.device) -> None:
+def set_thread_device(device: torch.device) -> None:
     """Set the current device on gradsum's own threads. Do nothing on user threads."""
     if getattr(_thread, "device", None) == device:
         return

@@ -36,6 +36,8 @@ MAX_TABLE_SERVERS = 256  # of one coordinator; their list must fit a control mes
 
 BEFORE_0_4 = ("0.2", "0.3")
 """The values of ``behavior`` that undo the changes of release 0.4."""
+WITHOUT_NCCL_ORDER = (*BEFORE_0_4, "0.6")
+"""Those that turn NCCL's order off. Not "0.4", which warnings recommend as changing no result."""
 
 
 class Option(NamedTuple):
@@ -274,7 +276,7 @@ class Settings:
     """Whether ``job`` is a fallback rather than the user's choice."""
     behavior: str | None = _option(
         None,
-        release("0.2", "0.3", "0.4"),
+        release("0.2", "0.3", "0.4", "0.6"),
         "release whose results a script gets where releases differ; if unset, the newest, "
         "with a message",
     )

@@ -325,6 +325,19 @@ def the_powersgd_hook_gives_the_gradients_of_gloo(stage):
         expected = train()
     with group(stage):
         equal(train(), expected)
+        with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce):
+            equal(train(), expected)
+
+
+@scenario()
+def join_counts_the_active_ranks_past_a_wrapper_of_all_reduce(stage):
+    with group(stage), mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce):
+        ddp = DistributedDataParallel(torch.nn.Linear(1, 1))
+        with ddp.join(divide_by_initial_world_size=False):
+            for step in range(stage.rank + 1):
+                ddp.zero_grad()
+                ddp(torch.tensor([6.0 * stage.rank])).backward()
+                equal(ddp.module.weight.grad.item(), 3.0 * (step + stage.size - 1))
 
 
 @scenario()

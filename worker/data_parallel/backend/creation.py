@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from gradsum.errors import UsageError
 from gradsum.proto.limits import MAX_TIMEOUT
+from gradsum.settings.table import WITHOUT_NCCL_ORDER
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import (
@@ -33,7 +34,7 @@ from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.comparison import Comparison
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
-from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
+from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks, find_default_device
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
@@ -91,9 +92,11 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     sums = None if is_local else _sums(client, rank, ranks, store)
     world: Any = dist.group.WORLD
     replaced = pg_options if isinstance(pg_options, Replacement) else None
+    asked = "" if replaced is None else replaced.backend
+    nccl_name = devices.find_nccl_name(asked)
     if replaced is not None:
         pg_options, leave = replaced.pg_options, replaced.leave
-        use_nccl = ("nccl" in replaced.backend or replaced.backend == "undefined") and (
+        use_nccl = bool(nccl_name) and (
             getattr(world, "has_nccl", False)
             or devices.can_use_nccl(store, rank, size, "nccl" in replaced.backend)
         )
@@ -103,7 +106,11 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         use_nccl = world.has_nccl
     else:
         use_nccl = devices.can_use_nccl(store, rank, size)
-    nccl = devices.create_nccl(options, pg_options) if use_nccl else None
+    device = find_argument(GROUP_DEVICE)
+    inherited = find_default_device() if options.global_ranks_in_group else None
+    nccl, bound = None, device or inherited
+    if use_nccl:
+        nccl, bound = devices.create_nccl(options, pg_options, nccl_name, bound)
     excluded = [device for device, backend in chosen.items() if backend != NAME]
     check = client.session.check
     seats = None
@@ -121,16 +128,17 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
             client, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded
         )
     group.is_replacement, group.features = replaced is not None, client.features
-    group.job_start = start
-    device = find_argument(GROUP_DEVICE)
+    group.job_start, group.device = start, bound
     if nccl is not None:
-        asked = "" if replaced is None else replaced.backend
-        group.nccl_links = NcclLinks(client.session, nccl, asked, device)
-        if options.global_ranks_in_group:
-            group.nccl_links.inherit_device()
+        group.nccl_links = NcclLinks(client.session, nccl, asked, bound)
+        if device is None and inherited is not None:
+            nccl.eager_connect_single_device(inherited)
         if sums is not None:
             sums.separates_devices = group.is_replacement
     group.watch_calls(client, limit, start is None or start.spans_machines(ranks), seats)
+    keeps_order = client.session.settings.behavior not in WITHOUT_NCCL_ORDER
+    if nccl_name and keeps_order and (use_nccl or torch.cuda.is_available()):
+        group.keep_order(client, ranks)
     if sums is not None:
         label = f"group {hash(ranks)}"
         group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")
@@ -140,7 +148,7 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
             comparison.connect(store)
         label = f"route {hash(ranks)}"
         group.route = comparison.create_route(f"{label} #{client.turn(label)}", group.has_nccl)
-    if world is not None:  # DeviceMesh would split a bound default group, bypassing the service
+    if world is not None:
         group.bound_device_id = device
     return group
 

@@ -12,7 +12,14 @@ import torch
 import torch.distributed as dist
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat.c10d import PrefixStore, Store, create_nccl_options, list_gpu_uuids
+from gradsum.worker.compat.c10d import (
+    PrefixStore,
+    Store,
+    create_nccl_backend,
+    create_nccl_options,
+    find_backend_creator,
+    list_gpu_uuids,
+)
 from gradsum.worker.exchange.fallbacks import warn_missing_nccl, warn_without_nccl
 
 NAME: Final = "gradsum"
@@ -93,15 +100,36 @@ def can_use_nccl(store: Store, rank: int, size: int, is_requested: bool = False)
     return store.get("gpus/enough") == b"1"
 
 
-def create_nccl(options: Any, pg_options: Any) -> Any:
-    """Create an NCCL backend as torch does. It connects lazily, on first use.
+def find_nccl_name(backend: str) -> str:
+    """Return the NCCL that a backend string asks for, such as "nccl" or "nccl2", or ""."""
+    if backend == "undefined":
+        return "nccl"
+    names = (pair.rpartition(":")[2] for pair in backend.split(","))
+    return next((name for name in names if "nccl" in name), "")
+
+
+def create_nccl(
+    options: Any, pg_options: Any, name: str, device: torch.device | None
+) -> tuple[Any, torch.device | None]:
+    """Create an NCCL backend as torch does. Return it, and the GPU that it is bound to, if any.
+
+    Since torch 2.15, "nccl" connects here, by default on the GPU of the local rank.
 
     Args:
         options: The group's store, rank, size and timeout, as passed by torch.
         pg_options: The user's ``pg_options`` argument.
+        name: The NCCL that the script has asked for, or "" for the backend "gradsum".
     """
-    kind: Any = dist.ProcessGroupNCCL
+    store, own_store = options.store, PrefixStore("nccl/", options.store)
     chosen = create_nccl_options(options.timeout, pg_options)
-    chosen.global_ranks_in_group = options.global_ranks_in_group
-    chosen.group_name = options.group_id
-    return kind(PrefixStore("nccl/", options.store), options.group_rank, options.group_size, chosen)
+    create = find_backend_creator(name) if name else None
+    if create is None:
+        chosen.global_ranks_in_group = options.global_ranks_in_group
+        chosen.group_name = options.group_id
+        rank, size = options.group_rank, options.group_size
+        return create_nccl_backend(own_store, rank, size, chosen, device), device
+    options.process_group.bound_device_id = device  # torch discards this group
+    options.store = own_store
+    backend = create(options, chosen)
+    options.store = store
+    return backend, options.process_group.bound_device_id

@@ -16,13 +16,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
-import torch.distributed as dist
-
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.timeouts import read_timeout
+from gradsum.worker.data_parallel.backend.work import PythonWork
 from gradsum.worker.exchange.gloo import connect, connect_in_background, connect_lazily
 from gradsum.worker.exchange.peers import CHECK_INTERVAL
 
@@ -123,7 +122,7 @@ class GlooLinks:
         return call.started.result()
 
 
-class _QueuedWork(dist.Work):
+class _QueuedWork(PythonWork):
     """The Work of a send or receive that may still wait for its connection."""
 
     def __init__(self, links: GlooLinks, call: _Call) -> None:
@@ -137,6 +136,19 @@ class _QueuedWork(dist.Work):
     def is_completed(self) -> bool:
         started = self._call.started
         return started.done() and bool(started.exception() or started.result().is_completed())
+
+    def exception(self) -> Any:
+        started = self._call.started  # a second wait() of Gloo would wait for another message
+        return (started.exception() or started.result().exception()) if started.done() else None
+
+    def synchronize(self) -> None:
+        """Do nothing, like Gloo, since the tensor is on the CPU."""
+
+    def result(self) -> Any:
+        return self._links.wait_for_start(self._call).result()
+
+    def get_future(self) -> Any:
+        return self._links.wait_for_start(self._call).get_future()
 
     @overrides(SOURCE_RANK)
     def _find_sender(self) -> int:

@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from gradsum.errors import GradsumError
 from gradsum.worker.compat.c10d import GroupRequest, Store
+from gradsum.worker.data_parallel.backend.devices import find_nccl_name
 from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.exchange.nccl import warm_up
 from gradsum.worker.interfaces import Session
@@ -32,11 +33,11 @@ class NcclLinks:
 
     Args:
         replaced: The backend that the script has asked for, or "" for "gradsum".
-        device: The group's ``device_id``, with which torch connects it.
+        device: The GPU to which it is bound, and with which torch connects it.
 
     Attributes:
         needs_warm_up: Whether the script expects its next collective on a GPU to connect NCCL.
-        runs_barriers: Whether it expects that of a barrier too.
+        runs_barriers: Whether torch would run a barrier without ``device_ids`` on NCCL.
     """
 
     def __init__(
@@ -44,22 +45,18 @@ class NcclLinks:
     ) -> None:
         self._session = session
         self._backend = backend
-        self.device = device
-        self.needs_warm_up = bool(replaced) and device is None and backend.size() > 1
-        self.runs_barriers = "cpu" not in replaced
-
-    def inherit_device(self) -> None:
-        """Connect a new subgroup if the default group has a ``device_id``. Collective."""
-        if self.device is None and (device := _find_default_device()) is not None:
-            self._backend.eager_connect_single_device(device)
-            self.needs_warm_up = False
+        self._device = device
+        options = getattr(backend, "options", None)
+        is_lazy = device is None or "lazy" in replaced or getattr(options, "lazy_init", False)
+        self.needs_warm_up = bool(replaced) and is_lazy and backend.size() > 1
+        self.runs_barriers = "cpu" not in replaced or device is not None
 
     def warm_up(self, store: Store, device: torch.device | None) -> None:
         """Connect ranks that have just met. A failure only warns, as they may never need NCCL."""
         self.needs_warm_up = False
         if not self._are_all_here(store):
             return
-        chosen, deadline = device or self._guess_device(), time.monotonic() + CONNECT_TIMEOUT
+        chosen, deadline = device or self.guess_device(), time.monotonic() + CONNECT_TIMEOUT
 
         def check() -> None:
             self._session.check()
@@ -94,7 +91,10 @@ class NcclLinks:
         except RuntimeError:  # the store's host has left
             return False
 
-    def _guess_device(self) -> torch.device:
+    def guess_device(self) -> torch.device:
+        """Return the GPU of a call that names none."""
+        if self._device is not None:
+            return self._device
         index = torch.cuda.current_device()
         if index == 0:  # the script may not have chosen one
             index = self._session.local_rank % torch.cuda.device_count()
@@ -103,11 +103,12 @@ class NcclLinks:
 
 def pass_on_device(request: GroupRequest) -> None:
     """Give a subgroup of NCCL that torch creates the ``device_id`` of the default group."""
-    uses_nccl = "nccl" in request.backend or request.backend == "undefined"
-    if uses_nccl and not request.is_default and (device := _find_default_device()) is not None:
+    uses_nccl = bool(find_nccl_name(request.backend))
+    if uses_nccl and not request.is_default and (device := find_default_device()) is not None:
         request.set_default_device(device)
 
 
-def _find_default_device() -> torch.device | None:
-    links: NcclLinks | None = getattr(dist.group.WORLD, "nccl_links", None)
-    return None if links is None else links.device
+def find_default_device() -> torch.device | None:
+    """Return the GPU to which torch would have bound the default group, if that has NCCL."""
+    world: Any = dist.group.WORLD
+    return world.device if getattr(world, "has_nccl", False) else None

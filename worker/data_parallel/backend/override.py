@@ -4,6 +4,8 @@
   default group was, so a script that names "gradsum" or calls ``init_node_group`` keeps its own.
 - ``get_backend()`` names the backend that runs the other collectives, since scripts and libraries
   choose devices and code paths by it. ``group.name()`` is "gradsum".
+- Torch's other names for NCCL are replaced only where that is not refused, and in a subgroup only
+  if the default group has the same name.
 - With ``drop_in``, a group within one machine of several is not replaced.
 - A worker stays in the job until it exits, since a script may create a second default group.
 """
@@ -21,14 +23,19 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from gradsum.errors import Refused
+from gradsum.errors import ConfigError, Refused
 from gradsum.scheduler.members.admission import OTHER_SIZE
 from gradsum.settings.table import Settings
 from gradsum.system.kept_backend import record_kept_backend
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, GroupRequest, rename_backend
+from gradsum.worker.compat.c10d import (
+    BEFORE_TORCH_2_6,
+    GroupRequest,
+    find_backend_creator,
+    rename_backend,
+)
 from gradsum.worker.data_parallel.backend.creation import Join, Replacement
-from gradsum.worker.data_parallel.backend.devices import NAME
+from gradsum.worker.data_parallel.backend.devices import NAME, find_nccl_name
 from gradsum.worker.data_parallel.backend.job_start import find_master_address
 from gradsum.worker.data_parallel.backend.nccl_links import pass_on_device
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
@@ -39,6 +46,7 @@ from gradsum.worker.features.conflicts import (
     ELASTIC,
     OVERRIDE,
     PROCESS_GROUPS,
+    find_conflict,
     refuse,
     require_compatible,
 )
@@ -47,6 +55,7 @@ from gradsum.worker.session.global_session import default
 log = logging.getLogger(__name__)
 
 _REPLACED: Final = frozenset(("nccl", "gloo", "undefined"))
+_NCCL_VARIANTS: Final = frozenset(("nccl2", "nccl-legacy", "nccl-lazy"))
 _is_suspended: Final = ContextVar("is_suspended", default=False)
 
 
@@ -126,7 +135,8 @@ class BackendOverride:
         group, store = request.create(NAME, Replacement(request.backend, request.options, leave))
         if isinstance(group, GradsumGroup):  # else this rank is not a member
             name = request.backend
-            rename_backend(group, name if group.has_nccl else name.replace("nccl", "gloo"))
+            without_nccl = name.replace(find_nccl_name(name) or "nccl", "gloo")
+            rename_backend(group, name if group.has_nccl else without_nccl)
             has_cpu = "cpu" in name or (name == "undefined" and BEFORE_TORCH_2_6)
             if group.has_nccl and not has_cpu:
                 set_default_device(group, "cuda")
@@ -139,19 +149,42 @@ class BackendOverride:
             world: Any = dist.group.WORLD
             is_overridden = isinstance(world, GradsumGroup) and world.is_replacement
             is_foreign = request.is_default or request.is_for_compiler
-            return is_overridden and not is_foreign and backends <= _REPLACED
+            if not is_overridden or is_foreign:
+                return False
+            return backends <= _REPLACED | {find_nccl_name(dist.get_backend())}
         if NAME in backends or (request.size == 1 and multiprocessing.parent_process()):
             return False
         settings = self._load_settings()
         workers = settings.world_size or request.size
-        if not backends <= _REPLACED:
+        variants = set(filter(find_backend_creator, backends & _NCCL_VARIANTS))
+        is_resized = False
+        if not backends <= _REPLACED | variants:
             reason = "only NCCL and Gloo are replaced"
         elif request.size != workers:
             reason = f"its world size is {request.size}, and that of the job is {workers}"
+            is_resized = True
         else:
-            return True
-        _warn_not_replaced(request, reason, settings, is_resized=backends <= _REPLACED)
-        return False
+            reason = self._find_refusal(request, settings) if variants else ""
+        if reason:
+            _warn_not_replaced(request, reason, settings, is_resized=is_resized)
+        return not reason
+
+    def _find_refusal(self, request: GroupRequest, settings: Settings) -> str:
+        """Return why replacing a default group would be refused, or "". This may join the job."""
+        if request.is_reconfigurable:
+            return "it has enable_reconfigure=True"
+        if settings.launcher and settings.world_size is None:
+            return "the job is elastic"
+        try:
+            client, self._leave = self.join_job(request.rank, request.size, request.timeout)
+        except (ConfigError, Refused) as error:
+            return error.message
+        if find_conflict(OVERRIDE, client.features):
+            return "the job is elastic"
+        session = client.session
+        if not all(session.gather("same ranks", request.rank == session.rank).values()):
+            return "its ranks differ from those of the job"
+        return ""
 
 
 def _warn_not_replaced(
@@ -181,9 +214,7 @@ def _stays_local(request: GroupRequest) -> bool:
     world: Any = dist.group.WORLD
     if request.is_default or world.job_start is None or default.client is None:
         return False
-    is_available = world.has_nccl or not (
-        "nccl" in request.backend or request.backend == "undefined"
-    )
+    is_available = world.has_nccl or not find_nccl_name(request.backend)
     is_drop_in = default.client.session.settings.drop_in
     return bool(is_drop_in and is_available and world.job_start.is_local(request.ranks))
 

@@ -6,6 +6,7 @@
   sums within the capture of a CUDA graph.
 - With the setting ``collectives``, the exchange carries all-gathers and reduce-scatters between
   machines (sharded_calls.py).
+- A group that replaces NCCL keeps its order among all of these calls (order.py).
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
 - For accelerators other than GPUs, Gloo works on host copies.
@@ -28,7 +29,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -40,16 +41,16 @@ from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.c10d import (
-    BEFORE_TORCH_2_6,
     FLAT_COLLECTIVES,
     Store,
-    list_group_arguments,
+    finalize_aborted,
     register_backends,
     start_sequence_numbers,
 )
 from gradsum.worker.compat.ddp import find_hook_group, is_inside_join
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, overrides
+from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.compat.stack import (
     JOIN,
     P2P_BATCH,
@@ -59,13 +60,15 @@ from gradsum.worker.compat.stack import (
 )
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
-from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
+from gradsum.worker.data_parallel.backend.group_base import GroupBase
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart
 from gradsum.worker.data_parallel.backend.late_division import LateDivision
 from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls, explain_model
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
+from gradsum.worker.data_parallel.backend.order import CallOrder
+from gradsum.worker.data_parallel.backend.pending_call import PendingCall
 from gradsum.worker.data_parallel.backend.plaintext import warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_scales import SameScales
@@ -110,6 +113,15 @@ _SUMS: Final = (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM)
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
 
+class _Request(NamedTuple):
+    """The options of an all-reduce, and the model that has called it, if any."""
+
+    op: Any
+    timeout: timedelta | None
+    is_async: bool
+    caller: Caller | None = None
+
+
 def _call(
     start: Callable[..., Any], name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Any:
@@ -130,15 +142,19 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
             self._report_plaintext(name, arguments)
         elif carried := shards.choose_call(name, args, kwargs):
             return self._carry(shards, carried)
-        work = _call(partial(getattr(self, route), name), name, args, kwargs)
-        return work if route == "_forward_p2p" else self._follow_nccl(work, arguments)
+        start = partial(_call, partial(getattr(self, route), name), name, args, kwargs)
+        if route == "_forward_p2p" or name == "recv_anysource":
+            return start()
+        pending = self._begin_call(name, [args, kwargs], is_nccl=self.has_nccl)
+        work = self._follow_nccl(start(), arguments)
+        return self._end_call(pending, work, is_nccl=self.has_nccl)
 
     return untraced(call)
 
 
 _Forwarding = type(
     "_Forwarding",
-    (ProcessGroup,),
+    (GroupBase,),
     {
         name: _make_method(route, name)
         for route, names in _ROUTES.items()
@@ -169,13 +185,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         by ``shutdown``. ``nccl`` is the backend for CUDA tensors, or None to use Gloo.
         ``check_job`` raises if the job fails while Gloo connects.
         """
-        super().__init__(
-            *(list_group_arguments(store, rank, size) if BEFORE_TORCH_2_6 else (rank, size))
-        )
+        super().__init__(store, rank, size)
         self.has_nccl = nccl is not None
         self.is_replacement = False
         self._leave = leave
-        self._store = store
         self._sums = sums
         self._pending = PendingSums()
         self._monitor: StallMonitor | None = None
@@ -196,10 +209,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._excluded_devices = {"meta", *excluded_devices}
         self._coalescing = False
         self._batch_remaining = 0
-        self._plain: Any = ProcessGroup(*list_group_arguments(store, rank, size))
-        self._gloo: Any = ProcessGroup(*list_group_arguments(store, rank, size))
+        self._batch: list[Any] = []  # the arguments of its collectives
+        self._order: CallOrder | None = None
         self._links = GlooLinks(store, rank, size, timeout, check_job, has_nccl=self.has_nccl)
         gloo = self._links.backend
+        self._backend = gloo if nccl is None else nccl
         self._timeouts = {"cpu": BackendTimeout(gloo, timeout)}
         if nccl is not None:
             self._timeouts["cuda"] = BackendTimeout(nccl, timeout)
@@ -235,6 +249,33 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if session.settings.keys and is_remote and self.rank() == 0:
                 self._report_plaintext = partial(warn_of_gradients, client)
 
+    def keep_order(self, client: Client, ranks: tuple[int, ...]) -> None:
+        """Keep NCCL's order among the collectives on GPU tensors."""
+        self._order = CallOrder(client.session, self._timeouts["cuda" if self.has_nccl else "cpu"])
+        if self._monitor is not None:
+            self._monitor.watch_nccl(self._order, ranks)
+
+    def _begin_call(
+        self, name: str, arguments: Any, *, is_nccl: bool = False
+    ) -> PendingCall | None:
+        """Wait for the calls whose memory a new one shares, and return it for ``_end_call``."""
+        if self._order is None:
+            return None
+        call = self._order.begin_call(name, arguments, is_nccl=is_nccl)
+        if call is not None and self._coalescing:  # the whole batch is one call
+            self._batch.append(arguments)
+            return None
+        return call
+
+    def _end_call(self, call: PendingCall | None, work: Any, *, is_nccl: bool = False) -> Any:
+        """Return the Work for the caller of a collective that has been started."""
+        if self._order is None or call is None:
+            return work
+        work = self._order.add_call(call, work, is_nccl=is_nccl)
+        if self._monitor is not None and is_nccl:
+            self._monitor.start()
+        return work
+
     def begin_forward(self, ddp: Any) -> None:
         """Record that a DDP model of this group starts a pass, and on which thread."""
         if not is_in_backward():
@@ -264,11 +305,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _find_timeout(self, tensors: Any) -> BackendTimeout:
         return self._timeouts["cpu" if self._uses_gloo(tensors) else "cuda"]
 
-    def getBackendName(self) -> str:
-        return NAME
-
-    def get_group_store(self) -> Store:
-        return self._store
+    def abort(self) -> None:
+        """Abort the group's backends, and stop waiting for its calls."""
+        if self._order is not None:
+            self._order.forget_calls()
+        self._plain.abort()
+        finalize_aborted(self._backend)
 
     @raises_runtime_errors
     def shutdown(self) -> None:
@@ -276,11 +318,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._monitor is not None:
             self._monitor.stop()
         try:
+            if self._order is not None:
+                self._order.close()
             if self.shards is not None:
                 self.shards.wait_for_calls()
                 self.shards.close()
             if self.has_nccl and self._sums is not None and self._sums.has_failed():
-                self._plain.abort()  # NCCL's shutdown would wait for the lost rank
+                self.abort()  # NCCL's shutdown would wait for the lost rank
             else:
                 self._plain.shutdown()
         finally:
@@ -321,12 +365,17 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         change = None
         if self._scales is not None and len(listed) == 1 and not self._coalescing:
             change = self._scales.announce_sum(listed[0], divides_last)
-        work = None
-        is_awaited_by_model = caller is not None and not origin.is_wrapped
-        if self._models is not None and caller is not None and is_awaited_by_model:
-            work = self._start_model_sum(self._models, caller, listed[0], op, timeout)
+        work, is_nccl, is_async = None, False, getattr(opts, "asyncOp", True)
+        call, request = (
+            self._begin_call("all_reduce", listed),
+            _Request(op, timeout, is_async, caller),
+        )
+        if self._models is not None and caller is not None and not origin.is_wrapped:
+            if self._order is not None and call is not None:
+                self._order.follow_in_backward(call)
+            work, call = self._start_model_sum(self._models, caller, listed[0], request), None
         elif len(listed) == 1:  # several tensors in one call are also added to each other
-            work = self._start_sums(listed, op, timeout, caller)
+            work = self._start_sums(listed, request)
         if work is None and any(op == each for each in _SUMS):
             self._report_plaintext("all_reduce", listed)
         if work is None:
@@ -334,10 +383,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             work = _call(group.allreduce, "allreduce", args, kwargs)
             if group is self._plain:
                 self._follow_nccl(work, listed)
+                is_nccl = self.has_nccl
         if self._scales is not None and change is not None:
             _, limit = self._find_timeout(listed).choose_limits(timeout)
             self._scales.confirm_change(change, work, limit)
-        if origin.module == JOIN and listed[0].shape == (1,) and getattr(opts, "asyncOp", True):
+        work = self._end_call(call, work, is_nccl=is_nccl)
+        if origin.module == JOIN and listed[0].shape == (1,) and is_async:
             self._rank_count = work
         if origin.module == POWERSGD and work is not None:
             # Its callbacks start all-reduces and wait for them. Those of a completed future run on
@@ -356,15 +407,16 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
         self._inspect_gradients(tensors)
         traffic.count_all_reduce(tensors)
-        work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
-        if work is not None and self._models is not None:
-            self._models.explain_call(find_origin(self), tensors)
-        if work is None and any(opts.reduceOp == each for each in _SUMS):
+        call = self._begin_call("all_reduce", tensors)
+        request = _Request(opts.reduceOp, opts.timeout, getattr(opts, "asyncOp", True))
+        if (work := self._start_sums(tensors, request)) is not None:
+            if self._models is not None:
+                self._models.explain_call(find_origin(self), tensors)
+            return self._end_call(call, work)
+        if any(opts.reduceOp == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
-        if work is None:
-            work = _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
-            self._follow_nccl(work, tensors)
-        return work
+        work = _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
+        return self._end_call(call, self._follow_nccl(work, tensors), is_nccl=self.has_nccl)
 
     def _is_captured(self, tensors: list[torch.Tensor]) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
@@ -374,16 +426,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return is_captured
 
     def _start_model_sum(
-        self,
-        models: ModelCalls,
-        caller: Caller,
-        tensor: torch.Tensor,
-        op: Any,
-        timeout: timedelta | None,
+        self, models: ModelCalls, caller: Caller, tensor: torch.Tensor, request: _Request
     ) -> Any:
         """Like ``_start_sums``, but do not hold up the backward pass of DDP or FSDP2."""
         is_shard = caller.shards is not None  # DeferredShards needs an alias
-        work = self._start_sums([tensor.data if is_shard else tensor], op, timeout, caller)
+        work = self._start_sums([tensor.data if is_shard else tensor], request)
         if not is_shard:
             models.end_bucket(caller)
         elif isinstance(work, SumWork):
@@ -398,15 +445,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if guard := self.features.find(NanGuard):
                 guard.inspect_contribution(tensors)
 
-    def _start_sums(
-        self,
-        tensors: list[torch.Tensor],
-        op: Any,
-        timeout: timedelta | None,
-        caller: Caller | None = None,
-    ) -> Any:
+    def _start_sums(self, tensors: list[torch.Tensor], request: _Request) -> Any:
         """Start an all-reduce on the servers and return its Work, or None if it is unsupported."""
-        sums, average = self._sums, op == ReduceOp.AVG
+        sums, op = self._sums, request.op
+        average = op == ReduceOp.AVG
         if sums is None or self._coalescing or not tensors or not (average or op == ReduceOp.SUM):
             return None
         if any(t.device.type in self._excluded_devices or not sums.supports(t) for t in tensors):
@@ -415,7 +457,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if self.route is not None and is_diverted(self.route, tensors, average):
             return start_adapted_sum(self._plain, self.has_nccl, tensors, average)
-        timeout, limit = self._find_timeout(tensors).choose_limits(timeout)
+        start = partial(self._push_sums, sums, tensors, request)
+        return self.run_with_hooks("ALLREDUCE", tensors, [], start, is_async=request.is_async)
+
+    @profiled("gradsum::all_reduce")
+    def _push_sums(self, sums: AllReduce, tensors: list[torch.Tensor], request: _Request) -> Any:
+        average, caller = request.op == ReduceOp.AVG, request.caller
+        timeout, limit = self._find_timeout(tensors).choose_limits(request.timeout)
         if isinstance(sums, MachineAllReduce):
             sums.timeout = limit
         if self._monitor is not None:
@@ -462,10 +510,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     @overrides(END_COALESCING)
     def _end_batch(self, device: torch.device) -> Any:
         self._coalescing, self._batch_remaining = False, 0
+        batch, self._batch = self._batch, []
         work = self._forward(END_COALESCING, device)
         if self.nccl_links is not None and work is not None:
             self.nccl_links.needs_warm_up = False
-        return work if self.shards is None else self.shards.end_batch(work)
+        if self.shards is not None:
+            work = self.shards.end_batch(work)
+        call = self._begin_call("batch of collectives", batch, is_nccl=self.has_nccl)
+        return self._end_call(call, work, is_nccl=self.has_nccl)
 
     # -- other collectives ---------------------------------------------------------------------
 
@@ -476,7 +528,15 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         timeout = self._find_timeout([pair.full for pair in call.pairs]).timeout
         if call.timeout is not None and call.timeout > timedelta(0):
             timeout = call.timeout
-        return shards.start_call(call, timeout.total_seconds(), is_batched=self._coalescing)
+        pending = self._begin_call(call.name, call.pairs)
+        start = partial(
+            shards.start_call, call, timeout.total_seconds(), is_batched=self._coalescing
+        )
+        operation = "REDUCE_SCATTER" if call.op else "ALLGATHER"
+        work = self.run_with_hooks(
+            operation, call.inputs, call.outputs, start, is_async=call.is_async
+        )
+        return self._end_call(pending, work)
 
     def _follow_nccl(self, work: Any, arguments: Any) -> Any:
         """Return the Work of a forwarded collective, after which carried calls are ordered."""
@@ -497,23 +557,33 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     @raises_runtime_errors
     def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Wait for pending calls, then forward a barrier to Gloo or NCCL."""
-        if self._is_between_passes():
-            if self._models is not None:
-                self._models.collect()  # the buckets of a pass that has failed
-            self._pending.wait(lambda work: True)
-        else:
-            self._pending.wait(self._precedes_barrier)
+        opts = args[0] if args else kwargs.get("opts")
+        is_nccl = getattr(getattr(opts, "device", None), "type", None) == "cuda"
+        is_between_passes = self._is_between_passes()
+        if is_between_passes and self._models is not None:
+            self._models.collect()  # the buckets of a pass that has failed
+        if self._order is not None and (is_between_passes or is_in_backward()):
+            self._wait_for_gpu(self._order, getattr(opts, "timeout", None), is_nccl=is_nccl)
+        self._pending.wait(lambda work: is_between_passes or self._precedes_barrier(work))
         if self.shards is not None:
             self.shards.require_results()
         work = self._forward(name, *args, **kwargs)
         if links := self._find_cold_links():
-            device = getattr(args[0] if args else kwargs.get("opts"), "device", None)
-            if device is not None and device.type == "cuda":
+            if is_nccl:
                 links.needs_warm_up = False
             elif links.runs_barriers:
                 work.wait()
                 links.warm_up(self._store, None)
         return work
+
+    def _wait_for_gpu(self, order: CallOrder, timeout: timedelta | None, *, is_nccl: bool) -> None:
+        """Wait for what a barrier of NCCL would. If it ``is_nccl``, it waits for the stream."""
+        links = self.nccl_links
+        if links is not None and not is_nccl and not links.runs_barriers:
+            return
+        order.wait_for_earlier(None)
+        if links is not None and not is_nccl and torch.cuda.is_initialized():
+            order.wait_for_stream(order.device or links.guess_device(), timeout)
 
     def _precedes_barrier(self, work: SumWork) -> bool:
         """Return whether a barrier beside a backward pass waits for a sum.

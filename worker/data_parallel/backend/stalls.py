@@ -1,7 +1,8 @@
-"""Finds out whether an all-reduce stalls because ranks have passed different sizes or dtypes.
+"""Finds out why a process group's call stalls, if no server can tell.
 
-Such calls have different names, so no server sees the conflict. Ranks compare a call through the
-group's store once it has stalled, which costs other calls nothing.
+All-reduces of different sizes or dtypes have different names, so no server sees the conflict. And
+NCCL's watchdog does not name a late rank. Ranks compare a call through the group's store once it
+has stalled, which costs other calls nothing.
 
 The service also matches asynchronous calls that ranks start in different orders. A difference is
 therefore a warning, unless the group is strict or both ranks are blocked in their only call.
@@ -17,12 +18,16 @@ from contextlib import suppress
 from typing import Final
 
 from gradsum.errors import GradsumError, MismatchError, StrictError
+from gradsum.ranges import format_ranges
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.compat.c10d import Store
+from gradsum.worker.data_parallel.backend.order import CallOrder
+from gradsum.worker.data_parallel.backend.pending_call import PendingCall
 from gradsum.worker.data_parallel.backend.work import PendingSums, SumWork
 from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.handle import Handle, describe_missing
+from gradsum.worker.tensors.lanes import STALL_THREAD, set_thread_device
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 log = logging.getLogger(__name__)
@@ -35,7 +40,7 @@ _HINT: Final = "all ranks of a group must make the same calls, with equal sizes 
 
 
 class StallMonitor:
-    """Watches a group's oldest all-reduce, on a thread that runs while any is pending."""
+    """Watches a group's oldest calls, on a thread that runs while any is pending."""
 
     def __init__(
         self, session: Session, store: Store, pending: PendingSums, is_strict: bool
@@ -50,6 +55,13 @@ class StallMonitor:
         self._store_caller: threading.Thread | None = None  # the last thread that has used it
         self._has_warned = False
         self._overdue = 0  # the number of the last call that was reported as overdue
+        self._order: CallOrder | None = None
+        self._ranks: tuple[int, ...] = ()
+        self._checked = -1  # the number of the last call of NCCL that has ended or was reported
+
+    def watch_nccl(self, order: CallOrder, ranks: tuple[int, ...]) -> None:
+        """Also name those of the group's ranks for which a call of NCCL waits."""
+        self._order, self._ranks = order, ranks
 
     def require_agreement(self) -> None:
         """Raise an earlier mismatch, since a new call could be added to what that has pushed."""
@@ -60,7 +72,7 @@ class StallMonitor:
         """Start the thread, unless it is running."""
         if not self._stopped.is_set() and self._running.acquire(blocking=False):
             with suppress(RuntimeError):  # the interpreter is exiting
-                threading.Thread(target=self._run, name="gradsum-stalls", daemon=True).start()
+                threading.Thread(target=self._run, name=STALL_THREAD, daemon=True).start()
 
     def stop(self) -> None:
         """End the thread, and wait for its call of the store.
@@ -80,13 +92,56 @@ class StallMonitor:
             caller.join(STORE_WAIT)
 
     def _run(self) -> None:
-        while not self._stopped.wait(INTERVAL) and self._pending.list_open():
+        while not self._stopped.wait(INTERVAL) and self._has_calls():
             # The job reports both: a store whose host has exited, and a StrictError.
             with suppress(RuntimeError, StrictError):
                 self.check_oldest(time.monotonic())
+                if self._order is not None:
+                    self._check_nccl(self._order.patience, time.monotonic())
         self._running.release()
-        if self._pending.list_open():
+        if self._has_calls():
             self.start()
+
+    def _has_calls(self) -> bool:
+        return bool(self._pending.list_open() or self._list_nccl_calls())
+
+    def _list_nccl_calls(self) -> list[PendingCall]:
+        calls = [] if self._order is None else self._order.list_nccl_calls()
+        return [call for call in calls if call.number > self._checked]
+
+    def _delay_exit(self) -> None:
+        """Make ``stop`` wait for this thread, which is about to call torch."""
+        if self._store_caller is None:
+            atexit.register(self.stop)
+        self._store_caller = threading.current_thread()
+
+    def _check_nccl(self, patience: float, now: float) -> None:
+        """Announce a stalled call of NCCL after half of ``patience``, and warn after all of it."""
+        calls = self._list_nccl_calls()
+        for call in calls:
+            if now - call.since < patience / 2:
+                return
+            self._delay_exit()
+            set_thread_device(call.device)
+            if call.has_succeeded():
+                self._checked = call.number
+                continue
+            self._store.set(f"stalls/NCCL/{self._session.rank}", str(calls[-1].number + 1))
+            if now - call.since >= patience:
+                self._checked = calls[-1].number
+                self._warn_of_late_ranks(call, now)
+            return
+
+    def _warn_of_late_ranks(self, call: PendingCall, now: float) -> None:
+        late = [it for it in self._ranks if self._store.add(f"stalls/NCCL/{it}", 0) <= call.number]
+        if late:
+            log.warning(
+                "%s on NCCL: not complete after %.0f s, waiting for rank %s; if that is just "
+                "slow, raise the timeout of the process group",
+                call.description,
+                now - call.since,
+                format_ranges(sorted(late)),
+            )
 
     def check_oldest(self, now: float) -> None:
         """Report the oldest open call if it is overdue, or differs from another rank's."""
@@ -96,9 +151,7 @@ class StallMonitor:
         self._warn_if_overdue(number, started.handle, work, now)
         if now - work.since < COMPARE_AFTER:
             return
-        if self._store_caller is None:
-            atexit.register(self.stop)
-        self._store_caller = threading.current_thread()
+        self._delay_exit()
         if self._store.check([_VERDICT]):
             self._error = MismatchError(self._store.get(_VERDICT).decode(), hint=_HINT)
             for _, each, _ in calls:

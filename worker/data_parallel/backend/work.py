@@ -7,16 +7,17 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
+from operator import attrgetter
 from typing import Any, Final
 
 import torch
 import torch.distributed as dist
 
-from gradsum.errors import StallTimeout
+from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.calls.allreduce import future_of_all
 from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.compat.c10d import create_native_work
+from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
@@ -25,12 +26,25 @@ from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.wire_bytes import is_zero_copy, wire_bytes
 
-_KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
+NO_TIMEOUT: Final = timedelta(0)
+_SUCCESS, _COMM_ERROR = 0, 2  # of torch's WorkResult
+
+KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
 """Since torch 2.7, C++ callers keep a Work that is written in Python alive."""
 
 
-class _PythonWork(dist.Work):
+class PythonWork(dist.Work):
     """A base class that implements Work in terms of ``wait`` and ``is_completed``."""
+
+    wait_timeout: timedelta | None = None
+
+    @property
+    @raises_runtime_errors
+    def timeout(self) -> timedelta:
+        if self.wait_timeout is None:
+            hint = "use the timeout that you have given to the process group"
+            raise UsageError("this Work does not know its timeout", hint=hint)
+        return self.wait_timeout
 
     def is_success(self) -> bool:
         """Return whether the call has completed without an error."""
@@ -47,8 +61,53 @@ class _PythonWork(dist.Work):
     def synchronize(self) -> None:
         self.wait()
 
+    def block_current_stream(self) -> None:
+        self.wait()
 
-class SumWork(_PythonWork):
+    def get_future_result(self) -> torch.futures.Future[Any]:
+        """Return a future that resolves to the value of a ``WorkResult``, as NCCL's does."""
+        result: torch.futures.Future[Any] = torch.futures.Future()
+
+        def succeed(copies: list[Ready]) -> None:
+            for copy in copies:  # this future makes no stream wait for them
+                copy.wait()
+            result.set_result(_SUCCESS)
+
+        def resolve(done: torch.futures.Future[Any]) -> None:
+            try:
+                outputs = done.wait()
+            except RuntimeError:
+                result.set_result(_COMM_ERROR)
+                return
+            used = filter(None, {devices.lanes_of(tensor.device) for tensor in outputs or ()})
+            copies = [lanes.record_event() for lanes in used]
+            threading.Thread(target=succeed, args=(copies,), name="gradsum-result").start()
+
+        self.get_future().add_done_callback(resolve)
+        return result
+
+    @raises_runtime_errors
+    def source_rank(self) -> int:
+        try:
+            return int(getattr(self, SOURCE_RANK)())
+        except RuntimeError:
+            text = "only the Work of a receive has a source rank"
+            raise UsageError(text, hint="ask the Work of irecv()") from None
+
+
+class WrappedWork(PythonWork):
+    """A base class for a Work that adds to another one, and passes on what it does not define."""
+
+    def __init__(self, inner: Any) -> None:
+        super().__init__()
+        self.inner = inner
+
+
+for _name in WORK_QUERIES:
+    setattr(WrappedWork, _name, property(attrgetter(f"inner.{_name}")))
+
+
+class SumWork(PythonWork):
     """The Work handle of an all-reduce that runs on gradsum's servers."""
 
     def __init__(
@@ -60,7 +119,7 @@ class SumWork(_PythonWork):
         """
         super().__init__()
         self._sums = sums
-        self.wait_timeout = timeout  # Work.timeout is read-only in torch 2.14
+        self.wait_timeout: timedelta = timeout
         self.limit = 0.0  # seconds after which its future fails
         self.first = 0  # the number of its first sum in the group
         self.since = time.monotonic()
@@ -119,7 +178,7 @@ class PendingSums:
     def __init__(self) -> None:
         self.count = 0
         self._works: dict[object, SumWork] = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may synchronize the device
 
     def create_work(
         self, sums: list[Sum], timeout: timedelta, limit: float, *, is_bucket: bool = False
@@ -176,7 +235,7 @@ class _Outputs:
         self._tensors = [started.tensor for started in sums]
         self._pending = sums
         self._copies: list[tuple[devices.Lanes, Ready, torch.Tensor]] = []
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may synchronize the device
 
     def finish(self) -> list[torch.Tensor]:
         """Return the outputs for use on the current stream. All sums must have arrived."""
@@ -200,14 +259,25 @@ class _Outputs:
         return all(end.done() for _, end, _ in self._copies)
 
 
-class HandledWork(_PythonWork):
+class HandledWork(PythonWork):
     """The Work of an all-reduce for which the backend itself waits in time."""
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         return True
 
+    def is_completed(self) -> bool:
+        return True
 
-class ChainedWork(_PythonWork):
+    def result(self) -> list[torch.Tensor]:
+        return []
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result([])
+        return future
+
+
+class ChainedWork(PythonWork):
     """A collective of Gloo, followed by a function that writes and returns the outputs."""
 
     def __init__(self, work: dist.Work, finish: Callable[[], list[torch.Tensor]]) -> None:
@@ -238,7 +308,7 @@ class ChainedWork(_PythonWork):
         return self._future
 
 
-class CarriedWork(_PythonWork):
+class CarriedWork(PythonWork):
     """The Work of an all-gather or reduce-scatter on the exchange, which has its own deadline."""
 
     def __init__(self, what: str, outputs: list[torch.Tensor]) -> None:
@@ -283,7 +353,7 @@ class CarriedWork(_PythonWork):
         return raw.then(lambda done: done.value())  # C++ sees only an error that a callback raises
 
 
-class HostWork(_PythonWork):
+class HostWork(PythonWork):
     """A call of Gloo on host copies. ``outputs`` pairs each device tensor with its copy."""
 
     def __init__(self, work: Any, outputs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -329,7 +399,7 @@ def adapt_work(work: dist.Work) -> Any:
     Python Work, and functional collectives block until they complete. A lost error of a CarriedWork
     would leave stale weights, so scripts get that Work too, and all other callers in torch block.
     """
-    if _KEPT_BY_TORCH or (caller := calling_module()) == C10D:
+    if KEPT_BY_TORCH or (caller := calling_module()) == C10D:
         return work
     is_carried = isinstance(work, CarriedWork)
     if is_carried and caller and not caller.startswith("torch."):

@@ -29,7 +29,7 @@ from gradsum.worker.compat.c10d import (
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.exchange import gloo, nccl
 from gradsum.worker.features.components import Resource
-from gradsum.worker.tensors.accelerators import get_module, use_stream
+from gradsum.worker.tensors.accelerators import get_module, synchronize_device, use_stream
 
 _ALIGNMENT = 16
 """NCCL is much slower unless each shard begins at a multiple of this many bytes."""
@@ -102,7 +102,7 @@ class Collectives(Resource):
         if self._aborting is not None:
             self.abort()
         elif self.device.type == "cuda":
-            torch.cuda.synchronize(self.device)  # NCCL's watchdog limits this
+            synchronize_device(self.device)  # NCCL's watchdog limits this
             nccl.release(self._sums, self.device)
 
     def start_abort(self) -> None:

@@ -60,6 +60,12 @@ class Call(NamedTuple):
         return self.pairs[0].shard.device
 
     @property
+    def inputs(self) -> list[Tensor]:
+        if self.op:
+            return [tensor for pair in self.pairs for tensor in pair.full]
+        return [pair.shard for pair in self.pairs]
+
+    @property
     def outputs(self) -> list[Tensor]:
         if self.op:
             return [pair.shard for pair in self.pairs]

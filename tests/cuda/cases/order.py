@@ -1,0 +1,198 @@
+"""Scripts that rely on NCCL's order. Without it, a slow link gives them wrong values."""
+
+import time
+
+import torch
+import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
+from torch.cuda import synchronize
+from torch.distributed.distributed_c10d import _coalescing_manager
+from torch.nn.parallel import DistributedDataParallel
+
+from tests.cuda.cases.common import DEVICE, RANK, SIZE, compute_loss, make_batch, make_model
+
+LENGTH = 1 << 18
+
+
+def _large():
+    return (torch.arange(LENGTH, device=DEVICE) * 0.37).sin() + RANK + 1
+
+
+def _small():
+    return torch.ones(1, device=DEVICE)
+
+
+def _start_sum(group=None):
+    """Return a tensor whose sum has been started, and whose Work has been dropped."""
+    tensor = _large()
+    dist.all_reduce(tensor, group=group, async_op=True)
+    return tensor
+
+
+def _start_broadcast():
+    tensor = _large()
+    dist.broadcast(tensor, SIZE - 1, async_op=True)
+    return tensor
+
+
+def _read(tensor):
+    value = tensor.mean().item()
+    dist.barrier(device_ids=[DEVICE.index])  # so that a wrong order does not affect the next case
+    return value
+
+
+def synchronize_imported_by_name():
+    tensor = _start_sum()
+    synchronize()
+    return _read(tensor)
+
+
+def synchronize_the_accelerator():
+    tensor = _start_sum()
+    torch.accelerator.synchronize(DEVICE)
+    return _read(tensor)
+
+
+def only_the_last_sum_is_awaited():
+    tensor = _start_sum()
+    dist.all_reduce(_small(), async_op=True).wait()
+    return _read(tensor)
+
+
+def only_the_last_call_is_polled():
+    tensor = _start_sum()
+    work = dist.broadcast(_small(), 0, async_op=True)
+    while not work.is_completed():
+        time.sleep(0.001)
+    return _read(tensor)
+
+
+def a_blocking_sum_follows():
+    tensor = _start_sum()
+    dist.all_reduce(_small())
+    return _read(tensor)
+
+
+def a_blocking_maximum_follows():
+    tensor = _start_sum()
+    dist.all_reduce(_small(), dist.ReduceOp.MAX)
+    return _read(tensor)
+
+
+def a_broadcast_follows_on_another_stream():
+    tensor = _start_sum()
+    work = dist.broadcast(_small(), 0, async_op=True)
+    with torch.cuda.stream(torch.cuda.Stream()):
+        work.wait()
+        return _read(tensor)
+
+
+def a_scatter_follows():
+    tensor = _start_sum()
+    dist.reduce_scatter_tensor(_small(), torch.ones(SIZE, device=DEVICE), async_op=True).wait()
+    return _read(tensor)
+
+
+def a_functional_collective_follows():
+    tensor = _start_sum()
+    functional.all_reduce(_small(), "max", dist.group.WORLD).wait()
+    return _read(tensor)
+
+
+def batches_follow():
+    values = []
+    for device in None, DEVICE:
+        for is_async in False, True:
+            tensor = _start_sum()
+            with _coalescing_manager(device=device, async_ops=is_async) as batch:
+                dist.all_reduce(_small())
+                dist.all_reduce(_small())
+            batch.wait()
+            values.append(_read(tensor))
+    return values
+
+
+def a_sum_follows_a_batch():
+    values = []
+    for device in None, DEVICE:
+        tensor = _large()
+        with _coalescing_manager(device=device, async_ops=True):
+            dist.all_reduce(_small())
+            dist.all_reduce(tensor)
+        dist.all_reduce(tensor[-8:])
+        values += [tensor[-1].item(), _read(tensor)]
+    return values
+
+
+def a_sum_follows_a_broadcast():
+    tensor = _start_broadcast()
+    dist.all_reduce(_small())
+    return _read(tensor)
+
+
+def a_barrier_follows_a_broadcast():
+    tensor = _start_broadcast()
+    dist.barrier()
+    return _read(tensor)
+
+
+def a_backward_pass_follows():
+    model = DistributedDataParallel(make_model(width=8), device_ids=[DEVICE])
+    loss = compute_loss(model(make_batch(width=8)))
+    tensor = _start_sum()
+    loss.backward()
+    return _read(tensor)
+
+
+def a_callback_reads_earlier_results():
+    values = []
+    for start in _start_sum, _start_broadcast:
+        tensor = start()
+        future = dist.all_reduce(_small(), async_op=True).get_future()
+        values.append(_read(future.then(lambda _, tensor=tensor: tensor * 2).wait()))
+    return values
+
+
+def the_callback_of_a_broadcast_sums():
+    def add(_):
+        doubled = tensor * 2
+        dist.all_reduce(doubled)
+        return doubled
+
+    tensor = _start_sum()
+    return _read(dist.broadcast(_small(), 0, async_op=True).get_future().then(add).wait())
+
+
+def the_result_of_a_later_sum_is_awaited():
+    tensor = _start_sum()
+    dist.all_reduce(_small(), async_op=True).get_future_result().wait()
+    return _read(tensor)
+
+
+def a_gather_reads_the_sum():
+    whole = torch.empty(SIZE * LENGTH, device=DEVICE)
+    dist.all_gather_into_tensor(whole, _start_sum(), async_op=True).wait()
+    return _read(whole)
+
+
+def a_sum_reads_a_part_of_the_sum():
+    tensor = _start_sum()
+    dist.all_reduce(tensor[LENGTH // 2 :])
+    return _read(tensor)
+
+
+def a_sum_reads_the_broadcast():
+    tensor = _start_broadcast()
+    dist.all_reduce(tensor, async_op=True).wait()
+    return _read(tensor)
+
+
+def in_a_subgroup():
+    group = dist.new_group()
+    dist.all_reduce(_small(), group=group)
+    first = _start_sum(group)
+    dist.all_reduce(_small(), group=group)
+    value = _read(first)
+    last = _start_sum(group)
+    dist.destroy_process_group(group)
+    return [value, _read(last)]

@@ -1,0 +1,71 @@
+"""What happens on two ranks if the second is late. NCCL's watchdog would end these scripts."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+
+from tests.cuda.cases.common import DEVICE, RANK
+
+TIMEOUT = timedelta(seconds=3)
+
+
+def _own(length=4):
+    return torch.full((length,), RANK + 1.0, device=DEVICE)
+
+
+def _create_impatient_group():
+    group = dist.new_group()
+    dist.all_reduce(_own(), group=group)
+    group.set_timeout(TIMEOUT)
+    return group
+
+
+def _attempt(call):
+    try:
+        call()
+    except RuntimeError as error:
+        return type(error).__name__
+    return "returned"
+
+
+def _hold_up_a_sum(act):
+    """Return what ``act`` does on rank 0 with a sum that rank 1 starts only afterward."""
+    group, gloo = _create_impatient_group(), dist.new_group(backend="gloo")
+    outcomes = act(dist.all_reduce(_own(), group=group, async_op=True)) if RANK == 0 else None
+    dist.barrier(gloo)
+    if RANK == 1:
+        dist.all_reduce(_own(), group=group, async_op=True).wait(timedelta(seconds=60))
+    return outcomes
+
+
+def synchronize_twice():
+    return _hold_up_a_sum(lambda work: [_attempt(torch.cuda.synchronize) for _ in range(2)])
+
+
+def synchronize_after_a_failed_wait():
+    return _hold_up_a_sum(lambda work: [_attempt(work.wait), _attempt(torch.cuda.synchronize)])
+
+
+def late_for_a_broadcast():
+    tensor = _own(5)
+    dist.barrier()
+    if RANK == 1:
+        time.sleep(6)  # three times the job's stall_warning
+    dist.broadcast(tensor, 1)
+    return tensor[0].item()
+
+
+def barrier_of_another_thread():
+    """A thread that saves a checkpoint passes its barrier while a sum is pending."""
+    tensor = _own()
+    if RANK == 0:
+        dist.all_reduce(tensor, async_op=True)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(dist.barrier).result()
+    if RANK == 1:
+        dist.all_reduce(tensor)
+    dist.barrier()
+    return tensor[0].item()

@@ -1,0 +1,75 @@
+"""Default groups with other backends and devices. Each case creates its own."""
+
+import os
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from tests.cuda.cases import calls, order
+from tests.cuda.cases.common import DEVICE, LOCAL, RANK, SIZE, make_model, needs_torch
+
+
+@contextmanager
+def _default_group(backend, device=DEVICE):
+    torch.cuda.set_device(device)
+    store = dist.FileStore(os.path.abspath(f"store of {backend}"), SIZE)
+    dist.init_process_group(backend, store=store, rank=RANK, world_size=SIZE, device_id=device)
+    yield
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
+def _use(backend):
+    if not dist.is_backend_available(backend):
+        return None
+    with _default_group(backend):
+        values = [calls.names(), order.only_the_last_sum_is_awaited(), order.in_a_subgroup()]
+        return [*values, calls.ring(), calls.sums_of_a_split_group()]
+
+
+@needs_torch("2.14")
+def nccl2():
+    return _use("nccl2")
+
+
+@needs_torch("2.14")
+def nccl_legacy():
+    return _use("nccl-legacy")
+
+
+@needs_torch("2.14")
+def nccl_lazy():
+    return _use("nccl-lazy")
+
+
+def beside_gloo():
+    return _use("cpu:gloo,cuda:nccl")
+
+
+@needs_torch("2.14")
+def subgroup_with_another_name():
+    with _default_group("nccl"):
+        group, tensor = dist.new_group(backend="nccl2"), torch.ones(1, device=DEVICE) + RANK
+        dist.all_reduce(tensor, group=group)
+        return [type(group).__name__, tensor.item()]
+
+
+def abort_of_the_default_group():
+    with _default_group("cuda:nccl,cpu:gloo"):
+        value = calls.ring()
+        dist.barrier()
+        dist.distributed_c10d._abort_process_group()
+    return value
+
+
+def gpus_in_reverse_order():
+    """Since torch 2.15, a backend that is not told its GPU takes that of the local rank."""
+    device = torch.device("cuda", torch.cuda.device_count() - 1 - LOCAL)
+    with _default_group("cuda:nccl", device):
+        model = DistributedDataParallel(make_model(width=8).to(device), device_ids=[device])
+        model(torch.full((8,), RANK + 1.0, device=device)).sum().backward()
+        gradient = model.module[0][0].bias.grad
+        dist.broadcast(gradient, 1, dist.new_group())
+        return gradient.tolist()

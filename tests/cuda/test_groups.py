@@ -1,0 +1,78 @@
+"""NCCL's order on a slow link, its stalls, and the other backends that gradsum replaces."""
+
+import pytest
+
+from tests.cuda import jobs
+
+ORDER, STALLS, VARIANTS = map(jobs.list_cases, ("order", "stalls", "variants"))
+SLOW = {"gpus": 1, "mbit": 40, "device_id": False}
+FIRST = "calls.reductions"  # a group's first call blocks, and would hide a wrong order
+
+
+def run_slowly(folder, cases, behavior=None, **options):
+    variables = {"GRADSUM_STALL_WARNING": "2"}
+    if behavior:
+        variables["GRADSUM_BEHAVIOR"] = behavior
+    return jobs.run_job(folder, "gradsum", [FIRST, *cases], variables=variables, **SLOW, **options)
+
+
+@pytest.fixture(scope="module")
+def stock(tmp_path_factory):
+    return jobs.run_job(tmp_path_factory.mktemp("torchrun"), "torchrun", [FIRST, *ORDER], **SLOW)
+
+
+@pytest.fixture(scope="module")
+def ours(tmp_path_factory):
+    return run_slowly(tmp_path_factory.mktemp("slow"), ORDER + STALLS, flags="--collectives all")
+
+
+@pytest.mark.parametrize("case", ORDER)
+def test_the_order_holds_on_a_slow_link(stock, ours, case):
+    jobs.assert_same_values(stock, ours, case)
+
+
+def test_a_deadlock_names_its_remedy_and_raises_once(ours):
+    assert ours.read("stalls.synchronize_twice")[0] == ["StallTimeout", "returned"]
+    warnings = [line for line in ours.logs[0].splitlines() if "GRADSUM_BEHAVIOR=0.6" in line]
+    assert any("an earlier all_reduce of 4 x float32" in line for line in warnings), ours.tail
+
+
+def test_synchronize_does_not_raise_the_error_of_a_wait_again(ours):
+    assert ours.read("stalls.synchronize_after_a_failed_wait")[0] == ["StallTimeout", "returned"]
+
+
+def test_a_rank_that_is_late_for_nccl_is_named(ours):
+    assert ours.read("stalls.late_for_a_broadcast") == [2.0, 2.0]
+    (warning,) = [line for line in ours.log.splitlines() if "broadcast of 5 x float32" in line]
+    assert "waiting for rank 1;" in warning
+
+
+def test_the_barrier_of_another_thread_does_not_wait_for_sums(ours):
+    assert ours.read("stalls.barrier_of_another_thread") == [3.0, 3.0]
+    jobs.assert_success(ours)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{"behavior": "0.6"}, {"backend": "gradsum"}], ids=str)
+def test_without_the_order_nothing_waits(tmp_path, stock, options):
+    case = "order.synchronize_imported_by_name"
+    job = run_slowly(tmp_path, [case, "stalls.synchronize_twice"], **options)
+    assert job.read("stalls.synchronize_twice")[0] == ["returned", "returned"]
+    assert job.read(case) != pytest.approx(stock.read(case), rel=0.1), "the link is too fast"
+
+
+@pytest.fixture(scope="module")
+def variants(tmp_path_factory):
+    return jobs.run_both(tmp_path_factory.mktemp("variants"), VARIANTS, backend=None)
+
+
+@pytest.mark.parametrize("case", VARIANTS)
+def test_variants(variants, case):
+    jobs.assert_same_values(*variants, case)
+    if case.startswith("variants.nccl") and variants[0].read(case)[0] is not None:
+        assert jobs.measure_nccl_share(*variants, case) < 0.01
+
+
+def test_variants_end_cleanly(variants):
+    jobs.assert_success(variants[1])
+    assert "not finalized" not in variants[1].log

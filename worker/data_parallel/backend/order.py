@@ -1,0 +1,294 @@
+"""Keeps NCCL's order among a group's collectives on GPUs, although several engines run them.
+
+- A call starts after the earlier ones whose memory it shares.
+- Waiting for a call also waits for the earlier ones, and synchronizing a device for all on it.
+- Only a stream waits for a call of NCCL. For any other call, the host blocks.
+- gradsum's own threads never block here, since they complete the sums and run their callbacks.
+- A wait raises the error of an earlier call, unless the script has already got an error.
+
+Nothing here takes a lock, since a signal handler or a finalizer may synchronize the device.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+
+import torch
+
+from gradsum.errors import StallTimeout, UsageError
+from gradsum.strict import warn_of_result
+from gradsum.worker.compat import patches
+from gradsum.worker.compat.autograd import call_after_backward
+from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.data_parallel.backend.pending_call import PendingCall
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
+from gradsum.worker.data_parallel.backend.work import (
+    KEPT_BY_TORCH,
+    NO_TIMEOUT,
+    WrappedWork,
+    adapt_work,
+)
+from gradsum.worker.interfaces import Session
+from gradsum.worker.steps.optimizer_backup import list_tensors
+from gradsum.worker.tensors.accelerators import is_capturing, is_own_synchronization
+
+log = logging.getLogger(__name__)
+
+_POLL_SECONDS: Final = 0.0005
+_HINT: Final = (
+    "if another rank first waits for this one, as on Gloo or a store, make the collective before "
+    "that wait, or set GRADSUM_BEHAVIOR=0.6 and wait for each call yourself"
+)
+
+_orders: Final[list[weakref.ref[CallOrder]]] = []
+
+
+class CallOrder:
+    """The unfinished collectives on GPU tensors of one process group.
+
+    Attributes:
+        device: The GPU of the last call, if any.
+    """
+
+    def __init__(self, session: Session, timeout: BackendTimeout) -> None:
+        self.device: torch.device | None = None
+        self._session = session
+        self._timeout = timeout
+        self._calls: dict[int, PendingCall] = {}  # by number, oldest first
+        self._numbers = itertools.count()
+        self._has_warned_of_stall = self._has_warned_of_failure = False
+        _orders.append(weakref.ref(self, _orders.remove))
+        patches.SYNCHRONIZE.install_each(_synchronize)
+
+    @property
+    def patience(self) -> float:
+        """The seconds after which a call counts as stalled, well before its timeout."""
+        return min(self._session.settings.stall_warning, self._timeout.timeout.total_seconds() / 2)
+
+    def list_nccl_calls(self) -> list[PendingCall]:
+        """Return the calls of NCCL that may be unfinished, without asking the device."""
+        return [call for call in list(self._calls.values()) if call.is_nccl]
+
+    def begin_call(self, name: str, arguments: Any, *, is_nccl: bool) -> PendingCall | None:
+        """Wait for the calls that share memory with a new one. Return it, if it has an order."""
+        tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
+        if not tensors or is_capturing(tensors[0].device):
+            return None
+        call = PendingCall(next(self._numbers), name, tensors, is_nccl=is_nccl)
+        self.device = call.device
+        self._wait_for(call.select_overlapping(self.list_calls(before=call)))
+        return call
+
+    def add_call(self, call: PendingCall, work: Any, *, is_nccl: bool) -> Any:
+        """Track a call that has been started, and return the Work for its caller.
+
+        ``work`` is None if NCCL has run a blocking call on the current stream.
+        """
+        call.set_work(work, is_nccl=is_nccl)
+        self._calls[call.number] = call
+        if work is None:
+            self.wait_for_earlier(call)
+            return None
+        if call.is_nccl and not KEPT_BY_TORCH and not self.list_calls(before=call):
+            return work  # adapting it would cost functional collectives their overlap
+        return adapt_work(OrderedWork(self, call, work))
+
+    def follow_in_backward(self, call: PendingCall) -> None:
+        """Make the backward pass end after the calls that precede a sum of DDP or FSDP2."""
+        if self._calls:
+            call_after_backward(partial(self.wait_for_earlier, call))
+
+    def list_calls(self, before: PendingCall | None = None) -> list[PendingCall]:
+        """Return the unfinished calls: all, or those that a call does not follow on its own."""
+        for call in list(self._calls.values()):
+            if not call.has_succeeded():
+                break
+            self._calls.pop(call.number, None)
+        calls = list(self._calls.values())
+        if before is not None and before.is_nccl:
+            calls = [call for call in calls if not call.is_nccl]
+        limit = math.inf if before is None else before.number
+        return [call for call in calls if call.number < limit]
+
+    @untraced
+    def wait_for_earlier(self, call: PendingCall | None, timeout: timedelta = NO_TIMEOUT) -> None:
+        """Wait for the calls before one, or for all."""
+        if self.device is not None and not is_capturing(self.device):
+            self._wait_for(self.list_calls(before=call), timeout)
+
+    def wait_for_device(self, index: int | None = None) -> None:
+        """Wait for the calls on a GPU, or on all, that synchronizing it would not wait for.
+
+        A call that has already failed only warns, since the script may be handling that error.
+        """
+        if self.device is None or is_capturing(self.device):
+            return
+        calls = [it for it in self.list_calls() if index in (None, it.device.index)]
+        failed = next((call for call in calls if call.find_error() is not None), None)
+        if failed is None:
+            self._wait_for([call for call in calls if not call.is_nccl])
+        elif not self._has_warned_of_failure:
+            self._has_warned_of_failure = True
+            text = "the result of an earlier %s is not valid, so do not save or use it: %s"
+            warn_of_result(log, text, failed.description, failed.find_error())
+
+    @raises_runtime_errors
+    def wait_for_stream(self, device: torch.device, timeout: timedelta | None) -> None:
+        """Block until the current stream of a GPU has run its kernels so far."""
+        end = torch.cuda.current_stream(device).record_event()
+        if end.query():
+            return
+        seconds = self._timeout.choose_limits(timeout)[0].total_seconds()
+        deadline, what = time.monotonic() + seconds, f"the stream of {device} before a barrier"
+        with self._warn_of_stall(what):
+            while not end.query():
+                with suppress(UsageError, SystemExit):  # a rank that has left the job has barriers
+                    self._session.check()
+                if time.monotonic() > deadline:
+                    text = f"rank {self._session.rank} has waited {seconds:g} s for {what}"
+                    raise StallTimeout(text, hint=_HINT)
+                time.sleep(_POLL_SECONDS)
+
+    def close(self) -> None:
+        """Wait for the remaining calls, as NCCL's shutdown does. An error only warns."""
+        try:
+            self.wait_for_device()
+        except RuntimeError as error:
+            warn_of_result(log, "a call has failed while its group was destroyed: %s", error)
+        self.forget_calls()
+
+    def forget_calls(self, only: PendingCall | None = None) -> None:
+        """Stop waiting for all calls so far, or for one, because the script knows of an error."""
+        if only is None:
+            self._calls.clear()
+        else:
+            self._calls.pop(only.number, None)
+
+    def _wait_for(self, calls: list[PendingCall], timeout: timedelta = NO_TIMEOUT) -> None:
+        try:
+            for call in calls:
+                if not call.would_block():
+                    call.wait()
+                elif not _is_own_thread():
+                    with self._warn_of_stall(f"an earlier {call.description}"):
+                        call.wait(timeout)
+        except RuntimeError:
+            if not timeout:  # otherwise the script may wait again
+                self.forget_calls()
+            raise
+
+    @contextmanager
+    def _warn_of_stall(self, what: str) -> Iterator[None]:
+        """Warn, once for this group, if the context blocks for long."""
+        seconds = self.patience
+
+        def warn() -> None:
+            self._has_warned_of_stall = True
+            text = "rank %d has waited %g s for %s, to keep NCCL's order; %s"
+            log.warning(text, self._session.rank, seconds, what, _HINT)
+
+        timer = threading.Timer(seconds, warn)
+        timer.name, timer.daemon = "gradsum-order", True
+        if not self._has_warned_of_stall:
+            with suppress(RuntimeError):  # the interpreter is exiting
+                timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+class OrderedWork(WrappedWork):
+    """The Work of a call, which completes only after the earlier calls of its group."""
+
+    def __init__(self, order: CallOrder, call: PendingCall, work: Any) -> None:
+        super().__init__(work)
+        self._order = order
+        self._call = call
+        self._future: torch.futures.Future[Any] | None = None
+
+    @untraced
+    def wait(self, timeout: timedelta = NO_TIMEOUT) -> bool:
+        try:
+            self.inner.wait(timeout)
+        except RuntimeError:
+            self._order.forget_calls(self._call if timeout else None)
+            raise
+        if not is_capturing(self._call.device):
+            self._call.record_end()
+        self._order.wait_for_earlier(self._call, timeout)
+        return True
+
+    @untraced
+    def is_completed(self) -> bool:
+        if not self.inner.is_completed():
+            return False
+        earlier = self._order.list_calls(before=self._call)
+        return all(call.has_succeeded() or call.find_error() is not None for call in earlier)
+
+    @untraced
+    def get_future(self) -> torch.futures.Future[Any]:
+        if self._future is not None:
+            return self._future
+        order, call, own = self._order, self._call, self.inner.get_future()
+        if call.has_instant_future:
+            # Its callbacks may launch collectives, so they must still run on this thread.
+            order.wait_for_earlier(call)
+        start: torch.futures.Future[Any] = torch.futures.Future(devices=[call.device])
+
+        def finish(_: object) -> Any:
+            try:
+                value = own.wait()
+            except RuntimeError:
+                order.forget_calls()
+                raise
+            if not call.is_nccl:
+                call.record_end()
+            order.wait_for_earlier(call)
+            return value
+
+        self._future = start.then(finish)
+        earlier = [] if call.has_instant_future else order.list_calls(before=call)
+        own.add_done_callback(partial(_resolve_after, earlier, start))
+        return self._future
+
+    def get_future_result(self) -> torch.futures.Future[Any]:
+        if not self._call.is_nccl:
+            return super().get_future_result()
+        self._order.wait_for_earlier(self._call)
+        return self.inner.get_future_result()  # type: ignore[no-any-return]
+
+
+def _resolve_after(calls: list[PendingCall], future: torch.futures.Future[Any], _: object) -> None:
+    """Complete a future once a wait for these calls would not block."""
+    while calls:
+        call = calls.pop()
+        work = call.work
+        if call.would_block():
+            work.get_future().add_done_callback(partial(_resolve_after, calls, future))
+            return
+    future.set_result(None)
+
+
+def _is_own_thread() -> bool:
+    return threading.current_thread().name.startswith("gradsum-")
+
+
+@untraced
+def _synchronize(original: Callable[..., Any], *index: int) -> Any:
+    if not _is_own_thread() and not is_own_synchronization():
+        for reference in _orders.copy():
+            if (order := reference()) is not None:
+                order.wait_for_device(index[0] if index else torch.cuda.current_device())
+    return original(*index)
