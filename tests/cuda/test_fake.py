@@ -14,8 +14,6 @@ import pytest
 import torch
 from torch import nn
 
-pytestmark = pytest.mark.skipif("FAKE_PYTHON" not in os.environ, reason="needs the fake CUDA")
-
 ROOT = Path(__file__).parents[2]
 SECONDS = 240
 fake = ctypes.CDLL(None)

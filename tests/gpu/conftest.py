@@ -1,5 +1,9 @@
-"""On the simulated device, a fault in any process fails the test. See tests/device/site."""
+"""Skips what the simulated device or the fake CUDA lacks.
 
+On the simulated device, a fault in any process fails the test. See tests/device/site.
+"""
+
+import os
 import sys
 
 import pytest
@@ -9,6 +13,12 @@ NEED_A_REAL_GPU = {
     "test_the_backend_uses_nccl_if_each_rank_has_a_gpu": "NCCL and SyncBatchNorm's kernels",
     "test_the_exchange_uses_nccl_if_each_rank_has_a_gpu": "NCCL",
 }
+FAKE_CUDA_LACKS = {"test_a_table_on_a_device_keeps_its_gradient_sparse": "sparse kernels"}
+
+
+def pytest_runtest_setup(item):
+    if "FAKE_PYTHON" in os.environ and (reason := FAKE_CUDA_LACKS.get(item.originalname)):
+        pytest.skip(f"the fake CUDA has no {reason}")
 
 
 @pytest.fixture(autouse=True)

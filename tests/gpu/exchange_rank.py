@@ -19,5 +19,5 @@ if __name__ == "__main__":
             torch.cuda._sleep(CYCLES)
             check(group, device)
     if group.index == 0:
-        print(json.dumps({"nccl": any(gpus for _, gpus in group._backends._open)}), flush=True)
+        print(json.dumps({"nccl": any(key.gpus for key in group._backends._open)}), flush=True)
     gradsum.shutdown()

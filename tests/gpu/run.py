@@ -30,7 +30,9 @@ NEEDED = (
     "pytest_timeout",
     "hypothesis",
 )
-DOCTOR, TESTS, BENCHMARK = 210.0, 350.0, 115.0
+TIME_FACTOR = float(os.environ.get("GPU_TIME_FACTOR", 1))
+"""Stretches the time limits, for a device or a machine that is much slower than usual."""
+DOCTOR, TESTS, BENCHMARK = (TIME_FACTOR * seconds for seconds in (210, 350, 115))
 """Seconds for `gradsum doctor --device`, for all tests, and for each model."""
 GRACE = 10.0
 """Seconds to stop what has taken longer."""
@@ -97,10 +99,12 @@ def tests() -> dict[str, Any]:
     return found | {"exit_code": code}
 
 
-def benchmark(model: str, ranks: int) -> dict[str, Any]:
+def benchmark(model: str, ranks: int, nbytes: int | None = None) -> dict[str, Any]:
     """Step times in milliseconds."""
     launcher = ["-m", "gradsum", "launch", "--standalone", "--servers", "2"]
     script = [sys.executable, str(FOLDER / "bench_rank.py"), "--model", model]
+    if nbytes is not None:
+        script += ["--bytes", str(nbytes)]
     code, said = run(
         [sys.executable, *launcher, "--nproc-per-node", str(ranks), "--", *script], BENCHMARK
     )
@@ -112,6 +116,7 @@ def benchmark(model: str, ranks: int) -> dict[str, Any]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("gpu.json"), help="the file of results")
+    parser.add_argument("--bytes", type=int, help="shrink the benchmarks' models to this size")
     args = parser.parse_args()
     reason = obstacle()
     if reason is not None:
@@ -124,7 +129,9 @@ def main() -> int:
     print(json.dumps(found), flush=True)
     found["doctor"] = doctor()
     found["tests"] = tests()
-    found["benchmarks"] = {model: benchmark(model, max(2, len(gpus))) for model in MODELS}
+    found["benchmarks"] = {
+        model: benchmark(model, max(2, len(gpus)), args.bytes) for model in MODELS
+    }
     args.out.write_text(json.dumps(found, indent=2) + "\n")
     parts = [found["doctor"], found["tests"], *found["benchmarks"].values()]
     failed = any(part["exit_code"] for part in parts)

@@ -3,5 +3,6 @@
 # needs a torch with CUDA, gradsum's other dependencies and pytest. gradsum need not be installed.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-export PYTHONPATH=src:. PYTHONUNBUFFERED=1 OMP_NUM_THREADS=${OMP_NUM_THREADS:-4}
+# The paths are absolute because the jobs run in temporary directories.
+export PYTHONPATH="$PWD/src:$PWD" PYTHONUNBUFFERED=1 OMP_NUM_THREADS=${OMP_NUM_THREADS:-4}
 exec "${PYTHON:-python3}" tests/gpu/run.py "$@"

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import gradsum
+from tests.gpu.run import TIME_FACTOR
 from tests.support.launch import result_of, run
 
 pytestmark = [
@@ -24,7 +25,7 @@ def played(limit: float, script: str, *part: str) -> dict[str, Any]:
     """What rank 0 of 2 has found."""
     launcher = ["-m", "gradsum", "launch", "--standalone", "--nproc-per-node", "2"]
     words = [*launcher, "--servers", "2", "--", sys.executable, str(FOLDER / script), *part]
-    done = run([sys.executable, *words], limit)
+    done = run([sys.executable, *words], limit * TIME_FACTOR)
     assert done.returncode == 0, done.stdout + done.stderr
     return result_of(done)
 

@@ -9,8 +9,9 @@ import torch
 
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
+from tests.gpu.run import TIME_FACTOR
 from tests.support import ROOT
-from tests.support.processes import Processes
+from tests.support.processes import LIMIT, Processes
 
 GPUS = torch.cuda.device_count() // 2  # of each launcher
 STAGING_BYTES = 4 << 20
@@ -18,7 +19,7 @@ STAGING_BYTES = 4 << 20
 pytestmark = [
     pytest.mark.gpu,
     pytest.mark.long,  # `make gpu` runs it; CI has these checks in tests/device
-    pytest.mark.timeout(500),
+    pytest.mark.timeout(500 * TIME_FACTOR),
     pytest.mark.skipif(not GPUS, reason="needs two GPUs"),
 ]
 
@@ -50,7 +51,8 @@ def run_ranks(folder, mode):
             )
             for node in range(2)
         ]
-        assert [node.wait() for node in nodes] == [0, 0], "".join(node.tail for node in nodes)
+        codes = [node.wait(LIMIT * TIME_FACTOR) for node in nodes]
+        assert codes == [0, 0], "".join(node.tail for node in nodes)
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(2 * GPUS)]
 
 

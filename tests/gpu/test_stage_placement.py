@@ -24,5 +24,5 @@ def test_stages_move_only_their_own_weights_and_match_the_whole_model(autocast):
         run()
     stages = [Stage(copy.deepcopy(model), info, i, i + 2, F.mse_loss, "cuda") for i in (0, 2)]
     assert stages[1].model.cpu().cuda().conv1.weight.untyped_storage().nbytes() == 4
-    with torch.backends.cudnn.flags(enabled=True, deterministic=True):
+    with torch.backends.cudnn.flags(enabled=torch.backends.cudnn.enabled, deterministic=True):
         compare(model.cuda(), stages, images(20).to("cuda"), F.mse_loss, autocast)

@@ -117,6 +117,8 @@ gc.disable()  # collections take a quarter of the time of these imports
 
 import torch  # noqa: E402
 
+if "FAKE_PYTHON" in os.environ:  # tests/cuda/fake: its entry point is turned off with the others
+    importlib.import_module("fake_cuda").load()
 torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)  # the first one imports much more
 torch.set_num_threads(1)
 process.import_gradsum("gradsum.worker.public.api", "gradsum.worker.public.wrappers")

@@ -1,0 +1,51 @@
+"""What a user with a GPU runs first: ``gradsum doctor --device`` and ``make gpu``."""
+
+import json
+import sys
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.launch import run
+
+TIME_FACTOR = 4  # the kernels of two GPUs share the machine's cores
+DOCTOR_SECONDS = 500
+ALL_SECONDS = TIME_FACTOR * 14 * 60
+
+
+@pytest.fixture
+def variables(tmp_path):
+    return {"FAKE_GPUS": "2", "FAKE_DIR": str(tmp_path), "GPU_TIME_FACTOR": str(TIME_FACTOR)}
+
+
+def test_all_checks_of_the_doctor_agree_with_the_cpu(variables):
+    command = f"-m gradsum doctor --device --json --deadline {DOCTOR_SECONDS}"
+    done = run([sys.executable, *command.split()], DOCTOR_SECONDS + 30, **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    checks = {each["name"]: each for each in json.loads(done.stdout)["checks"]}
+    assert checks.keys() >= {"backend", "two-machines", "one-machine", "hsdp", "capture"}
+    for check in checks.values():
+        assert (check["status"], check["warnings"]) == ("ok", []), check
+    assert "reduce-scatter on 2 GPUs, all-gather" in checks["one-machine"]["notes"]
+
+
+def test_the_gpu_tests_that_the_simulated_device_skips_pass(variables, tmp_path):
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    command += [f"--basetemp={tmp_path}/tests", f"{ROOT}/tests/gpu", "-k", "uses_nccl or graph"]
+    done = run(command, PYTHONPATH=str(ROOT), **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines()[-1].startswith("3 passed"), done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(ALL_SECONDS + 60)
+def test_the_script_of_make_gpu_passes(variables, tmp_path):
+    results = tmp_path / "gpu.json"
+    command = [f"{ROOT}/tests/gpu/run.sh", "--out", str(results), "--bytes", str(4 << 20)]
+    done = run(command, ALL_SECONDS, PYTHON=sys.executable, **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    found = json.loads(results.read_text())
+    assert found["doctor"]["agreed"]
+    assert found["tests"]["failed"] == []
+    assert found["tests"]["skipped"] == ["test_a_table_on_a_device_keeps_its_gradient_sparse"]
+    assert [each["ddp_backend"] for each in found["benchmarks"].values()] == ["nccl", "nccl"]
