@@ -75,4 +75,5 @@ def test_variants(variants, case):
 
 def test_variants_end_cleanly(variants):
     jobs.assert_success(variants[1])
-    assert "not finalized" not in variants[1].log
+    stock, ours = (job.log.count("finalize") for job in variants)
+    assert ours <= stock, variants[1].tail  # torch itself does not finalize an aborted group

@@ -204,7 +204,7 @@ def create_nccl_backend(
 ) -> Any:
     """Create an NCCL backend. In torch 2.16 it connects at once, on a guessed GPU without one."""
     kind: Any = dist.ProcessGroupNCCL
-    if kind.__name__ == "ProcessGroupNCCL2":
+    if is_nccl2(kind):
         return kind(store, rank, size, options, device)
     return kind(store, rank, size, options)
 
@@ -225,14 +225,11 @@ def unwrap_result(tensor: torch.Tensor) -> torch.Tensor:
 def end_nccl(backend: Any, method: str) -> None:
     """Call ``abort`` or ``shutdown``, which were one method before torch 2.6 and 2.7."""
     getattr(backend, method if hasattr(backend, method) else "_shutdown")()
-    if method == "abort":
-        finalize_aborted(backend)
 
 
-def finalize_aborted(backend: Any) -> None:
-    """Free an aborted backend of NCCL, which the classes behind "nccl2" leave to ``shutdown``."""
-    if type(backend).__name__ in ("ProcessGroupNCCL2", "ProcessGroupNCCLLazy"):
-        backend.shutdown()
+def is_nccl2(kind: type) -> bool:
+    """Return whether a class is the NCCL backend that "nccl" names since torch 2.15."""
+    return kind.__name__ == "ProcessGroupNCCL2"
 
 
 def list_gpu_uuids() -> list[str] | None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
 import torch
 
-from gradsum.worker.compat.c10d import create_nccl_backend, create_nccl_options, end_nccl
+from gradsum.worker.compat.c10d import create_nccl_backend, create_nccl_options, end_nccl, is_nccl2
 from gradsum.worker.tensors.accelerators import synchronize_device
 
 log = logging.getLogger(__name__)
@@ -19,6 +20,7 @@ log = logging.getLogger(__name__)
 END_TIMEOUT: Final = 10.0
 """Seconds to wait for NCCL to shut down, and to abort."""
 
+_WATCHDOG_SECONDS: Final = 1.5  # nccl2's watchdog looks at its calls once a second
 _BLOCKING_WAIT: Final = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 
 
@@ -51,12 +53,18 @@ def shut_down(backend: Any, device: torch.device) -> None:
     """
     synchronize_device(device)  # NCCL's watchdog limits this
     if not _end_in_time(_finalize, backend, device):
-        release(backend, device)
+        _end_in_time(abort, backend, device)
 
 
 def release(backend: Any, device: torch.device) -> None:
     """End a backend without its other ranks, as torch does at exit. Its calls must have ended."""
-    _end_in_time(abort, backend, device)
+    _end_in_time(_abort_and_finalize if is_nccl2(type(backend)) else abort, backend, device)
+
+
+def _abort_and_finalize(backend: Any, device: torch.device) -> None:
+    time.sleep(_WATCHDOG_SECONDS)  # a call that the watchdog still holds would count as failed
+    abort(backend, device)
+    _finalize(backend, device)  # after an abort, this waits for no other rank
 
 
 def _end_in_time(

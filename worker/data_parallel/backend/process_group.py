@@ -43,7 +43,6 @@ from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.c10d import (
     FLAT_COLLECTIVES,
     Store,
-    finalize_aborted,
     register_backends,
     start_sequence_numbers,
 )
@@ -310,7 +309,6 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._order is not None:
             self._order.forget_calls()
         self._plain.abort()
-        finalize_aborted(self._backend)
 
     @raises_runtime_errors
     def shutdown(self) -> None:
