@@ -1,7 +1,9 @@
 """The script of every rank. It runs cases, and records each in the file CASE.RANK.json."""
 
 import argparse
+import atexit
 import faulthandler
+import gc
 import json
 import os
 import time
@@ -51,6 +53,7 @@ def main():
     parser.add_argument("--device-id", action="store_true")
     options = parser.parse_args()
     faulthandler.enable()
+    atexit.register(gc.unfreeze)  # so that the same destructors run as in any script
     with frozen_heap():
         cases = {name: import_case(name) for name in options.cases}
     if options.backend:

@@ -1,0 +1,23 @@
+"""The Trainer, Lightning, DeepSpeed and megatron-core have torchrun's results."""
+
+import pytest
+
+from tests.cuda import jobs
+
+pytestmark = pytest.mark.long
+
+CASES = jobs.list_cases("trainer", "lightning", "zero", "megatron")
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_values(stock, ours, flags, case):
+    jobs.assert_same_values(stock, ours, case)
+    assert ours.read(case, "new_contexts") == stock.read(case, "new_contexts")
+    if flags or ".ddp" in case or "stage2" in case:
+        assert jobs.measure_nccl_share(stock, ours, case) < 0.5
+
+
+def test_the_job_ends_cleanly(stock, ours):
+    jobs.assert_success(stock)
+    jobs.assert_success(ours)
+    jobs.assert_finalized(ours)
