@@ -73,6 +73,10 @@ def test_variants(variants, case):
         assert jobs.measure_nccl_share(*variants, case) < 0.01
 
 
+def test_a_large_coalesced_sum_logs_its_slow_path(variants):
+    assert variants[1].log.count("come neither from DDP's buckets nor from FSDP2") == 1
+
+
 def test_variants_end_cleanly(variants):
     jobs.assert_success(variants[1])
     stock, ours = (job.log.count("finalize") for job in variants)

@@ -108,6 +108,22 @@ def test_an_elastic_job_is_refused(options, daemons, tmp_path):
 
 
 @pytest.mark.usefixtures("forked_job")
+def test_an_elastic_job_keeps_a_group_of_nccl2(daemons, tmp_path):
+    script = """
+import gradsum, torch, torch.distributed as dist
+dist.Backend.register_backend("nccl2", dist.ProcessGroupGloo, devices=["cpu"])
+dist.init_process_group("nccl2", store=dist.HashStore(), rank=0, world_size=1)
+gradsum.init()
+print(type(dist.group.WORLD).__name__, gradsum.push_pull(torch.ones(1), name="x").item())
+"""
+    daemons.start(1, 1, None, "--min-workers", "1")
+    words = ("--coordinator", daemons.address, FLAG, "--", "python", "-c", script)
+    code, out, err = launch(tmp_path, *words)
+    assert code == 0 and "ProcessGroup 1.0" in out, err
+    assert "leaves a 'nccl2' process group alone: the job is elastic" in err
+
+
+@pytest.mark.usefixtures("forked_job")
 def test_a_rank_that_waits_for_gloo_hears_that_the_job_has_failed(daemons, tmp_path):
     script = """
 import sys, gradsum, torch.distributed as dist

@@ -272,14 +272,6 @@ def memory_of_nccl():
     return value
 
 
-def abort():
-    group = dist.new_group()
-    value = _sum(group, ReduceOp.MAX)
-    dist.barrier()
-    c10d._abort_process_group(group)
-    return [value, _sum()]
-
-
 @within(1e-2)
 def one_rank_wraps_all_reduce_and_reads_the_sums():
     original, norms = dist.all_reduce, []

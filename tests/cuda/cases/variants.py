@@ -56,12 +56,24 @@ def subgroup_with_another_name():
         return [type(group).__name__, tensor.item()]
 
 
-def abort_of_the_default_group():
+def large_coalesced_sum():
+    tensors = [torch.full((1 << 17,), RANK + 1.0, device=DEVICE) for _ in range(2)]
+    with _default_group(None), dist.distributed_c10d._coalescing_manager():
+        for tensor in tensors:
+            dist.all_reduce(tensor)
+    return [tensor[-1].item() for tensor in tensors]
+
+
+def aborts():
     with _default_group("cuda:nccl,cpu:gloo"):
-        value = calls.ring()
+        group, tensor = dist.new_group(), torch.ones(1, device=DEVICE) + RANK
+        dist.all_reduce(tensor, dist.ReduceOp.MAX, group)
+        dist.barrier()
+        dist.distributed_c10d._abort_process_group(group)
+        dist.all_reduce(tensor)
         dist.barrier()
         dist.distributed_c10d._abort_process_group()
-    return value
+    return tensor.item()
 
 
 def gpus_in_reverse_order():
