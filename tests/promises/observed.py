@@ -120,6 +120,8 @@ def copies_of_a_model():
         named.append(any(b"gradsum" in pickle.dumps(each) for each in copies))
         if step == 1:
             best, expected = copy.deepcopy(model), model(inputs)
+    if not hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+        return named, best(inputs).equal(expected)
     return named, torch.jit.script(best)(inputs).equal(expected)
 
 

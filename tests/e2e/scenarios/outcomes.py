@@ -132,7 +132,8 @@ def a_model_can_be_exported_while_its_inputs_are_sampled(stage):
             optimizer.step()
         assert bool(model._forward_pre_hooks) != has_loop
         for each in copy.deepcopy(model), model:
-            assert torch.jit.script(each)(torch.zeros(2)) == model.bias
+            if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+                assert torch.jit.script(each)(torch.zeros(2)) == model.bias
 
 
 def check_outcomes(stage, way):

@@ -64,7 +64,9 @@ def test_a_clone_of_the_attributes_is_saved_and_scripted_as_itself(copy_attribut
     assert b"gradsum" not in pickle.dumps(vars(model))
     vars(clone).update(copy_attributes(vars(model)))
     clone.tag = "clone"
-    assert pickle.loads(pickle.dumps(clone)).tag == torch.jit.script(clone).tag == "clone"
-    assert torch.jit.script(model)(torch.ones(2)).equal(model(torch.ones(2)))
+    assert pickle.loads(pickle.dumps(clone)).tag == "clone"
+    if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+        assert torch.jit.script(clone).tag == "clone"
+        assert torch.jit.script(model)(torch.ones(2)).equal(model(torch.ones(2)))
     hook.remove()
     assert not vars(model._forward_pre_hooks)
