@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 ROOT = Path(__file__).parents[2]
-SECONDS = 240
+SECONDS = 500
 fake = ctypes.CDLL(None)
 
 

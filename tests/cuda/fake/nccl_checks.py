@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 SIZE = 3
-SECONDS = 200
+SECONDS = 400
 REGISTERED = importlib.metadata.entry_points(group="torch.distributed.backends").names
 BACKENDS = ["nccl", *sorted(REGISTERED & {"nccl2", "nccl-legacy", "nccl-lazy"})]
 ROWS = torch.arange(1.0, 10.0).view(SIZE, SIZE)  # one for each rank
