@@ -47,6 +47,10 @@ def test_a_rank_that_is_late_for_nccl_is_named(ours):
     assert "waiting for rank 1;" in warning
 
 
+def test_a_send_of_an_open_sum_warns(ours):
+    assert "send of 6 x float32 uses the memory of an unfinished all_reduce" in ours.logs[0]
+
+
 def test_the_barrier_of_another_thread_does_not_wait_for_sums(ours):
     assert ours.read("stalls.barrier_of_another_thread") == [3.0, 3.0]
     jobs.assert_success(ours)
@@ -59,6 +63,13 @@ def test_without_the_order_nothing_waits(tmp_path, stock, options):
     job = run_slowly(tmp_path, [case, "stalls.synchronize_twice"], **options)
     assert job.read("stalls.synchronize_twice")[0] == ["returned", "returned"]
     assert job.read(case) != pytest.approx(stock.read(case), rel=0.1), "the link is too fast"
+
+
+@pytest.mark.long
+def test_the_order_holds_on_a_shared_gpu(tmp_path):
+    case, variables = "shared_gpu.sum_of_a_scatter", {"FAKE_GPUS": "1"}
+    job = jobs.run_job(tmp_path, "gradsum", [case], backend=None, machines=1, variables=variables)
+    assert job.read(case) == [6.0, 6.0]
 
 
 @pytest.fixture(scope="module")

@@ -153,6 +153,21 @@ def asynchronous_calls_return_at_once():
     return tensor.tolist()
 
 
+def a_busy_stream_that_waits_delays_no_other():
+    work, side = dist.all_reduce(_own(), async_op=True), torch.cuda.Stream()
+    group, received = dist.new_group(), _own()
+    dist.broadcast(received, 0, group)
+    with torch.cuda.stream(side):
+        if RANK == 0:
+            dist.broadcast(received, 1, group)  # the others make this call only after the next sum
+        work.wait()
+    value = _sum()
+    if RANK != 0:
+        dist.broadcast(received, 1, group)
+    side.synchronize()
+    return value
+
+
 def a_callback_synchronizes():
     def double(done):
         torch.cuda.synchronize(DEVICE)

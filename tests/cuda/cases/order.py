@@ -83,7 +83,7 @@ def a_broadcast_follows_on_another_stream():
     tensor = _start_sum()
     work = dist.broadcast(_small(), 0, async_op=True)
     with torch.cuda.stream(torch.cuda.Stream()):
-        work.wait()
+        work.wait(120.0)  # torch accepts seconds
         return _read(tensor)
 
 

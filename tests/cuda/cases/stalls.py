@@ -69,3 +69,14 @@ def barrier_of_another_thread():
         dist.all_reduce(tensor)
     dist.barrier()
     return tensor[0].item()
+
+
+def send_of_an_open_sum():
+    tensor = _own(6)
+    if RANK == 0:
+        dist.all_reduce(tensor, async_op=True)
+        dist.send(tensor, 1)
+    else:
+        dist.recv(_own(6), 0)
+        dist.all_reduce(tensor)
+    dist.barrier()

@@ -13,7 +13,7 @@ from tests.cuda.cases.common import DEVICE, LOCAL, RANK, SIZE, make_model, needs
 
 @contextmanager
 def _default_group(backend, device=DEVICE):
-    torch.cuda.set_device(device)
+    torch.cuda.set_device(device or DEVICE)
     store = dist.FileStore(os.path.abspath(f"store of {backend}"), SIZE)
     dist.init_process_group(backend, store=store, rank=RANK, world_size=SIZE, device_id=device)
     yield
@@ -50,7 +50,7 @@ def beside_gloo():
 
 @needs_torch("2.14")
 def subgroup_with_another_name():
-    with _default_group("nccl"):
+    with _default_group("nccl", device=None):  # torch 2.14 cannot split one class from another
         group, tensor = dist.new_group(backend="nccl2"), torch.ones(1, device=DEVICE) + RANK
         dist.all_reduce(tensor, group=group)
         return [type(group).__name__, tensor.item()]

@@ -36,6 +36,8 @@ from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
 from gradsum.worker.data_parallel.backend.work import (
     KEPT_BY_TORCH,
     NO_TIMEOUT,
+    HandledWork,
+    PythonWork,
     WrappedWork,
     adapt_work,
 )
@@ -67,7 +69,9 @@ class CallOrder:
         self._timeout = timeout
         self._calls: dict[int, PendingCall] = {}  # by number, oldest first
         self._numbers = itertools.count()
-        self._has_warned_of_stall = self._has_warned_of_failure = False
+        self._has_warned_of_stall = False
+        self._has_warned_of_failure = False
+        self._has_warned_of_transfer = False
         _orders.append(weakref.ref(self, _orders.remove))
         patches.SYNCHRONIZE.install_each(_synchronize)
 
@@ -95,6 +99,11 @@ class CallOrder:
 
         ``work`` is None if NCCL has run a blocking call on the current stream.
         """
+        if work is not None and not is_nccl and not _has_future(work):
+            # Gloo's reduce-scatter, on shared GPUs, writes its output only in wait(), and in each.
+            with self._warn_of_stall(call.description):
+                work.wait()
+            work = HandledWork()
         call.set_work(work, is_nccl=is_nccl)
         self._calls[call.number] = call
         if work is None:
@@ -103,6 +112,19 @@ class CallOrder:
         if call.is_nccl and not KEPT_BY_TORCH and not self.list_calls(before=call):
             return work  # adapting it would cost functional collectives their overlap
         return adapt_work(OrderedWork(self, call, work))
+
+    def check_transfer(self, name: str, arguments: Any) -> None:
+        """Warn if a send or receive, which has no order, uses the memory of an open sum."""
+        tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
+        if not tensors or not self._calls or self._has_warned_of_transfer:
+            return
+        transfer = PendingCall(-1, name, tensors, is_nccl=True)
+        for call in transfer.select_overlapping(list(self._calls.values())):
+            if call.would_block():
+                self._has_warned_of_transfer = True
+                text = "%s uses the memory of an unfinished %s; call wait() on that first"
+                warn_of_result(log, text, transfer.description, call.description)
+                return
 
     def follow_in_backward(self, call: PendingCall) -> None:
         """Make the backward pass end after the calls that precede a sum of DDP or FSDP2."""
@@ -219,7 +241,9 @@ class OrderedWork(WrappedWork):
         self._future: torch.futures.Future[Any] | None = None
 
     @untraced
-    def wait(self, timeout: timedelta = NO_TIMEOUT) -> bool:
+    def wait(self, timeout: timedelta | float = NO_TIMEOUT) -> bool:
+        if isinstance(timeout, float | int):  # torch's own Work accepts seconds
+            timeout = timedelta(seconds=timeout)
         try:
             self.inner.wait(timeout)
         except RuntimeError:
@@ -259,8 +283,7 @@ class OrderedWork(WrappedWork):
             return value
 
         self._future = start.then(finish)
-        earlier = [] if call.has_instant_future else order.list_calls(before=call)
-        own.add_done_callback(partial(_resolve_after, earlier, start))
+        own.add_done_callback(partial(_resolve_in_order, order, call, start))
         return self._future
 
     def get_future_result(self) -> torch.futures.Future[Any]:
@@ -270,13 +293,21 @@ class OrderedWork(WrappedWork):
         return self.inner.get_future_result()  # type: ignore[no-any-return]
 
 
-def _resolve_after(calls: list[PendingCall], future: torch.futures.Future[Any], _: object) -> None:
-    """Complete a future once a wait for these calls would not block."""
-    while calls:
-        call = calls.pop()
-        work = call.work
-        if call.would_block():
-            work.get_future().add_done_callback(partial(_resolve_after, calls, future))
+def _has_future(work: Any) -> bool:
+    try:
+        return isinstance(work, PythonWork) or work.get_future() is not None
+    except RuntimeError:
+        return False
+
+
+def _resolve_in_order(
+    order: CallOrder, call: PendingCall, future: torch.futures.Future[Any], _: object
+) -> None:
+    """Complete a future once a wait for the calls before ``call`` would not block."""
+    for earlier in reversed([] if call.has_instant_future else order.list_calls(before=call)):
+        work = earlier.work
+        if earlier.would_block():
+            work.get_future().add_done_callback(partial(_resolve_in_order, order, call, future))
             return
     future.set_result(None)
 

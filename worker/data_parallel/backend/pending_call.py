@@ -95,13 +95,18 @@ class PendingCall:
             if self.is_nccl:  # it has released them, but their own stream may not have waited
                 self._tensors = tensors
         elif not self._end.done():
-            torch.cuda.current_stream(self.device).wait_event(self._end.event)
+            stream = torch.cuda.current_stream(self.device)
+            if self._end.stream is None or self._end.stream != stream:
+                stream.wait_event(self._end.event)
 
     def record_end(self) -> None:
         """Note that the current stream has waited for the call, and release its tensors."""
-        if self._end is None:
-            event = torch.cuda.current_stream(self.device).record_event()
-            self._end = DeviceEvent(self.device, event)
+        work = self.work
+        if isinstance(work, SumWork):
+            self._end = work.get_last_copy()
+        elif self._end is None:  # NCCL's own event cannot be kept without its tensors
+            stream = torch.cuda.current_stream(self.device)
+            self._end = DeviceEvent(self.device, stream.record_event(), stream)
         self.work, self._tensors = None, []
 
 

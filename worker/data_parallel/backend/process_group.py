@@ -143,6 +143,8 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
             return self._carry(shards, carried)
         start = partial(_call, partial(getattr(self, route), name), name, args, kwargs)
         if route == "_forward_p2p" or name == "recv_anysource":
+            if self._order is not None:
+                self._order.check_transfer(name, arguments)
             return start()
         pending = self._begin_call(name, [args, kwargs], is_nccl=self.has_nccl)
         work = self._follow_nccl(start(), arguments)

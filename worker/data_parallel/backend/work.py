@@ -158,6 +158,10 @@ class SumWork(PythonWork):
             return False
         return self.exception() is not None or self._outputs.are_written()
 
+    def get_last_copy(self) -> Any:
+        """Return the event after which the outputs are on their device. Call it after ``wait``."""
+        return self._outputs.copies[-1][1]
+
     def result(self) -> list[torch.Tensor]:
         return [started.tensor for started in self._sums]
 
@@ -234,7 +238,7 @@ class _Outputs:
         self._on_finish = on_finish
         self._tensors = [started.tensor for started in sums]
         self._pending = sums
-        self._copies: list[tuple[devices.Lanes, Ready, torch.Tensor]] = []
+        self.copies: list[tuple[devices.Lanes, Ready, torch.Tensor]] = []
         self._lock = threading.RLock()  # a signal handler may synchronize the device
 
     def finish(self) -> list[torch.Tensor]:
@@ -247,16 +251,16 @@ class _Outputs:
                     continue
                 with lanes.inbound_stream():
                     started.finish()
-                    self._copies.append((lanes, lanes.record_event(), started.tensor))
+                    self.copies.append((lanes, lanes.record_event(), started.tensor))
             self._pending = []
         self._on_finish()
-        for lanes, end, tensor in self._copies:
+        for lanes, end, tensor in self.copies:
             lanes.wait_event(end, tensor)
         return self._tensors
 
     def are_written(self) -> bool:
         """Return whether the device copies started by ``finish`` have completed."""
-        return all(end.done() for _, end, _ in self._copies)
+        return all(end.done() for _, end, _ in self.copies)
 
 
 class HandledWork(PythonWork):
