@@ -7,7 +7,7 @@ import pytest
 
 from tests.cuda import jobs
 
-MODULES = [name for name in ("training", "calls", "order") if (jobs.CASES / f"{name}.py").exists()]
+MODULES = ("training", "calls", "order")
 # Under torchrun too, it creates a context on GPU 0. That would hide those of later cases.
 LAST = "training.checkpoints"
 CASES = sorted(jobs.list_cases(*MODULES), key=lambda case: case == LAST)
