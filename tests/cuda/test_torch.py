@@ -12,6 +12,7 @@ MODULES = ("training", "calls", "order")
 LAST = "training.checkpoints"
 CASES = sorted(jobs.list_cases(*MODULES), key=lambda case: case == LAST)
 REPLICATED = [case for case in CASES if case.startswith(("training.ddp", "training.hsdp"))]
+REPLICATED += ["calls.sums_of_a_split_group", "calls.sums_of_a_mesh"]
 SHARDED = ["training.fsdp2", "training.fsdp2_bf16", "training.fsdp2_offload", "training.fsdp1"]
 
 
