@@ -32,6 +32,6 @@ def test_the_job_ends_with_the_name_of_the_failed_rank(tmp_path, way, fault):
     assert "rank 3" in other, job.tail
     if fault == "hangs":
         assert "rank 3" in own, job.tail
-    else:
+    elif not re.search("PeerLost: .*rank 3", own):  # a neighbor that raises may exit first
         cause = re.search(r"Root Cause.*?rank +: (\d+).*?exitcode +: (\S+)", own, re.DOTALL)
         assert cause.groups() == ("3", {"killed": "-9", "exits": "7"}[fault]), job.tail
