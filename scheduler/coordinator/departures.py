@@ -18,7 +18,6 @@ from typing import Final
 
 from gradsum.errors import Evicted, PeerLost, StrictError
 from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
-from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.lost_relays import REPLACED
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
@@ -186,8 +185,9 @@ class Departures:
                     "see its output for the cause; with a lower --min-workers the others continue"
                     ", and with min_workers_wait a loop over a gradsum.State waits for new ones"
                 )
-        elif job.left and not self._config.elastic:  # the exit code of such a rank is unknown
-            text += f"; rank {format_ranges(sorted(job.left))} had exited before"
+        elif job.left:  # the exit code of such a rank is unknown
+            first = min(job.left, key=lambda rank: self._members.workers[rank].heard)
+            text += f"; rank {first} had exited before"
         error = PeerLost(text, peer=member.name, hint=hint)
         if member.is_worker and (job.survives or job.plans.can_wait()):
             self._evict(job, lost, now)

@@ -67,12 +67,14 @@ def test_a_killed_worker_ends_the_job_for_all_within_a_second() -> None:
 
 
 def test_a_failure_names_the_rank_that_had_exited_before() -> None:
-    driver = CoreDriver(workers=3, servers=1)
+    driver = CoreDriver(workers=4, servers=1)
     driver.start()
+    driver.send(b"w3", Leave("done"))
+    driver.wait(1.0, beat=(b"w0", b"w1", b"w2", b"s0"))
     driver.send(b"w2", Leave("done"))
     driver.close(b"w1")
     driver.wait(1.0, beat=(b"w0", b"s0"))
-    assert failure(driver, b"w0").message.endswith("closed; rank 2 had exited before")
+    assert failure(driver, b"w0").message.endswith("closed; rank 3 had exited before")
 
 
 def test_members_get_more_time_to_reconnect_after_all_connections_have_closed() -> None:
