@@ -50,6 +50,8 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
 }
 EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
 EXEMPT |= {"_hp_mapping", "_shutdown"}  # DeepSpeed's and NCCL's
+if torch.__version__ < "2.14":
+    EXEMPT |= {"_ensure_backend_registered"}
 if torch.__version__ < "2.13":  # compat has a fallback for each
     EXEMPT |= {"_set_default_backend", "_FrameAction", "_FrameExecStrategy", "_fsdp_param_groups"}
     EXEMPT |= {"_host_emptyCache"}
