@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 import torch
 
-import gradsum.torch
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.journal import encoding
 from tests.promises.models import flatten, make_mlp, make_sgd, train
@@ -16,16 +15,6 @@ from tests.scheduler.driver import spec
 
 FOLDER = Path(__file__).with_name("1196ecd9")
 RESCUED = "gradsum-step-7-epoch-1"
-
-
-@pytest.fixture
-def node(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    gradsum.torch.init_node_group("gloo")
-    yield
-    torch.distributed.destroy_process_group()
-    gradsum.shutdown()
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ import torch
 from gradsum.worker.checkpoint.autosave_files import list_saves
 from gradsum.worker.data_parallel.elastic.lineage import Segment, Stamp
 from tests.promises.models import flatten
-from tests.samples.test_1196ecd9 import node  # noqa: F401
 from tests.samples.v0_6_0.make_loop import train_loop
 
 FOLDER = Path(__file__).with_name("b941bac6")
