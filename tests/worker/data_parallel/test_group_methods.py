@@ -68,6 +68,7 @@ GROUP = {
     "bound_device_id": lambda group: group.bound_device_id is None,
     "use_pg_for_symm_mem_rendezvous": lambda group: not group.use_pg_for_symm_mem_rendezvous,
     "supports_reconfigure": lambda group: not group.supports_reconfigure,
+    "supports_completion_hooks": lambda group: not group.supports_completion_hooks,
     "get_group_store": lambda group: group.get_group_store().add("key", 2) == 2,
     "get_backend": lambda group: group.get_backend(CPU).name() == "gloo",
     "boxed": lambda group: ProcessGroup.unbox(group.boxed()) is group,
