@@ -37,6 +37,11 @@ def test_a_deadlock_names_its_remedy_and_raises_once(ours):
     assert any("an earlier all_reduce of 4 x float32" in line for line in warnings), ours.tail
 
 
+def test_a_stalled_future_names_the_earlier_sum(ours):
+    assert ours.read("stalls.future_behind_a_late_sum") == [3.0, 3.0]
+    assert "an earlier all_reduce of 7 x float32, to keep NCCL's order" in ours.logs[0]
+
+
 def test_synchronize_does_not_raise_the_error_of_a_wait_again(ours):
     assert ours.read("stalls.synchronize_after_a_failed_wait")[0] == ["StallTimeout", "returned"]
 

@@ -80,3 +80,15 @@ def send_of_an_open_sum():
         dist.recv(_own(6), 0)
         dist.all_reduce(tensor)
     dist.barrier()
+
+
+def future_behind_a_late_sum():
+    group, tensor = dist.new_group(), _own(7)
+    dist.all_reduce(_own(), group=group)
+    if RANK == 0:
+        dist.all_reduce(tensor, group=group, async_op=True)
+    dist.all_reduce(_own(), group=group, async_op=True).get_future().wait()
+    if RANK == 1:
+        time.sleep(6)  # three times the job's stall_warning
+        dist.all_reduce(tensor, group=group)
+    return tensor[0].item()

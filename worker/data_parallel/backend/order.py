@@ -210,17 +210,22 @@ class CallOrder:
                 self.forget_calls()
             raise
 
+    def check_stalls(self, now: float) -> None:
+        """Warn if a call has long held up a later one's future, or its ``is_completed``."""
+        for call in list(self._calls.values()):
+            if call.holds_up_others and now - call.since > self.patience and call.would_block():
+                self._report_stall(f"an earlier {call.description}")
+
+    def _report_stall(self, what: str) -> None:
+        if not self._has_warned_of_stall:
+            self._has_warned_of_stall = True
+            text = "rank %d has waited %g s for %s, to keep NCCL's order; %s"
+            log.warning(text, self._session.rank, self.patience, what, _HINT)
+
     @contextmanager
     def _warn_of_stall(self, what: str) -> Iterator[None]:
         """Warn, once for this group, if the context blocks for long."""
-        seconds = self.patience
-
-        def warn() -> None:
-            self._has_warned_of_stall = True
-            text = "rank %d has waited %g s for %s, to keep NCCL's order; %s"
-            log.warning(text, self._session.rank, seconds, what, _HINT)
-
-        timer = threading.Timer(seconds, warn)
+        timer = threading.Timer(self.patience, self._report_stall, (what,))
         timer.name, timer.daemon = "gradsum-order", True
         if not self._has_warned_of_stall:
             with suppress(RuntimeError):  # the interpreter is exiting
@@ -258,8 +263,11 @@ class OrderedWork(WrappedWork):
     def is_completed(self) -> bool:
         if not self.inner.is_completed():
             return False
-        earlier = self._order.list_calls(before=self._call)
-        return all(call.has_succeeded() or call.find_error() is not None for call in earlier)
+        for earlier in self._order.list_calls(before=self._call):
+            if not earlier.has_succeeded() and earlier.find_error() is None:
+                earlier.holds_up_others = True
+                return False
+        return True
 
     @untraced
     def get_future(self) -> torch.futures.Future[Any]:
@@ -307,6 +315,7 @@ def _resolve_in_order(
     for earlier in reversed([] if call.has_instant_future else order.list_calls(before=call)):
         work = earlier.work
         if earlier.would_block():
+            earlier.holds_up_others = True
             work.get_future().add_done_callback(partial(_resolve_in_order, order, call, future))
             return
     future.set_result(None)

@@ -22,6 +22,7 @@ class PendingCall:
     Attributes:
         is_nccl: Whether NCCL runs it, and so orders it against its other calls.
         has_instant_future: Whether its future is complete as soon as it has been started.
+        holds_up_others: Whether a later call would have completed without it.
     """
 
     def __init__(
@@ -33,6 +34,7 @@ class PendingCall:
         self.device = first.device
         self.description = f"{name.strip('_')} of {first.numel()} x {dtype_name(first.dtype)}"
         self.is_nccl = self.has_instant_future = is_nccl
+        self.holds_up_others = False
         self.work: Any = None
         self._end: DeviceEvent | None = None
         self._tensors = tensors

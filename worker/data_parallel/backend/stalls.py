@@ -97,6 +97,7 @@ class StallMonitor:
             with suppress(RuntimeError, StrictError):
                 self.check_oldest(time.monotonic())
                 if self._order is not None:
+                    self._order.check_stalls(time.monotonic())
                     self._check_nccl(self._order.patience, time.monotonic())
         self._running.release()
         if self._has_calls():
