@@ -22,9 +22,9 @@ dist.destroy_process_group()
 WITH_GPUS = """
 from gradsum.worker.data_parallel.backend import devices
 given = []
-def create_nccl(options, pg_options):
+def create_nccl(options, pg_options, name, device):
     given.append(pg_options)
-    return dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
+    return dist.ProcessGroupGloo(dist.HashStore(), 0, 1), device
 devices.can_use_nccl, devices.create_nccl = lambda *_: True, create_nccl
 dist.distributed_c10d.default_pg_nccl_timeout = dist.default_pg_timeout
 dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, pg_options="mine")
