@@ -276,7 +276,7 @@ def hooks():
     return seen
 
 
-@needs_torch("2.14")  # 2.9.1 refuses this allocator on the fake GPUs
+@needs_torch("2.15")  # the earlier NCCL backend refuses this allocator on the fake GPUs
 def memory_of_nccl():
     backend = dist.group.WORLD._get_backend(DEVICE)
     pool = torch.cuda.MemPool(backend.mem_allocator)
