@@ -52,7 +52,7 @@ def main():
     parser.add_argument("--backend")
     parser.add_argument("--device-id", action="store_true")
     options = parser.parse_args()
-    faulthandler.enable()
+    faulthandler.enable(all_threads=False)  # reading the stack of a running thread can crash
     atexit.register(gc.unfreeze)  # so that the same destructors run as in any script
     with frozen_heap():
         cases = {name: import_case(name) for name in options.cases}
