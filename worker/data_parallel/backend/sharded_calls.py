@@ -205,7 +205,8 @@ class ShardedCalls(Resource):
                 earlier, self._nccl_work = self._nccl_work, None
                 if earlier is not None:
                     earlier.wait()
-                levels.run_call(call, timeout)
+                with levels.meter.measure("script"):
+                    levels.run_call(call, timeout)
             finally:
                 self._is_on_gpu = False
         work.complete(None)

@@ -32,6 +32,9 @@ AHEAD_BYTES: Final = 16 << 20  # sent to all counterparts beyond what they have 
 class Channel:
     """Exchanges the host memory of one call at a time.
 
+    Args:
+        give_way: Makes it a channel of the background, and is called before it sends a piece.
+
     Attributes:
         column: This rank and its counterparts, in the order of their machines.
         index: The position of this rank in ``column``.
@@ -39,7 +42,14 @@ class Channel:
         timeout: The seconds for which that call waits for a message.
     """
 
-    def __init__(self, job: ShardedJob, machines: MachineRanks, name: str) -> None:
+    def __init__(
+        self,
+        job: ShardedJob,
+        machines: MachineRanks,
+        name: str,
+        give_way: Callable[[], None] | None = None,
+    ) -> None:
+        self._give_way = give_way
         self.name, self.what, self.timeout = name, "", 0.0
         self._job, self._peers, self._here = job, job.peers, machines.here
         position = self._here.index(machines.rank)
@@ -109,6 +119,8 @@ class Channel:
         form = self._find_format(dtype)
 
         def send(piece: slice) -> int:
+            if self._give_way is not None:
+                self._give_way()
             sent = 0
             for index in self._others:
                 body = pieces.condense_piece(rows[index][piece], form, self._size)
@@ -135,16 +147,18 @@ class Channel:
     ) -> None:
         """Send and receive the pieces of rows of ``nbytes``. ``send`` returns the bytes it sent."""
         spans = [slice(start, start + PIECE_BYTES) for start in range(0, nbytes, PIECE_BYTES)]
-        sent = sum(map(send, spans[: self._ahead]))
-        for following, span in enumerate(spans, self._ahead):
-            receive(span)
-            if following < len(spans):
-                sent += send(spans[following])
+        with self._job.meter.measure("exchange"):
+            sent = sum(map(send, spans[: self._ahead]))
+            for following, span in enumerate(spans, self._ahead):
+                receive(span)
+                if following < len(spans):
+                    sent += send(spans[following])
         self._job.count_bytes(nbytes * len(self._others), sent)
 
     def _receive(self, rank: int) -> tuple[Any, list[Any]]:
         peers = self._peers
-        message = peers.receive(rank, self.name, self.what, self.timeout, is_concurrent=True)
+        with self._job.meter.measure("receive"):
+            message = peers.receive(rank, self.name, self.what, self.timeout, is_concurrent=True)
         description, value = message.value
         if description != self._description:
             text = f"rank {peers.rank} calls {self.what}, but rank {rank} calls {description}"

@@ -13,6 +13,7 @@ from gradsum.scheduler.monitoring.network_traffic import GATHER_CACHE, SHARDS_PL
 from gradsum.system.machine_limits import memory
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry, Kind, Mirrors, Owner
+from gradsum.worker.data_parallel.sharded.meter import Meter
 from gradsum.worker.exchange import open_exchange
 
 CACHE_FRACTION: Final = 0.25
@@ -71,6 +72,7 @@ class ShardedJob:
     def __init__(self, client: Client, place: bytes) -> None:
         terms = _gather_terms(client, place)
         self.client = client
+        self.meter = Meter()
         self.places = {rank: each.place for rank, each in terms.items()}
         self.level = min(each.level for each in terms.values())
         self.staging_bytes = min(each.staging_bytes for each in terms.values())

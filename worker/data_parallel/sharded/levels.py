@@ -69,7 +69,7 @@ class TwoLevels:
     def __init__(
         self, job: ShardedJob, machines: MachineRanks, ranks: Sequence[int], name: str
     ) -> None:
-        self._job, self._here = job, machines.here
+        self._job, self._here, self.meter = job, machines.here, job.meter
         self._channel = Channel(job, machines, name)
         self._rank, self._size = ranks.index(machines.rank), len(ranks)
         self._position = self._here.index(machines.rank)
