@@ -16,7 +16,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.handshake import Endpoint
 from gradsum.proto.limits import MAX_SLICE
-from gradsum.proto.sealing import Cipher, Message
+from gradsum.proto.sealing import Cipher, KeyState, Message
 
 INLINE_BYTES: Final = 8 << 10  # of all payloads together: copying them costs less than a message
 PIECE_BYTES: Final = MAX_SLICE
@@ -43,6 +43,11 @@ class Parcels:
         self._sizes: Sequence[int] = ()
         self._payloads: list[memoryview] = []
         self._pieces: list[memoryview] = []  # of its next payload
+
+    @property
+    def key_state(self) -> KeyState | None:
+        """The state of the cipher for arrivals, if there is one."""
+        return self._incoming.state if type(self._incoming) is Cipher else None
 
     def encode(self, header: Any, payloads: Sequence[Any] = ()) -> Iterator[Message]:
         """Yield the messages of a parcel."""

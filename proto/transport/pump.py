@@ -121,7 +121,7 @@ class NativePoller(Poller):
         self._descriptors: dict[Any, dict[bytes, int]] = {}
         self.used = set()
         self.defer_writes = pump.defer_writes
-        self._native = native
+        self._native, self._defers = native, defers
         self._seals_aes = defers and pump.has_aes()  # cryptography is faster, but needs the GIL
         for waker in wakers:
             self._indices[waker] = pump.watch(waker, waker, 0, -1, 0, _COUNTER, None, None)
@@ -201,7 +201,8 @@ class NativePoller(Poller):
         return ready
 
     def flush(self) -> None:
-        self._pump.flush()
+        if self._defers:
+            self._pump.flush()
 
     def close(self) -> None:
         if self.threads:

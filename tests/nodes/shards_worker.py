@@ -126,7 +126,7 @@ def forms():
     }
     until(lambda: read_metrics() == expected, LIMIT)
     mailbox = default.client.features.find(Exchange).links[0].mailbox
-    is_encrypting = [each.is_encrypting for each in mailbox._outgoing.values()]
+    is_encrypting = [each.is_encrypting for each in mailbox._outboxes[0].proven.values()]
     return {"growth": growth, "host": mailbox.address.host, "is_encrypting": is_encrypting}
 
 

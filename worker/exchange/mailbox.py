@@ -5,6 +5,9 @@ handshake and the protection of those to servers (C3), but no control connection
 the permit from X25519 keys that they have gathered through the coordinator, whose journal therefore
 holds no secret.
 
+The first background message to a rank dials a second connection, so that other messages do not
+queue behind such messages. Each of these two lanes keeps its own order.
+
 The thread that waits for a message reads the socket itself, which saves a thread switch.
 """
 
@@ -19,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -41,14 +45,20 @@ from gradsum.proto.handshake import (
 from gradsum.proto.limits import MAX_INT
 from gradsum.proto.parcels import Parcels
 from gradsum.proto.transport.acceptor import Acceptor
-from gradsum.proto.transport.dialer import DataConnections, Dialer
-from gradsum.proto.transport.listeners import LINGER, Listeners
+from gradsum.proto.transport.dialer import Dialer
+from gradsum.proto.transport.listeners import Listeners
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller, Received
 from gradsum.proto.transport.pump import create_poller
 from gradsum.settings.table import Settings
 from gradsum.system import open_files
+from gradsum.system.payload_threads import count_payload_threads
+from gradsum.worker.exchange.outbox import Outbox
+
+FOREGROUND: Final = 0
+BACKGROUND: Final = 1
+_LANES: Final = FOREGROUND, BACKGROUND
 
 _HANDSHAKE_POLL: Final = 0.002  # seconds between looks at both pollers while connecting
 
@@ -95,28 +105,27 @@ class Mailbox:
         public = self._key.public_key().public_bytes_raw()
         self.identity, self.address = Identity(public, terms), listeners.data_address
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._guarding, self._reading = Poller(self._wake), create_poller()
+        # Shards are encrypted and decrypted without the GIL, on the payload threads.
+        threads = count_payload_threads(settings, is_worker=True) if settings.carries_shards else 0
+        new_poller = partial(create_poller, defers=settings.carries_shards, threads=threads)
+        self._guarding, self._reading = Poller(self._wake), new_poller()
         listeners.register(self._guarding)
         self._inbox = Pipe(listeners.data, self._reading)
         self._acceptor: Acceptor[int] = Acceptor(self._inbox, listeners.guard)
-        context = listeners.data_context
-        self._dialer = Dialer(
-            context,
-            create_poller(),
-            None,
-            NameLookup(),
-            unbounded=True,
-            outlasts_outages=is_patient,
-        )
-        self._connections: dict[int, DataConnections] = {}
-        self._incoming: dict[int, Parcels] = {}
-        self._outgoing: dict[int, Parcels] = {}  # once the other end is proven
-        self._early: dict[int, list[tuple[Any, list[bytes]]]] = {}  # the messages until then
+        self._outboxes: list[Outbox] = []
+        for _ in _LANES:
+            context, names = listeners.data_context, NameLookup()
+            dialer = Dialer(
+                context, new_poller(), None, names, unbounded=True, outlasts_outages=is_patient
+            )
+            self._outboxes.append(Outbox(dialer, terms, self.disconnected))
+        self._incoming: dict[int, list[Parcels]] = {}  # by rank and lane
         self._limited = RateLimited(log, 60.0)
-        self._send_lock, self._read_lock = threading.Lock(), threading.Lock()
+        self._read_lock = threading.Lock()
         self._has_read = threading.Condition()  # wakes the threads whose messages another reads
         self._port_lock = threading.Lock()  # of the acceptor and the guard
-        self._permits: dict[int, Permit] = {}  # of this end's connections, until they are dialed
+        self._permits: dict[int, Permit] = {}  # of this end's connections
+        self._addresses: dict[int, Address] = {}
         self._arrived: deque[Received] = deque()  # kept here, so that Ctrl-C does not drop them
         self._is_closed = False
 
@@ -129,10 +138,10 @@ class Mailbox:
         for rank, other in identities.items():
             shared = self._key.exchange(X25519PublicKey.from_public_bytes(other.key))
             self._permits[rank] = _derive_permit(shared, dialer=own, acceptor=other)
-            check_permit(self._permits[rank], own.terms, 1, f"rank {rank}")
+            check_permit(self._permits[rank], own.terms, len(_LANES), f"rank {rank}")
             permit = _derive_permit(shared, dialer=other, acceptor=own)
             endpoints = create_endpoints(permit, accepts=True, sealers=sealers)
-            self._incoming[rank] = Parcels(endpoints[0], MAX_INT)
+            self._incoming[rank] = [Parcels(each, MAX_INT) for each in endpoints]
             with self._port_lock:
                 self._acceptor.admit(rank, endpoints)
 
@@ -140,10 +149,17 @@ class Mailbox:
         """Start the handshake with a rank that has admitted this one."""
         if address.host == self.address.host:  # a neighbor needs no gateway
             address = Address(self._host, address.port)
-        with self._send_lock:
-            connections = DataConnections(self._dialer, f"rank {rank}")
-            connections.open(address, self._permits.pop(rank), self.identity.terms)
-            self._connections[rank] = connections
+        self._addresses[rank] = address
+        self._dial_lane(rank, FOREGROUND)
+
+    def _dial_lane(self, rank: int, lane: int) -> None:
+        permit = self._permits[rank]
+        own = permit._replace(tickets=(permit.tickets[lane],))
+        self._outboxes[lane].dial(rank, self._addresses[rank], own)
+
+    def list_lanes(self, rank: int) -> list[int]:
+        """Return the lanes that have been dialed to a rank."""
+        return [lane for lane in _LANES if rank in self._outboxes[lane].connections]
 
     def await_handshakes(self, timeout: float) -> list[int]:
         """Exchange proofs for up to ``timeout`` seconds, and return the unconnected ranks."""
@@ -152,31 +168,16 @@ class Mailbox:
             self.read(bool, _HANDSHAKE_POLL)
             self.check_connections()
             with self._port_lock:
-                bound = {rank for rank, _ in self._acceptor.bound.values()}
-            missing = [
-                rank for rank in self._incoming if rank not in bound or rank not in self._outgoing
-            ]
+                bound = {rank for rank, lane in self._acceptor.bound.values() if lane == FOREGROUND}
+            proven = self._outboxes[FOREGROUND].proven
+            missing = [rank for rank in self._incoming if rank not in bound or rank not in proven]
             if not missing or time.monotonic() > deadline:
                 return missing
 
     def check_connections(self) -> None:
         """Verify the proofs that have arrived, and note the connections that have failed."""
-        with self._send_lock:
-            ready = () if self._is_closed else self._dialer.poller.poll(0)
-            for rank, connections in self._connections.items() if ready else ():
-                (pipe,) = connections.pipes
-                if pipe.socket not in ready:
-                    continue
-                for _, proof, _ in pipe.receive():
-                    try:
-                        connections.verify_proof(0, proof)
-                    except ProtocolError as error:
-                        raise ProtocolError(error.message, peer=f"rank {rank}") from None
-                    self._outgoing[rank] = Parcels(connections.endpoints[0], 0)
-                    for message in self._early.pop(rank, ()):
-                        self._send_parcel(rank, *message)
-                if pipe.broken:
-                    self.disconnected.setdefault(rank, time.monotonic())
+        for outbox in self._outboxes:
+            outbox.check_connections()
 
     def guard_port(self, timeout: float) -> None:
         """Admit or refuse new connections for ``timeout`` seconds, or until ``interrupt``."""
@@ -202,22 +203,15 @@ class Mailbox:
 
     # -- messages -----------------------------------------------------------------------------
 
-    def send(self, rank: int, header: Any, payloads: Sequence[Any] = ()) -> None:
+    def send(
+        self, rank: int, header: Any, payloads: Sequence[Any] = (), lane: int = FOREGROUND
+    ) -> None:
         """Queue a copy of a message without blocking."""
-        with self._send_lock:
-            if rank not in self._outgoing:
-                self._early.setdefault(rank, []).append((header, list(map(bytes, payloads))))
-            elif not self._is_closed:
-                self._send_parcel(rank, header, payloads)
-
-    def _send_parcel(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:
-        parcels, (pipe,) = self._outgoing[rank], self._connections[rank].pipes
-        for head, body in parcels.encode(header, payloads):
-            if body and not parcels.is_encrypting:
-                body = memoryview(bytes(body))
-            if not pipe.send(head, body):
-                self.disconnected.setdefault(rank, time.monotonic())
-                return
+        outbox = self._outboxes[lane]
+        if lane == BACKGROUND and rank not in outbox.connections:
+            open_files.reserve(2 * (len(self._permits) + len(outbox.connections) + 1))
+            self._dial_lane(rank, lane)
+        outbox.send(rank, header, payloads)
 
     def read(self, ready: Callable[[], object], timeout: float) -> bool:
         """Deliver the messages that have arrived, or wait for one unless ``ready()`` is true.
@@ -252,27 +246,27 @@ class Mailbox:
         if route not in self._acceptor.bound:
             with self._port_lock, suppress(ProtocolError):  # the guard closes the connection
                 self._acceptor.bind(route, head, body)
+            self._reading.flush()
             return
-        rank, _ = self._acceptor.bound[route]
+        rank, lane = self._acceptor.bound[route]
+        parcels = self._incoming[rank][lane]
         try:
-            parcel = self._incoming[rank].decode(head, body)
+            parcel = parcels.decode(head, body)
         except ProtocolError as error:
             with self._port_lock:
                 del self._acceptor.bound[route]  # no later message may take the place of this one
             raise ProtocolError(error.message, peer=f"rank {rank}") from None
+        if (state := parcels.key_state) is not None:
+            self._inbox.expect(state, route)
         if parcel is not None:
             self._deliver(rank, *parcel)
 
     def close(self) -> None:
         """Close all sockets. No thread may be in ``guard_port``."""
-        with self._read_lock, self._send_lock:
+        with self._read_lock:
             self._is_closed = True
-            for rank, connections in self._connections.items():
-                is_open = rank in self._outgoing and rank not in self.disconnected
-                connections.close(LINGER if is_open else 0)
-            self._dialer.close()
-            for poller in (self._dialer.poller, self._reading, self._guarding):
-                poller.close()
+            for each in (*self._outboxes, self._reading, self._guarding):
+                each.close()
             self._listeners.close()
             os.close(self._wake)
 
@@ -280,5 +274,6 @@ class Mailbox:
 def _derive_permit(shared: bytes, *, dialer: Identity, acceptor: Identity) -> Permit:
     """Return the permit of one direction, which only the two ranks can compute."""
     label = b"gradsum 3 exchange" + dialer.key + acceptor.key
-    material = HKDF(SHA256(), TICKET_BYTES + 2 * SECRET_BYTES, None, label).derive(shared)
-    return issue_permit(acceptor.terms, dialer.terms, draw=io.BytesIO(material).read)
+    nbytes = len(_LANES) * (TICKET_BYTES + 2 * SECRET_BYTES)
+    material = HKDF(SHA256(), nbytes, None, label).derive(shared)
+    return issue_permit(acceptor.terms, dialer.terms, len(_LANES), io.BytesIO(material).read)

@@ -31,7 +31,7 @@ from gradsum.errors import (
     UsageError,
 )
 from gradsum.proto.codec import reader_of
-from gradsum.worker.exchange.mailbox import Mailbox
+from gradsum.worker.exchange.mailbox import FOREGROUND, Mailbox
 from gradsum.worker.interfaces import Session, Wait
 
 log = logging.getLogger("gradsum.worker")
@@ -88,6 +88,7 @@ class Peers:
         self._queues: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
         self._sent: dict[tuple[int, str], int] = defaultdict(int)
         self._received: dict[tuple[int, str], int] = defaultdict(int)
+        self._ended_lanes: dict[int, int] = defaultdict(int)
         self._exited: set[int] = set()
         self._flushed: set[int] = set()  # the ranks that have received this rank's last message
         self._threads: set[int] = set()  # the training threads, including those of autograd
@@ -149,10 +150,17 @@ class Peers:
 
     # -- messages -----------------------------------------------------------------------------
 
-    def send(self, rank: int, channel: str, value: Any, frames: Sequence[Any] = ()) -> None:
-        """Queue a copy of ``value`` and ``frames`` for sending to ``rank``, without blocking."""
+    def send(
+        self,
+        rank: int,
+        channel: str,
+        value: Any,
+        frames: Sequence[Any] = (),
+        lane: int = FOREGROUND,
+    ) -> None:
+        """Queue a copy of a message without blocking. A channel must keep to one ``lane``."""
         self._sent[rank, channel] += 1
-        self.mailbox.send(rank, ("data", channel, value), frames)
+        self.mailbox.send(rank, ("data", channel, value), frames, lane)
 
     def publish(self, ranks: Sequence[int], key: str, value: bytes) -> None:
         """Add an entry to ``published`` on ``ranks``, which include this one."""
@@ -255,9 +263,11 @@ class Peers:
                 self._handle_probe(stamp, path)
             case "failed", kind, text, peer, hint:
                 self.failure = self.failure or getattr(errors, kind)(text, peer=peer, hint=hint)
-            case ("exit",):
-                self._notify([rank], "flushed")
-                self._exited.add(rank)
+            case "exit", lane_count:
+                self._ended_lanes[rank] += 1
+                if self._ended_lanes[rank] == lane_count:
+                    self._notify([rank], "flushed")
+                    self._exited.add(rank)
             case ("flushed",):
                 self._flushed.add(rank)
             case "entry", key, value:
@@ -370,7 +380,10 @@ class Peers:
         with contextlib.suppress(GradsumError, TimeoutError):
             if self._deferred is not None:
                 self._deferred.result(timeout)
-            self._notify(self.others, "exit")
+            for rank in set(self.others) - self._exited:
+                lanes = self.mailbox.list_lanes(rank)
+                for lane in lanes:
+                    self.mailbox.send(rank, ("exit", len(lanes)), (), lane)
             while not flushed() and time.monotonic() < deadline:
                 self.check("", ())
                 self.read(flushed, CHECK_INTERVAL)

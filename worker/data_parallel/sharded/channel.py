@@ -22,6 +22,7 @@ from gradsum.worker.data_parallel.sharded import pieces
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Kind
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.sums import add_parts
+from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
 from gradsum.worker.exchange.peers import SAME_GROUP_CALLS
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
@@ -50,6 +51,7 @@ class Channel:
         give_way: Callable[[], None] | None = None,
     ) -> None:
         self._give_way = give_way
+        self._lane = FOREGROUND if give_way is None else BACKGROUND
         self.name, self.what, self.timeout = name, "", 0.0
         self._job, self._peers, self._here = job, job.peers, machines.here
         position = self._here.index(machines.rank)
@@ -95,7 +97,7 @@ class Channel:
             number, version = (0, 0) if entry is None else entry[:2]
             header = self._description, (number, version, is_difference, job.is_overfull)
             for rank in self.counterparts:
-                self._peers.send(rank, self.name, header, [body])
+                self._peers.send(rank, self.name, header, [body], self._lane)
             return len(body) * len(self.counterparts)
 
         def receive(piece: slice) -> None:
@@ -124,7 +126,8 @@ class Channel:
             sent = 0
             for index in self._others:
                 body = pieces.condense_piece(rows[index][piece], form, self._size)
-                self._peers.send(self.column[index], self.name, (self._description, factor), [body])
+                header = self._description, factor
+                self._peers.send(self.column[index], self.name, header, [body], self._lane)
                 sent += len(body)
             return sent
 
