@@ -48,7 +48,7 @@ def test_halves_overlap_and_are_summed_on_the_gpus(tmp_path, gpus):
     check_casts(job)
     reasons = ["waiting_hook", "join()", "share a machine", "FSDP1", "offloads", "use_reentrant"]
     reasons += ["<lambda>"]
-    check_reasons(job, *reasons, "existing gradients", "uses a gradient", "post_accumulate")
+    check_reasons(job, *reasons, "uses a gradient", "post_accumulate")
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ from tests.gpu.sharded_checks import CALLS, COUNT, TOLERANCES
 MODES, UNITS = ("gather", "all"), ("layers", "whole")
 FORMS = [(mode, name) for mode in MODES for name in CALLS if (mode, name) != ("gather", "factors")]
 """NCCL's stand-in has no PREMUL_SUM."""
+HABITS = ("float32", "divided", "uneven", "reads", "alias", "large")
 
 pytestmark = [pytest.mark.timeout(2100), pytest.mark.xdist_group("sharded")]
 each_mode = pytest.mark.parametrize("mode", MODES)
@@ -27,6 +28,7 @@ def list_cases(mode):
         *(f"sharded_large-fsdp-{units}" for units in UNITS),
         *(f"sharded_weights-fsdp-{policy}" for policy in TOLERANCES),
         *(f"sharded_form-call-{name}" for each, name in FORMS if each == mode),
+        *(f"sharded_overlap-fsdp-{habit}" for habit in HABITS if mode == "all"),
         "sharded_padding-call",
         "sharded_orders-fsdp-3",
         "sharded_save-fsdp",
@@ -96,6 +98,12 @@ def test_nccl_has_one_order_under_random_delays(job):
 def test_each_form_of_a_call_is_carried_and_exact(job, name):
     for rank in job.read(f"sharded_form-call-{name}"):
         assert rank["error"] is None, rank["error"]
+
+
+@pytest.mark.parametrize("mode", ["all"])
+@pytest.mark.parametrize("habit", HABITS)
+def test_scatters_overlap_without_a_race_and_keep_their_bits(job, habit):
+    assert job.read(f"sharded_overlap-fsdp-{habit}") == [{"habit": habit}] * 2 * job.gpus
 
 
 @each_mode

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.nn import Module
@@ -13,6 +14,7 @@ from gradsum.worker.compat.missing import (
     report_missing_names,
 )
 from gradsum.worker.compat.modules import get_child_dict, plain_name
+from gradsum.worker.compat.stack import Conversion
 
 
 def is_fsdp_module(module: object) -> bool:
@@ -69,6 +71,32 @@ def list_shards(owner: Any) -> list[tuple[str, Any]]:
         (plain_name(getattr(record, "_param_fqn", None) or "?"), record.sharded_param)
         for record in _list_records(owner)
     ]
+
+
+class Part(NamedTuple):
+    """The elements of a reduced buffer that FSDP2 casts to ``dtype`` for a parameter's gradient."""
+
+    parameter: Tensor
+    start: int
+    stop: int
+    dtype: Any
+
+
+def list_parts(owner: Any, buffer: Tensor, conversion: Conversion) -> list[Part]:
+    """Return the parts of a reduced buffer, or nothing if they are unknown or not contiguous."""
+    records = conversion.records
+    if records is None:
+        records = tuple(each for each in _list_records(owner) if each.sharded_param.requires_grad)
+    parts, start = [], 0
+    for record, dtype in itertools.zip_longest(records, conversion.dtypes):
+        parameter = record.sharded_param
+        shape = getattr(record, "sharded_size", parameter.shape)
+        padded = getattr(record, "padded_sharded_param_size", shape)
+        if shape.numel() and shape[1:] != padded[1:]:
+            return []
+        parts.append(Part(parameter, start, start + shape.numel(), dtype or buffer.dtype))
+        start += padded.numel()
+    return parts if start == buffer.numel() else []
 
 
 class _FinalCalls(list[Callable[[], None]]):

@@ -25,20 +25,26 @@ class Variable(NamedTuple):
 
 
 class Conversion(NamedTuple):
-    """What FSDP2 does to the result of an all-reduce before it stores the gradients.
+    """What FSDP2 does to the result of a collective before it stores the gradients.
 
     Attributes:
-        dtype: The dtype to which it casts after the division, if any.
+        records: Its records of the parameters in that buffer, or None if they are unknown.
+        dtypes: For each of those, the dtype to which it casts after the division, if any.
         has_hook: Whether it first calls the hook of ``set_all_reduce_hook``.
+        has_all_reduce: Whether an all-reduce follows its reduce-scatter, now or in a later pass.
+        is_custom: Whether the script's own reduce-scatter has allocated the buffer.
     """
 
     divisor: float = 1
-    dtype: Any = None
+    records: tuple[Any, ...] | None = None
+    dtypes: tuple[Any, ...] = ()
     has_hook: bool = False
+    has_all_reduce: bool = False
+    is_custom: bool = False
 
 
 class Origin(NamedTuple):
-    """The code that has called an all-reduce.
+    """The code that has called an all-reduce or a reduce-scatter.
 
     Attributes:
         module: The innermost running module of torch that may have made the call, if any.
@@ -224,8 +230,9 @@ def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
     return False
 
 
-def find_origin(group: Any) -> Origin:
-    """Return the code that is calling an all-reduce of a process group."""
+def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:
+    """Return the code that is calling an all-reduce or a reduce-scatter of a process group."""
+    role = "reduce_scatter_group" if is_scatter else "all_reduce_group"
     is_direct, is_wrapped = True, False
     for frame in _walk():
         module: str = frame.f_globals.get("__name__", "")
@@ -240,10 +247,10 @@ def find_origin(group: Any) -> Origin:
             is_wrapped = True
             continue
         if module.endswith(_FSDP_COLLECTIVES) and frame.f_code.co_name == "__call__":
-            continue  # the default of set_custom_all_reduce(), which a subclass may wrap
+            continue  # the default of a set_custom_*() method, which a subclass may wrap
         shards = _find_fsdp_group(module)
         if shards is not None and is_wrapped:
-            if frame.f_locals.get("all_reduce_group") is not group:
+            if frame.f_locals.get(role) is not group:
                 shards = None  # FSDP2 has called a hook of the script, which has sums of its own
         return Origin(module, is_wrapped=is_wrapped, shards=shards)
     return Origin(is_autograd=is_direct)
@@ -264,23 +271,24 @@ def is_torch_collective(function: Callable[..., Any]) -> bool:
 
 
 def find_fsdp_conversion() -> Conversion | None:
-    """Return what FSDP2 will do to the running all-reduce's result, or None if that is unknown."""
+    """Return what FSDP2 will do to the running collective's result, or None if that is unknown."""
     for frame in islice(_walk(), 2 * _DEPTH):
         if frame.f_code.co_name == "foreach_reduce":
             values = frame.f_locals
-            if "postdivide_factor" not in values:
+            if not {"postdivide_factor", "fsdp_params", "all_reduce_group"} <= values.keys():
                 return None
-            dtypes = {values.get("orig_dtype")}
+            records, scatter = tuple(values["fsdp_params"]), values.get("reduce_scatter_comm")
+            dtypes = [values.get("orig_dtype")] * len(records)
             if "orig_dtype" not in values:  # since torch 2.15 each parameter has its own
-                records = values.get("fsdp_params", ())
-                dtypes = {getattr(record, "sharded_grad_dtype", None) for record in records}
-            if len(dtypes) != 1:
-                return None
-            dtype = dtypes.pop()
+                dtypes = [getattr(record, "sharded_grad_dtype", None) for record in records]
+            is_stock = scatter is None or type(scatter).__module__.endswith(_FSDP_COLLECTIVES)
             return Conversion(
                 values["postdivide_factor"] or 1,
-                None if dtype == values.get("reduce_dtype") else dtype,
-                values.get("all_reduce_hook") is not None,
+                records,
+                tuple(None if dtype == values.get("reduce_dtype") else dtype for dtype in dtypes),
+                has_hook=values.get("all_reduce_hook") is not None,
+                has_all_reduce=values["all_reduce_group"] is not None,
+                is_custom=not is_stock,
             )
     return None
 

@@ -37,7 +37,10 @@ CODING_THREAD: Final = "gradsum-coding"
 STALL_THREAD: Final = "gradsum-stalls"
 """The name of the threads that look for the stalled calls of process groups."""
 
-_OWN_THREADS: Final = (IO_THREAD, COMPLETION_THREAD, CODING_THREAD, STALL_THREAD)
+SCATTER_THREAD: Final = "gradsum-scatters"
+"""The name of the threads that exchange the reduce-scatters of GPUs."""
+
+_OWN_THREADS: Final = (IO_THREAD, COMPLETION_THREAD, CODING_THREAD, STALL_THREAD, SCATTER_THREAD)
 
 RELAXED: Final = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED"""
@@ -159,11 +162,12 @@ class Lanes:
         with accelerators.use_stream(stream):
             yield
 
-    def wait_event(self, end: Ready, tensor: torch.Tensor) -> None:
-        """Make the current stream wait for the event ``end``, and record its use of ``tensor``."""
+    def wait_event(self, end: Ready, *tensors: torch.Tensor) -> None:
+        """Make the current stream wait for the event ``end``, and record its use of ``tensors``."""
         caller = self._module.current_stream(self._device)
         _wait_for_event(caller, end)
-        _record_stream(tensor, caller)
+        for tensor in tensors:
+            _record_stream(tensor, caller)
 
 
 def _record_stream(tensor: torch.Tensor, stream: Any) -> None:

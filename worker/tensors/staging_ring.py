@@ -41,9 +41,10 @@ PINNED_SHARE: Final = 1 / 3
 class SegmentPool:
     """The segments of one worker, within ``limit`` bytes of pinned and shared memory."""
 
-    def __init__(self, limit: int) -> None:
-        self.pinned_bytes = pinned = int(limit * PINNED_SHARE)
-        self.segment_bytes = min(1 << (pinned // MIN_SEGMENTS).bit_length() - 1, MAX_SEGMENT)
+    def __init__(self, limit: int, share: float = PINNED_SHARE, segment_bytes: int = 0) -> None:
+        self.pinned_bytes = pinned = int(limit * share)
+        usual = min(1 << (pinned // MIN_SEGMENTS).bit_length() - 1, MAX_SEGMENT)
+        self.segment_bytes = segment_bytes or usual
         self.lock = threading.Lock()
         """Guards this pool and its rings."""
         self._unallocated = pinned // self.segment_bytes  # in segments

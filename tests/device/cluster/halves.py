@@ -52,7 +52,7 @@ def _run_sharded_step(place, model, step, habit):
             model.set_requires_all_reduce(is_last or habit == "adds")
             inputs = draw(step + 10 * index, dist.get_rank()).cuda().requires_grad_()
             loss = compute_loss(model(inputs).float())
-            if is_last and place is not None and habit not in ("first", "reads", "adds"):
+            if is_last and place is not None and habit not in ("first", "reads"):
                 late = cases._run_late_pass(place._replace(case=place.case + habit), inputs, loss)
             else:
                 loss.backward()

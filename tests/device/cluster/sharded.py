@@ -16,6 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 from tests.device.cluster import GRADIENT_BYTES, WIDTH, cases, models
 from tests.device.simulator import costs, nccl
+from tests.gpu import overlap_checks
 from tests.gpu import sharded_checks as checks
 from tests.gpu.sharded_checks import Data, expect_carried
 
@@ -30,6 +31,11 @@ def sharded_form(place, name):
     except AssertionError:
         return {"error": traceback.format_exc()}
     return {"error": None}
+
+
+def sharded_overlap(place, habit):
+    overlap_checks.check_habit(habit)
+    return {"habit": habit}
 
 
 def _measure(run):

@@ -27,7 +27,7 @@ def mesh():
 class Model:
     """Three sharded layers after their first pass. A sum arrives only when it is awaited."""
 
-    def __init__(self, mesh, dtype=None):
+    def __init__(self, mesh, dtype=None, **options):
         from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
         torch.manual_seed(0)
@@ -36,7 +36,7 @@ class Model:
         plain(self.inputs).sum().backward()
         self.wanted = (plain[2].weight.grad.to(dtype) + OTHERS).float()
         self.events, self.error, self.reasons, self._dtype = [], None, [], dtype
-        self._deferred = DeferredShards("the remedy", explain=self.reasons.append)
+        self._deferred = DeferredShards("the remedy", explain=self.reasons.append, **options)
         for index, layer in enumerate(self.layers):
             fully_shard(layer, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=dtype))
             layer.set_all_reduce_hook(lambda buffer, index=index: self._begin(index, buffer))
@@ -44,12 +44,15 @@ class Model:
         self.last = self.layers[2].weight
         self.run_pass()
 
+    def write_sum(self, alias):
+        alias.add_(OTHERS)
+
     def _begin(self, index, buffer):
         def finish():
             self.events.append(f"wait {index}")
             if self.error is not None:
                 raise self.error
-            alias.add_(OTHERS)
+            self.write_sum(alias)
 
         alias, conversion = buffer.data, NO_CONVERSION
         if self._dtype is not None:
@@ -157,13 +160,83 @@ def test_only_a_pass_that_blocks_says_why(model):
     assert model.events[:3] == ["begin 2", "begin 1", "begin 0"] and not model.reasons
     model.layers(model.inputs).sum().backward()
     torch.testing.assert_close(model.last.grad.to_local(), 2 * model.wanted)
-    assert "existing gradients" in model.reasons[-1] and len(set(model.reasons)) == 1
+    assert model.events[6:9] == ["begin 2", "begin 1", "begin 0"] and not model.reasons
     tensor_hook(model.layers[0], lambda: model.last.grad.sum())
     model.run_pass()
     assert "uses a gradient" in model.reasons[-1]
     model.last.register_post_accumulate_grad_hook(lambda weight: None)
     model.run_pass()
     assert "register_post_accumulate_grad_hook" in model.reasons[-1]
+
+
+def own_buffer(gradient):
+    flat = gradient.to_local().flatten().clone()
+    gradient._local_tensor = flat.view(3, 3)
+    return flat
+
+
+ALIASES = {
+    "view": lambda gradient: gradient.to_local(),
+    "shard": torch.no_grad()(lambda gradient: gradient.to_local()),
+    "detached": lambda gradient: gradient.detach(),
+    "data": lambda gradient: gradient.data,
+    "array": lambda gradient: gradient.to_local().numpy(),
+    "capsule": lambda gradient: torch.to_dlpack(gradient._local_tensor),
+    "base": lambda gradient: gradient.to_local()._base,
+    "storage": lambda gradient: gradient.to_local().untyped_storage(),
+    "buffer": own_buffer,
+}
+
+
+@pytest.mark.parametrize("kind", ALIASES)
+def test_a_sum_blocks_while_the_script_holds_an_alias(model, kind):
+    held = [model.last.grad, ALIASES[kind](model.last.grad)]
+    for turn, second in (2, "wait 2"), (3, "begin 1"):
+        model.events.clear()
+        model.layers(model.inputs).sum().backward()
+        assert model.events[1] == second and len(model.reasons) == 1 and "alias" in model.reasons[0]
+        torch.testing.assert_close(held[0].to_local(), turn * model.wanted)
+        del held[1:]
+
+
+@pytest.mark.parametrize("register", HOOKS)
+def test_a_hook_reads_the_accumulated_sum(model, register):
+    seen, gradient = [], model.last.grad
+    with register(model.layers[0], lambda: seen.append(gradient.full_tensor().clone())):
+        model.layers(model.inputs).sum().backward()
+    torch.testing.assert_close(seen, [2 * model.wanted])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+@pytest.mark.parametrize("divisor", [1.0, 3.0, -3.0])
+def test_a_late_sum_has_the_bits_of_one_that_blocks(mesh, dtype, divisor):
+    values = torch.tensor([0.0, -0.0, 0.0, -0.0, 1e-40, 0.1, torch.inf, -3e38, 1 / 3, 0, -0.0, 7])
+    earlier = torch.tensor([[0.0, 0.0, -0.0], [-0.0, 1e-41, 1e-8], [1, -3e38, 0.7]])
+
+    def accumulate(blocks):
+        model = Model(mesh, dtype)
+        model.write_sum = lambda alias: alias.copy_(values)
+        model.layers[2].set_force_sum_reduction_for_comms(True)
+        model.layers[2].set_gradient_divide_factor(divisor)
+        if blocks:
+            model.last.register_post_accumulate_grad_hook(lambda weight: None)
+        model.run_pass()
+        model.last.grad.to_local().copy_(earlier)
+        model.layers[2].bias.grad = None
+        model.layers(model.inputs).sum().backward()
+        assert (model.events[7] == "wait 2") == blocks
+        return [p.grad.to_local().view(torch.int32).tolist() for p in model.layers[2].parameters()]
+
+    assert accumulate(blocks=False) == accumulate(blocks=True)
+
+
+def test_sums_beside_their_gradients_take_bounded_memory(mesh):
+    model = Model(mesh, staging_bytes=2 * 12 * 4)  # half of it holds one layer
+    waited = []
+    model.inputs.register_hook(lambda _: waited.extend(model.events[6:]))
+    model.layers(model.inputs).sum().backward()
+    assert waited == ["begin 2", "begin 1", "begin 0", "wait 2"]
+    torch.testing.assert_close(model.last.grad.to_local(), 2 * model.wanted)
 
 
 def test_an_unforeseen_change_before_the_cast_is_refused(mesh):

@@ -55,7 +55,11 @@ def calls_hooks(group, kind):
 
 def sets_the_timeout(group):
     group.set_timeout(timedelta(seconds=77))
-    return dist.all_reduce(torch.ones(1), async_op=True).timeout == timedelta(seconds=77)
+    work = dist.all_reduce(torch.ones(1), async_op=True)
+    if not hasattr(dist.Work, "timeout"):  # the name is free for the script
+        assert not hasattr(work, "timeout")
+        work.timeout = work.wait_timeout
+    return work.timeout == timedelta(seconds=77)
 
 
 GROUP = {

@@ -102,6 +102,10 @@ class GroupBase(ProcessGroup):
             group_desc=group_desc or f"{self.group_desc}:{label}",
         )
 
+    @property
+    def has_post_hooks(self) -> bool:
+        return bool(self._post_hooks)
+
     def run_with_hooks(
         self,
         operation: str,

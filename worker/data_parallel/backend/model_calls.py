@@ -115,8 +115,8 @@ class ModelCalls:
         self._order = Order.FIXED
         self._uncollected: list[Series] = []
         self._shards = DeferredShards(
-            "choose FSDP's settings before the first backward pass",
             explain=partial(explain_blocking, client),
+            staging_bytes=client.session.settings.staging_bytes,
         )
         machines = [seat.machine for seat in seats.values()]
         shares_machines = len(set(machines)) < len(machines)

@@ -8,7 +8,8 @@ saves a checkpoint does not disturb training.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -18,12 +19,14 @@ from gradsum.errors import UsageError
 from gradsum.ranges import format_ranges
 from gradsum.system.kept_backend import record_kept_calls
 from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.stack import find_fsdp_conversion, find_origin
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.plaintext import warn_of_kept_call
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
+from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.sharded.calls import (
     GATHERS,
@@ -35,9 +38,12 @@ from gradsum.worker.data_parallel.sharded.calls import (
 )
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.levels import TwoLevels
+from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter
+from gradsum.worker.data_parallel.slow_paths import explain_blocking
 from gradsum.worker.features.components import Resource
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing
+from gradsum.worker.tensors.lanes import lanes_of
 
 _METHODS: Final = {"gather": GATHERS, "all": GATHERS | SCATTERS}
 
@@ -99,6 +105,8 @@ class ShardedCalls(Resource):
         self._nccl_work: Any = None
         self._follows_batch = False  # whether NCCL has a collective in the open batch
         self._batch: list[Callable[[], None]] = []
+        self._explain = partial(explain_blocking, client)
+        self._deferred = DeferredShards(explain=self._explain)
         self._reported: set[str] = set()
         self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
         if job is not None:
@@ -120,6 +128,8 @@ class ShardedCalls(Resource):
         machines = MachineRanks(tuple(map(tuple, rows.values())), ranks[self._rank], name)
         for device in ("cpu", "cuda") if self._has_nccl else ("cpu",):
             self._levels[device] = TwoLevels(job, machines, ranks, f"{name} {device}")
+        if self._has_nccl and self.methods & SCATTERS:
+            self._levels["cuda"].scatters.start()
         self._queue = CallQueue()
         self._client.features.add(self, keep_alive=True)
         return ""
@@ -152,10 +162,11 @@ class ShardedCalls(Resource):
             return "it is captured in a CUDA graph"
         return self._obstacle or call.find_obstacle()
 
-    def start_call(self, call: Call, timeout: float, *, is_batched: bool) -> Any:
+    def start_call(self, call: Call, timeout: float, *, is_batched: bool, group: Any = None) -> Any:
         """Start a call and return its Work. A call on a device blocks, unless it ``is_batched``.
 
         Within a batch of coalesced calls NCCL launches nothing, so ``end_batch`` runs those.
+        A reduce-scatter that FSDP2 makes on ``group`` continues in the background if it can.
         """
         traffic.count_carried(call.nbytes)
         levels = self._levels.get(call.device.type)
@@ -171,11 +182,41 @@ class ShardedCalls(Resource):
         if is_batched:
             self._batch.append(run)
             return HandledWork()
+        if call.op and self._overlap_scatter(levels, call, timeout, group):
+            return HandledWork()
         run()
         return adapt_work(work)
 
+    @raises_runtime_errors
+    def _overlap_scatter(self, levels: TwoLevels, call: Call, timeout: float, group: Any) -> bool:
+        """Start a reduce-scatter if it is FSDP2's own, and return whether it was."""
+        origin, lanes = find_origin(group, is_scatter=True), lanes_of(call.device)
+        output = call.outputs[0]
+        if origin.shards is None or lanes is None or output.is_complex():
+            return False
+        conversion = find_fsdp_conversion()
+        if origin.is_wrapped or conversion is not None and conversion.is_custom:
+            self._explain("the script wraps or replaces FSDP2's reduce-scatter, and may read it")
+        elif group.has_post_hooks:
+            self._explain("FSDP2's process group has a hook that may read each reduce-scatter")
+        elif conversion is not None and conversion.has_all_reduce:
+            self._explain("HSDP passes each reduce-scatter to an all-reduce or a partial sum")
+        else:
+            with self._use_gpu(levels, call.describe_pair(0)):
+                self._wait_for_nccl()
+                scatter = levels.start_scatter(call.detach(), timeout, lanes)
+            finish = partial(self._finish_scatter, levels, scatter)
+            self._deferred.add_sum(origin.shards, output, finish, conversion, scatter.redirect_sums)
+            return True
+        return False
+
+    @raises_runtime_errors
+    def _finish_scatter(self, levels: TwoLevels, scatter: Scatter) -> None:
+        with self._use_gpu(levels, scatter.description):
+            levels.finish_scatter(scatter)
+
     def _submit(self, call: Call, timeout: float) -> CarriedWork:
-        work = CarriedWork(call.describe_pair(0), call.outputs)
+        work = CarriedWork(call.describe_pair(0), call.outputs, self._levels["cpu"].meter)
         if self._queue is not None:
             run = partial(self._levels["cpu"].run_call, call.detach(), timeout)
             self._queue.submit_call(run, work)
@@ -194,22 +235,31 @@ class ShardedCalls(Resource):
 
     @raises_runtime_errors
     def _run_on_gpu(self, levels: TwoLevels, call: Call, timeout: float, work: CarriedWork) -> None:
+        with self._use_gpu(levels, call.describe_pair(0)):
+            self._wait_for_nccl()
+            levels.run_call(call, timeout)
+        work.complete(None)
+
+    @contextmanager
+    def _use_gpu(self, levels: TwoLevels, what: str) -> Iterator[None]:
+        """Let one thread of the script at a time advance the group's calls on GPUs."""
         with self._gpu_lock:
             if self._is_on_gpu:
                 raise UsageError(
-                    f"{call.describe_pair(0)} has interrupted another call of its process group",
+                    f"{what} has interrupted another call of its process group",
                     hint="let a signal handler only set a flag, and act on that after the step",
                 )
             self._is_on_gpu = True
             try:
-                earlier, self._nccl_work = self._nccl_work, None
-                if earlier is not None:
-                    earlier.wait()
                 with levels.meter.measure("script"):
-                    levels.run_call(call, timeout)
+                    yield
             finally:
                 self._is_on_gpu = False
-        work.complete(None)
+
+    def _wait_for_nccl(self) -> None:
+        earlier, self._nccl_work = self._nccl_work, None
+        if earlier is not None:
+            earlier.wait()
 
     def follow_nccl(self, work: Any, *, is_batched: bool) -> None:
         """Make the next call wait for one of NCCL, as it would on NCCL's own stream."""
@@ -240,6 +290,8 @@ class ShardedCalls(Resource):
 
     def prepare_to_leave(self, timeout: float) -> None:
         self.wait_for_calls()  # as long as Gloo would, since a late rank needs them
+        for levels in self._levels.values():
+            levels.scatters.wait_for_exchanges()
 
     def close(self) -> None:
         self.abort()
@@ -250,5 +302,8 @@ class ShardedCalls(Resource):
     def abort(self) -> None:
         self._is_closed = True
         self._client.features.remove(self)
+        timeout = self._client.session.settings.shutdown_timeout
         if self._queue is not None:
-            self._queue.close(self._client.session.settings.shutdown_timeout)
+            self._queue.close(timeout)
+        for levels in self._levels.values():
+            levels.scatters.close(timeout)

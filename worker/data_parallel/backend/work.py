@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import nullcontext
 from datetime import timedelta
 from operator import attrgetter
 from typing import Any, Final
@@ -21,6 +22,7 @@ from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.sharded.meter import Meter
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
@@ -38,13 +40,15 @@ class PythonWork(dist.Work):
 
     wait_timeout: timedelta | None = None
 
-    @property
-    @raises_runtime_errors
-    def timeout(self) -> timedelta:
-        if self.wait_timeout is None:
-            hint = "use the timeout that you have given to the process group"
-            raise UsageError("this Work does not know its timeout", hint=hint)
-        return self.wait_timeout
+    if "timeout" in WORK_QUERIES:
+
+        @property
+        @raises_runtime_errors
+        def timeout(self) -> timedelta:
+            if self.wait_timeout is None:
+                hint = "use the timeout that you have given to the process group"
+                raise UsageError("this Work does not know its timeout", hint=hint)
+            return self.wait_timeout
 
     def is_success(self) -> bool:
         """Return whether the call has completed without an error."""
@@ -315,8 +319,9 @@ class ChainedWork(PythonWork):
 class CarriedWork(PythonWork):
     """The Work of an all-gather or reduce-scatter on the exchange, which has its own deadline."""
 
-    def __init__(self, what: str, outputs: list[torch.Tensor]) -> None:
+    def __init__(self, what: str, outputs: list[torch.Tensor], meter: Meter | None = None) -> None:
         super().__init__()
+        self._meter = meter
         self._what, self._outputs = what, outputs
         self._ended: Future[BaseException | None] = Future()
 
@@ -328,7 +333,8 @@ class CarriedWork(PythonWork):
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         seconds = timeout.total_seconds()
         try:
-            failure = self._ended.result(seconds if seconds > 0 else None)
+            with nullcontext() if self._meter is None else self._meter.measure("script"):
+                failure = self._ended.result(seconds if seconds > 0 else None)
         except TimeoutError:
             text = f"{self._what} has not ended within the {seconds:g} s given to wait()"
             raise StallTimeout(text, hint="wait again: a warning names any late rank") from None

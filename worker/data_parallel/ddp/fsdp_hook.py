@@ -207,7 +207,12 @@ class ShardSums:
         self._first: Any = None
         remedy = "call gradsum.torch.attach(model) again after you change FSDP's settings"
         end_pass = outcomes.end_pass if outcomes else lambda: None
-        self._deferred = DeferredShards(remedy, end_pass, partial(explain_blocking, client))
+        self._deferred = DeferredShards(
+            remedy,
+            end_pass,
+            partial(explain_blocking, client),
+            client.session.settings.staging_bytes,
+        )
 
     def attach(
         self,

@@ -3,17 +3,27 @@
 A script can run code at any point of a backward pass, also from hooks on activations, which cannot
 be listed. But the values of a DTensor are reached only through its attributes, even from C++. A
 guarded DTensor has a subclass that intercepts those, and gets its own class back at the first one.
+An alias that the script has taken earlier would bypass that.
 """
 
 from __future__ import annotations
 
 import functools
+import sys
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
 import torch
 
 from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.compat.fsdp import get_local_shard
+from gradsum.worker.compat.tensors import (
+    count_storage_users,
+    count_tensor_users,
+    get_storage_id,
+    get_view_base,
+)
 
 _GUARD: Final = "_gradsum_guard"
 _PROBES: Final = ("__torch_function__", "__torch_dispatch__")
@@ -34,6 +44,28 @@ def remove_guard(gradient: torch.Tensor) -> None:
     if (guard := attributes.get(_GUARD)) is not None:
         gradient.__class__ = guard[0]
         attributes.pop(_GUARD, None)
+
+
+def has_aliases(gradients: list[torch.Tensor]) -> bool:
+    """Return whether anything but these DTensors refers to their shards, or to that memory."""
+    own: defaultdict[int, set[int]] = defaultdict(set)  # the IDs of tensors by storage
+    shards = [get_local_shard(gradient) for gradient in gradients]
+    owner = [torch.empty(1, device="meta")[:]]  # as a DTensor, of a view that nothing else holds
+    shards.append(owner[0])
+    *counts, unshared = [(sys.getrefcount(it), count_tensor_users(it)) for it in shards]
+    if any(count != unshared for count in counts):
+        return True
+    bases = {id(base): base for base in map(get_view_base, shards) if base is not None}
+    if len(set(map(sys.getrefcount, bases.values()))) > 1:
+        return True
+    storages = {}
+    for tensor in (*shards, *bases.values()):
+        key = get_storage_id(tensor.untyped_storage())
+        storages[key] = tensor.untyped_storage()  # this object is a user too
+        own[key].add(id(tensor))
+    if len(set(map(sys.getrefcount, storages.values()))) > 1:
+        return True
+    return any(count_storage_users(key) > len(tensors) + 1 for key, tensors in own.items())
 
 
 def _get_attributes(gradient: torch.Tensor) -> dict[str, Any]:

@@ -1,0 +1,177 @@
+"""Exchanges the windows of a group's reduce-scatters on GPUs, on a thread of their own.
+
+That thread touches only pinned memory. The program's threads launch all copies, and receive the
+sums in the order of their windows. A scatter that blocks takes the same path, so ranks need not
+agree on which ones do.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from queue import SimpleQueue
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
+from gradsum.worker.data_parallel.sharded.channel import Channel
+from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.data_parallel.sharded.waits import fail_job_on_error, wait_for_device
+from gradsum.worker.data_parallel.sharded.windows import copy_all, to_arrays, view_rows
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors.host_buffers import Pinned, align_size
+from gradsum.worker.tensors.lanes import SCATTER_THREAD, Lanes
+
+
+class Scatter:
+    """The call that ``channel`` has begun, and the flat tensor for its sums.
+
+    Attributes:
+        received: The elements whose sums have been sent to the device, out of ``count``.
+    """
+
+    def __init__(self, channel: Channel, lanes: Lanes, output: Tensor) -> None:
+        self.description, self.what = channel.description, channel.what
+        self.timeout, self.lanes = channel.timeout, lanes
+        self.count, self.received = output.numel(), 0
+        self._target: Tensor | Callable[[int, Tensor], None] = output
+
+    @property
+    def is_redirected(self) -> bool:
+        return not isinstance(self._target, Tensor)
+
+    def redirect_sums(self, receive: Callable[[int, Tensor], None]) -> int:
+        """Pass the remaining sums and their offsets to ``receive``. Return the first offset."""
+        self._target = receive
+        return self.received
+
+    def upload_sums(self, sums: Tensor) -> None:
+        """Copy the next window's sums to the device, on the current stream."""
+        start = self.received
+        if isinstance(self._target, Tensor):
+            copy_all([self._target[start : start + len(sums)]], [sums])
+        else:
+            self._target(start, sums.to(self.lanes.device, non_blocking=True))
+        self.received += len(sums)
+
+
+class _Staged(NamedTuple):
+    """A window in pinned memory. ``sums`` is valid once it has been ``exchanged``."""
+
+    scatter: Scatter
+    segment: Pinned
+    sums: Tensor
+    exchanged: Future[None]
+
+
+class ScatterQueue:
+    """The windows whose sums have not returned to the device. One thread uses it at a time."""
+
+    def __init__(self, job: ShardedJob, machines: MachineRanks, name: str) -> None:
+        self._job, self._pool = job, job.segments
+        self._channel = Channel(job, machines, f"{name} scatters", self._give_way)
+        self._staged: deque[_Staged] = deque()
+        self._used = 0  # bytes of the newest segment
+        self._tasks: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._serve, name=SCATTER_THREAD, daemon=True)
+
+    def start(self) -> None:
+        """Start the thread, which a group needs only for GPUs."""
+        self._thread.start()
+
+    def count_windows(self) -> int:
+        """Return the number of windows in the queue."""
+        return len(self._staged)
+
+    def submit_window(
+        self, scatter: Scatter, column: Sequence[Tensor], factor: float, divisor: float
+    ) -> None:
+        """Copy a window's rows to the host, and queue their sum. Block while there is no room."""
+        lanes, row = scatter.lanes, column[0]
+        while self._staged and self._staged[0].exchanged.done():
+            self._receive_window()
+        segment, memory = self._find_room(lanes, len(column) * align_size(row.nbytes))
+        if segment.last_read is not None:
+            lanes.wait_event(segment.last_read)
+        rows = view_rows(memory, len(column), row)
+        copy_all(rows, column)
+        exchange = partial(self._exchange, scatter, rows, lanes.record_event(), factor, divisor)
+        staged = _Staged(scatter, segment, rows[self._channel.index], Future())
+        self._tasks.put((exchange, staged.exchanged))
+        self._staged.append(staged)
+
+    def finish_scatter(self, scatter: Scatter) -> None:
+        """Wait for the sums of a scatter and of the earlier ones, and send them to the device."""
+        while scatter.received < scatter.count:
+            self._receive_window()
+
+    def wait_for_exchanges(self) -> None:
+        """Block until other ranks have been sent all windows, each of which has its deadline."""
+        for staged in list(self._staged):
+            staged.exchanged.exception()
+
+    def close(self, timeout: float) -> None:
+        """End the thread after the queued windows, and give it ``timeout`` seconds for that."""
+        self._tasks.put(None)
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join(timeout)
+
+    def _find_room(self, lanes: Lanes, nbytes: int) -> tuple[Pinned, Tensor]:
+        """Return a segment, and its memory from the start of ``nbytes`` that are free."""
+        segment = None
+        if self._staged and self._used + nbytes <= self._pool.segment_bytes:
+            segment = self._staged[-1].segment
+        while segment is None:
+            self._used = 0
+            with self._pool.lock:
+                segment = self._pool.take_segment(lanes, is_first=not self._staged)
+            if segment is None:
+                self._receive_window()
+        self._used += nbytes
+        return segment, segment.host[self._used - nbytes :]
+
+    def _receive_window(self) -> None:
+        scatter, segment, sums, exchanged = self._staged[0]
+        exchanged.result()
+        if segment.last_read is not None:  # which may have been on another stream
+            scatter.lanes.wait_event(segment.last_read)
+        scatter.upload_sums(sums)
+        segment.last_read = scatter.lanes.record_event()
+        self._staged.popleft()
+        if not self._staged or self._staged[0].segment is not segment:
+            with self._pool.lock:
+                self._pool.return_segment(segment)
+
+    def _serve(self) -> None:
+        while (task := self._tasks.get()) is not None:
+            exchange, exchanged = task
+            try:
+                with fail_job_on_error(self._job, self._channel), torch.inference_mode():
+                    exchange()
+            except BaseException as error:  # also the SystemExit of a job that was stopped
+                exchanged.set_exception(error)
+            else:
+                del task, exchange  # they would keep the output alive
+                exchanged.set_result(None)
+
+    def _exchange(
+        self, scatter: Scatter, rows: list[Tensor], copied: Ready, factor: float, divisor: float
+    ) -> None:
+        channel = self._channel
+        channel.begin_call(scatter.description, scatter.timeout, scatter.what)
+        is_early = not copied.done()
+        wait_for_device(self._job, channel, scatter.lanes, copied)
+        if is_early:  # a gather that waits for the same kernels is about to be sent
+            self._job.priority.reserve_link()
+        channel.meet_neighbors()  # if one has died, NCCL may have aborted its sum
+        arrays = to_arrays(rows)
+        channel.reduce(arrays, arrays[channel.index], rows[0].dtype, factor, divisor)
+
+    def _give_way(self) -> None:
+        with self._job.meter.measure("yield"):
+            self._job.priority.wait_for_link()

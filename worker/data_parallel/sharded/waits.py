@@ -1,0 +1,52 @@
+"""How a call on the exchange waits for its device, and how its errors end the job."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from gradsum.errors import GradsumError, PeerLost, StallTimeout
+from gradsum.worker.data_parallel.sharded.channel import Channel
+from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors.lanes import Lanes
+
+_LONGEST_PAUSE: Final = 0.001  # seconds between two queries of the device
+
+
+def wait_for_device(
+    job: ShardedJob, channel: Channel, lanes: Lanes, event: Ready | None = None
+) -> None:
+    """Block until an event, or the current stream, is done. Raise if NCCL may have been aborted."""
+    peers, start = job.peers, time.monotonic()
+    event = event or lanes.record_event()
+    with job.meter.measure("device"):
+        while not event.done():
+            peers.check(channel.what, ())
+            waited = time.monotonic() - start
+            if waited > channel.timeout:
+                rank = f"rank {peers.rank}"
+                text = f"{rank} has waited {waited:.0f} s for {lanes.device} in {channel.what}"
+                hint = "look for an earlier call of NCCL that not all ranks have made"
+                peers.fail(StallTimeout(text, peer=rank, hint=hint))
+            time.sleep(min(waited / 8, _LONGEST_PAUSE))
+    peers.check(channel.what, ())
+
+
+@contextmanager
+def fail_job_on_error(job: ShardedJob, channel: Channel) -> Iterator[None]:
+    """Name the channel's call in an error, and fail the job, whose messages are out of step."""
+    try:
+        yield
+    except GradsumError as error:
+        if channel.what not in error.message:
+            error.message = f"{channel.what} has failed: {error.message}"
+        raise
+    except BaseException as error:
+        rank = f"rank {job.peers.rank}"
+        text = f"{rank} was interrupted in {channel.what}: {error!r:.2000}"
+        hint = "see that rank's output, and restart the job from its last checkpoint"
+        job.peers.announce_failure(PeerLost(text, peer=rank, hint=hint))
+        raise
