@@ -8,6 +8,7 @@ The C extension and the NumPy form write the same bytes.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -27,6 +28,9 @@ RAW: Final = 1
 SPARSE: Final = 2
 DENSE: Final = 3
 
+Update = tuple[Any, NDArray[np.uint8], NDArray[np.uint8] | None]
+"""New bytes or a body, its base, and optionally an array that also receives the new bytes."""
+
 
 def encode_difference(new: Any, base: Any, width: int) -> bytes:
     """Return the body that turns ``base`` into ``new``, and make ``base`` equal to ``new``.
@@ -41,15 +45,7 @@ def encode_difference(new: Any, base: Any, width: int) -> bytes:
     given, known = _view_bytes(new, base, width)
     if given.size != known.size:
         raise ValueError(f"a buffer of {given.size} bytes cannot have a base of {known.size}")
-    if kernels.native is not None:
-        body: bytes = kernels.native.encode_difference(given, known, width)
-        return body
-    if np.array_equal(given, known):
-        return b""
-    blocks, rest = _split(given, width)
-    body = b"".join([*map(_encode_block, blocks, _split(known, width)[0]), rest.tobytes()])
-    known[:] = given
-    return body
+    return encode_differences([(given, known, None)], width)[0]
 
 
 def apply_difference(body: Any, base: Any, width: int) -> None:
@@ -58,17 +54,28 @@ def apply_difference(body: Any, base: Any, width: int) -> None:
     Raises:
         ProtocolError: The body is invalid. ``base`` is then unchanged.
     """
-    given, known = _view_bytes(body, base, width)
-    if not given.size:
-        return
-    apply = _apply_body if kernels.native is None else kernels.native.apply_difference
-    try:
-        apply(given, known, width)
-    except ValueError:
+    apply_differences([(*_view_bytes(body, base, width), None)], width)
+
+
+def encode_differences(batch: Sequence[Update], width: int) -> Sequence[bytes]:
+    """Call ``encode_difference`` for disjoint pieces, on the payload threads."""
+    if kernels.native is None:
+        return [_encode_body(*each, width) for each in batch]
+    return kernels.native.encode_differences(tuple(batch), width)
+
+
+def apply_differences(batch: Sequence[Update], width: int) -> None:
+    """Call ``apply_difference`` for disjoint pieces, on the payload threads."""
+    if kernels.native is None:
+        results: Sequence[int] = [_apply_body(*each, width) for each in batch]
+    else:
+        results = kernels.native.apply_differences(tuple(batch), width)
+    if not all(results):
+        body, base, _ = batch[results.index(False)]
         raise ProtocolError(
-            f"the peer sent {given.size} bytes that are no valid difference for {known.size} bytes",
+            f"the peer sent {len(body)} bytes that are no valid difference for {base.size} bytes",
             hint="if this repeats, set condense=false",
-        ) from None
+        )
 
 
 def _view_bytes(source: Any, base: Any, width: int) -> tuple[NDArray[Any], NDArray[Any]]:
@@ -112,6 +119,17 @@ def _encode_block(new: NDArray[Any], base: NDArray[Any]) -> bytes:
         codes >>= 1
     coded = np.concatenate(parts).tobytes()
     return coded if len(coded) <= new.nbytes else bytes([RAW]) + new.tobytes()
+
+
+def _encode_body(new: NDArray[Any], base: NDArray[Any], copy: Any, width: int) -> bytes:
+    body = b""
+    if not np.array_equal(new, base):
+        blocks, rest = _split(new, width)
+        body = b"".join([*map(_encode_block, blocks, _split(base, width)[0]), rest.tobytes()])
+        base[:] = new
+    if copy is not None:
+        copy[:] = base
+    return body
 
 
 class _Reader:
@@ -160,15 +178,23 @@ def _apply_block(reader: _Reader, block: NDArray[Any]) -> None:
     for bit in range(order & ~7, order):
         codes |= reader.read_bits(codes.size).astype(np.uint32) << bit
     codes |= _read_levels(reader, codes.size) << order
+    codes = codes.astype(f"u{block.itemsize}")
     groups[changed] += (codes >> 1 ^ -(codes & 1)).astype(block.dtype).reshape(-1, GROUP)
 
 
-def _apply_body(body: NDArray[Any], base: NDArray[Any], width: int, /) -> None:
-    reader, result = _Reader(body), base.copy()
-    blocks, rest = _split(result, width)
-    for block in blocks:
-        _apply_block(reader, block)
-    rest[:] = reader.read_bytes(rest.size)
-    if reader.unread.size:
-        raise ValueError("the body is too long")
-    base[:] = result
+def _apply_body(body: Any, base: NDArray[Any], copy: Any, width: int) -> bool:
+    if len(body):
+        reader, result = _Reader(np.frombuffer(body, np.uint8)), base.copy()
+        blocks, rest = _split(result, width)
+        try:
+            for block in blocks:
+                _apply_block(reader, block)
+            rest[:] = reader.read_bytes(rest.size)
+        except ValueError:
+            return False
+        if reader.unread.size:
+            return False
+        base[:] = result
+    if copy is not None:
+        copy[:] = base
+    return True

@@ -2,7 +2,8 @@
 
 Table servers and the exchange use them, since their headers hold names. A parcel is sent as a
 sequence of bodies, each sealed by itself: one with the header and the sizes of the payloads, then
-the payloads in pieces. Small payloads travel in the first body.
+the payloads in pieces. Small payloads travel in the first body. A payload that is condensed as it
+is sealed is announced with its original size.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 
 from gradsum.errors import ProtocolError
+from gradsum.proto import kernels
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.handshake import Endpoint
 from gradsum.proto.limits import MAX_SLICE
@@ -23,6 +25,7 @@ PIECE_BYTES: Final = MAX_SLICE
 
 _HEADER: Final = b"H"
 _PIECE: Final = b"P"
+_SHORT: Final = b"S"  # the last piece of a payload, which may be shorter than announced
 
 Parcel = tuple[Any, list[memoryview]]
 """A header of msgpack's types, and writable payloads."""
@@ -52,10 +55,14 @@ class Parcels:
     def encode(self, header: Any, payloads: Sequence[Any] = ()) -> Iterator[Message]:
         """Yield the messages of a parcel."""
         views = [_view_bytes(each) for each in payloads]
-        is_inline = sum(map(len, views)) <= INLINE_BYTES
-        first = pack((header, views if is_inline else list(map(len, views))))
+        sizes = [view.nbytes for view in views]
+        is_inline = sum(sizes) <= INLINE_BYTES
+        first = pack((header, views if is_inline else sizes))
         yield self._seal(_HEADER, memoryview(first))
         for view in () if is_inline else views:
+            if type(view) is not memoryview:
+                yield self._seal(_SHORT, view)
+                continue
             for start in range(0, len(view) or 1, PIECE_BYTES):
                 yield self._seal(_PIECE, view[start : start + PIECE_BYTES])
 
@@ -66,10 +73,10 @@ class Parcels:
         """Return the parcel that a message completes, if any. Raise ProtocolError if invalid."""
         if self._incoming is not None:
             head, body = self._incoming.unseal(head, body)
-        if head != (_PIECE if self._sizes else _HEADER):
+        if head not in ((_PIECE, _SHORT) if self._sizes else (_HEADER,)):
             raise ProtocolError("the peer sent the parts of a message out of sequence")
         data = memoryview(bytearray()) if body is None else body
-        return self._add_piece(data) if self._sizes else self._open_parcel(data)
+        return self._add_piece(head, data) if self._sizes else self._open_parcel(data)
 
     def _open_parcel(self, data: memoryview) -> Parcel | None:
         match unpack(data, PIECE_BYTES):
@@ -84,9 +91,11 @@ class Parcels:
                 return None
         raise ProtocolError("the peer sent a message without a valid header")
 
-    def _add_piece(self, piece: memoryview) -> Parcel | None:
+    def _add_piece(self, head: bytes, piece: memoryview) -> Parcel | None:
         pieces = self._pieces
         missing = self._sizes[len(self._payloads)] - len(pieces) * PIECE_BYTES
+        if head == _SHORT:
+            missing = min(missing, len(piece))
         if len(piece) != min(missing, PIECE_BYTES):
             raise ProtocolError(f"the peer sent {len(piece)} bytes where {missing} were missing")
         pieces.append(piece)
@@ -99,6 +108,10 @@ class Parcels:
         return parcel
 
 
-def _view_bytes(payload: Any) -> memoryview:
+def _view_bytes(payload: Any) -> Any:
+    """Return a payload as flat bytes, but leave a Condenser that makes one piece unread."""
+    is_condenser = kernels.native is not None and type(payload) is kernels.native.Condenser
+    if is_condenser and INLINE_BYTES < payload.nbytes <= PIECE_BYTES:
+        return payload
     view = memoryview(payload)
     return view.cast("B") if view.nbytes else memoryview(b"")

@@ -34,13 +34,28 @@ def tune(is_tuned: bool, /) -> bool:
 def locate(buffer: Any, /) -> tuple[int, int]:
     """Return the address of a buffer and its length in bytes."""
 
-def encode_difference(new: Any, base: Any, width: int, /) -> bytes:
-    """Return the difference of two disjoint buffers, and copy ``new`` to ``base``."""
+# The payload threads take a piece of a batch each, so no piece may write what another uses.
 
-def apply_difference(body: Any, base: Any, width: int, /) -> None:
-    """Update ``base`` with a difference, which must not change during the call.
+def encode_differences(batch: tuple[tuple[Any, Any, Any], ...], width: int, /) -> tuple[bytes, ...]:
+    """Return the difference of each ``(new, base, copy)``, and write ``new`` to the other two.
 
-    An invalid body raises ValueError and leaves ``base`` unchanged.
+    They are disjoint, and ``copy`` may be None.
+    """
+
+def apply_differences(batch: tuple[tuple[Any, Any, Any], ...], width: int, /) -> tuple[int, ...]:
+    """Apply the body of each ``(body, base, copy)`` to its base, and copy that if there is a copy.
+
+    Returns 1 for a valid body, and 0 for one that has changed nothing since it is invalid.
+    Bodies must not change during the call.
+    """
+
+def add_pieces(
+    batch: tuple[tuple[Any, tuple[Any, ...]], ...], type: int, divisor: int, /
+) -> tuple[int, ...]:
+    """Add the parts of each ``(out, parts)`` in order in float32, divide, and round into ``out``.
+
+    ``out`` may be a part. Returns the bytes of each before the range that ``add`` would decline.
+    From there on ``out`` is unchanged.
     """
 
 class Condenser:
@@ -54,6 +69,8 @@ class Condenser:
 
     size: int
     """The bytes to send, or 0 until they are known."""
+    nbytes: int
+    """The bytes of the payload."""
 
     def __init__(
         self, payload: Any, width: int, divisor: int, most: int, is_shared: bool = ..., /
@@ -62,8 +79,9 @@ class Condenser:
 class Condensed:
     """A received payload of ``nbytes``, whose condensed form ``body`` must not change.
 
-    ``add``, as ``b``, ``divide`` and ``copy`` expand it straight into their result. As a buffer it
-    is the writable payload, which is expanded on first use. An invalid body raises ValueError.
+    ``add``, as ``b``, ``add_pieces``, ``divide`` and ``copy`` expand it straight into their result.
+    As a buffer it is the writable payload, which is expanded on first use.
+    An invalid body raises ValueError.
     """
 
     nbytes: int

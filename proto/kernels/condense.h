@@ -384,3 +384,54 @@ ROUNDING void expand_part(const Layout *layout, Target target, int part, int par
         divide_elements(target.out + end / SIZE(target.type) * 4, from, target.type,
                         rest / SIZE(target.type), target.divisor, false);
 }
+
+/* A position in a payload that is expanded a little at a time. */
+typedef struct {
+    Layout rest; /* its runs, blocks and plain rows that have not been read */
+    size_t skipped, stored; /* rows that remain of the current run */
+    size_t held;            /* rows that remain at the end of `block` */
+    char block[4 * ROW];
+} Cursor;
+
+INLINE void read_next_blocks(Layout *rest, char *to, size_t count, int width, const char *target) {
+    Reader reader = rest->sections[0];
+    for (rest->block_count -= count; count; count--, to += width * ROW, target += width * ROW) {
+        char *rows[4];
+        for (int row = 0; row < width; row++) rows[row] = to + row * ROW;
+        prefetch_ahead(reader.data, width * ROW * 3 / 4);
+        read_block(&reader, rows, width, rest->divisor, target);
+    }
+    rest->sections[0] = reader;
+}
+
+/* Expand the next bytes, which are whole rows unless the payload ends with them.
+ * Meanwhile prefetch ahead of as many bytes at `target`. */
+ROUNDING void expand_next(Cursor *at, char *to, size_t nbytes, const char *target) {
+    Layout *rest = &at->rest;
+    size_t width = rest->width;
+    for (size_t left = nbytes / ROW, rows; left; left -= rows, to += rows * ROW) {
+        for (; !at->skipped && !at->stored && rest->run_count; rest->run_count--) {
+            uint32_t run = read_word(&rest->runs);
+            at->skipped = run & MAX_RUN, at->stored = run >> 16;
+        }
+        rows = 1;
+        if (at->skipped || !at->stored) {
+            memset(to, 0, ROW);
+            at->skipped -= at->skipped > 0;
+            continue;
+        }
+        if (at->held) {
+            memcpy(to, at->block + (width - at->held--) * ROW, ROW);
+        } else if (rest->block_count) {
+            size_t whole = smaller(smaller(left, at->stored) / width, rest->block_count);
+            if (width == 4) read_next_blocks(rest, whole ? to : at->block, whole ? whole : 1, 4, target);
+            else read_next_blocks(rest, whole ? to : at->block, whole ? whole : 1, 2, target);
+            rows = whole * width, at->held = whole ? 0 : width;
+        } else {
+            memcpy(to, rest->plain, ROW);
+            rest->plain += ROW;
+        }
+        at->stored -= rows;
+    }
+    memcpy(to, rest->plain, nbytes % ROW);
+}

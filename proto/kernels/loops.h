@@ -198,16 +198,24 @@ ROUNDING void divide_elements(char *out, const char *from, Type type, size_t cou
     if (type == FLOAT16) divide_typed(out, from, FLOAT16, count, scale, streaming);
 }
 
+/* Copy through the cache, and prefetch the memory that follows. */
+KERNEL void copy_ahead(char *out, const char *from, size_t nbytes) {
+    size_t at = 0;
+    for (; at + LINE <= nbytes; at += LINE) {
+        __builtin_prefetch((const void *)((uintptr_t)from + at + 2 * AHEAD));
+        __builtin_prefetch((const void *)((uintptr_t)out + at + 2 * AHEAD));
+        for (int i = 0; i < LINE; i += VECTOR) store(out + at + i, load(from + at + i));
+    }
+    memmove(out + at, from + at, nbytes - at);
+}
+
 KERNEL void copy_bytes(char *out, const char *from, size_t nbytes, bool streaming) {
     size_t at = 0;
     if (streams_slowly && nbytes >= (streaming ? LINE : LONG_COPY)) { /* also faster than memmove */
         at = -(uintptr_t)out % LINE;
         memmove(out, from, at);
-        for (; at + LINE <= nbytes; at += LINE) {
-            __builtin_prefetch((const void *)((uintptr_t)from + at + 2 * AHEAD));
-            __builtin_prefetch((const void *)((uintptr_t)out + at + 2 * AHEAD));
-            for (int i = 0; i < LINE; i += VECTOR) store(out + at + i, load(from + at + i));
-        }
+        copy_ahead(out + at, from + at, nbytes - at);
+        return;
     } else if (streaming && nbytes >= LINE) {
         at = -(uintptr_t)out % LINE;
         memmove(out, from, at);

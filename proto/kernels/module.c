@@ -218,51 +218,9 @@ static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
 }
 
 #include "differences.h"
-
-static bool require_base(const Py_buffer *base, const Py_buffer *source, int width) {
-    uintptr_t to = (uintptr_t)base->buf, from = (uintptr_t)source->buf;
-    return require(width == 2 || width == 4, "unsupported width") &&
-           require(to + base->len <= from || from + source->len <= to, "the buffers overlap");
-}
-
-static PyObject *encode_difference(PyObject *Py_UNUSED(module), PyObject *args) {
-    Py_buffer new, base;
-    PyObject *result = NULL;
-    int width;
-    if (!PyArg_ParseTuple(args, "y*w*i:encode_difference", &new, &base, &width)) return NULL;
-    if (require_base(&base, &new, width) && require(new.len == base.len, "the lengths differ")) {
-        PyThreadState *state = release_gil(base.len);
-        uint8_t *body = malloc(DIFFERENCE_ROOM((size_t)base.len));
-        size_t size = body ? write_difference(body, new.buf, base.buf, base.len, width) : 0;
-        acquire_gil(state);
-        result = body ? PyBytes_FromStringAndSize((char *)body, size) : PyErr_NoMemory();
-        free(body);
-    }
-    PyBuffer_Release(&new);
-    PyBuffer_Release(&base);
-    return result;
-}
-
-static PyObject *apply_difference(PyObject *Py_UNUSED(module), PyObject *args) {
-    Py_buffer body, base;
-    PyObject *result = NULL;
-    int width;
-    if (!PyArg_ParseTuple(args, "y*w*i:apply_difference", &body, &base, &width)) return NULL;
-    if (require_base(&base, &body, width)) {
-        PyThreadState *state = release_gil(base.len);
-        Unread unread = {body.buf, (const uint8_t *)body.buf + body.len};
-        bool is_valid = !body.len || (read_difference(unread, NULL, base.len, width) &&
-                                      read_difference(unread, base.buf, base.len, width));
-        acquire_gil(state);
-        if (require(is_valid, "invalid difference")) result = Py_NewRef(Py_None);
-    }
-    PyBuffer_Release(&body);
-    PyBuffer_Release(&base);
-    return result;
-}
-
 #include "messages.h"
 #include "jobs.h"
+#include "pieces.h"
 #include "retries.h"
 #include "pump.h"
 
@@ -285,8 +243,9 @@ static PyMethodDef methods[] = {
     {"copy", copy, METH_VARARGS, "Copy a buffer into another."},
     {"tune", tune, METH_O, "Choose the loops for this processor, or the general ones."},
     {"locate", locate, METH_O, "Return the address and length of a buffer."},
-    {"encode_difference", encode_difference, METH_VARARGS, "Code a buffer against its base."},
-    {"apply_difference", apply_difference, METH_VARARGS, "Update a base with a difference."},
+    {"encode_differences", encode_differences, METH_VARARGS, "Code buffers against their bases."},
+    {"apply_differences", apply_differences, METH_VARARGS, "Update bases with differences."},
+    {"add_pieces", add_pieces, METH_VARARGS, "Add the parts of each piece, divide and round."},
     {"retry_sends", retry_sends, METH_VARARGS, "Retry what the send queue of this host drops."},
     {"note_send", note_send, METH_NOARGS, "Wake the thread that retries."},
     {"bind_zmq", bind_zmq, METH_VARARGS, "Look up the functions of libzmq."},

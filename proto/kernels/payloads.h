@@ -98,7 +98,9 @@ static PyType_Spec condenser_spec = {
         {Py_bf_getbuffer, condenser_get_buffer},
         {Py_mp_length, condenser_length},
         {Py_tp_members,
-         (PyMemberDef[]){{"size", T_PYSSIZET, offsetof(Condenser, size), READONLY, NULL}, {0}}},
+         (PyMemberDef[]){{"size", T_PYSSIZET, offsetof(Condenser, size), READONLY, NULL},
+                         {"nbytes", T_PYSSIZET, offsetof(Condenser, source.len), READONLY, NULL},
+                         {0}}},
         {0, NULL}},
 };
 

@@ -82,6 +82,7 @@ INLINE unsigned bit_length(unsigned bits) { return 31 ^ __builtin_clz(2 * bits +
 
 /* By a mask of 8 bits: the indices that remove the other bytes, and those that restore them. */
 static uint8_t gather_indices[256][8], scatter_indices[256][8];
+static _Alignas(16) uint8_t gather_halves[256][16], scatter_halves[256][16]; /* for 16-bit lanes */
 
 static void fill_shuffle_tables(void) {
     for (int mask = 0; mask < 256; mask++) {
@@ -89,6 +90,10 @@ static void fill_shuffle_tables(void) {
         for (int bit = 0; bit < 8; bit++) {
             scatter_indices[mask][bit] = mask >> bit & 1 ? count : 0x80;
             if (mask >> bit & 1) gather_indices[mask][count++] = bit;
+        }
+        for (int i = 0; i < 16; i++) {
+            gather_halves[mask][i] = 2 * gather_indices[mask][i / 2] + i % 2;
+            scatter_halves[mask][i] = mask >> i / 2 & 1 ? 2 * scatter_indices[mask][i / 2] + i % 2 : 0x80;
         }
     }
 }

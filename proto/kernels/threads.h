@@ -26,7 +26,7 @@ typedef struct {
     pthread_cond_t has_work, has_ended;
     Task *first, *last;
     int count, task_count; /* threads, and the tasks that are queued or running */
-    int users;             /* pumps. The GIL guards this and `threads` */
+    int users;             /* pumps and batches. The GIL guards this and `threads` */
     pthread_t threads[MAX_THREADS];
 } Pool;
 

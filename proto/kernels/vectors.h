@@ -58,6 +58,7 @@ typedef float Floats __attribute__((vector_size(VECTOR)));
 typedef uint32_t Bits __attribute__((vector_size(VECTOR)));
 typedef int32_t Signed __attribute__((vector_size(VECTOR)));
 typedef uint16_t Halves __attribute__((vector_size(VECTOR)));
+typedef int16_t SignedHalves __attribute__((vector_size(VECTOR)));
 typedef uint8_t Bytes __attribute__((vector_size(VECTOR)));
 
 INLINE Bits load(const char *from) {
@@ -72,6 +73,7 @@ INLINE void store(char *to, Bits bits) { memcpy(to, &bits, VECTOR); }
  * each lane. stream stores past the cache, to an aligned address. subtract8 stops at zero.
  * nonzero_bytes has a bit for each byte. shuffle8 moves 8 bytes; an index of 0x80 gives zero.
  * shuffle32 does the same with 32-bit lanes, and sign_bits has the highest bit of each such lane.
+ * shuffle16 moves 16 bytes. nonzero_halves has a bit for each 16-bit lane of two vectors.
  * swap_halves exchanges the upper half of each 32-bit lane of `a` with the lower half of `b`, and
  * swap_bytes does the same in 16-bit lanes. */
 #if defined(__x86_64__)
@@ -134,6 +136,14 @@ INLINE Bits shuffle32(Bits a, const uint8_t *indices) {
     return (Bits)_mm256_permutevar8x32_epi32((__m256i)a, lanes) & ~(Bits)((Signed)lanes >> 31);
 }
 INLINE unsigned sign_bits(Bits a) { return _mm256_movemask_ps((__m256)a); }
+INLINE void shuffle16(char *to, const char *from, const uint8_t *indices) {
+    _mm_storeu_si128((void *)to, _mm_shuffle_epi8(_mm_loadu_si128((const void *)from),
+                                                  _mm_loadu_si128((const void *)indices)));
+}
+INLINE uint32_t nonzero_halves(Bits a, Bits b) {
+    __m256i packed = _mm256_packs_epi16((__m256i)a, (__m256i)b);
+    return nonzero_bytes((Bytes)_mm256_permute4x64_epi64(packed, 0xD8));
+}
 
 #else
 
@@ -183,5 +193,11 @@ INLINE Bits shuffle32(Bits a, const uint8_t *indices) {
     return (Bits)vqtbl1q_u8((uint8x16_t)a, (uint8x16_t)(offsets * 0x01010101 | 0x03020100));
 }
 INLINE unsigned sign_bits(Bits a) { return vaddvq_u32((uint32x4_t)(a >> 31 << (Bits){0, 1, 2, 3})); }
+INLINE void shuffle16(char *to, const char *from, const uint8_t *indices) {
+    store(to, (Bits)vqtbl1q_u8((uint8x16_t)load(from), vld1q_u8(indices)));
+}
+INLINE uint32_t nonzero_halves(Bits a, Bits b) {
+    return nonzero_bytes((Bytes)vqmovn_high_u16(vqmovn_u16((uint16x8_t)a), (uint16x8_t)b));
+}
 
 #endif

@@ -19,7 +19,10 @@ HERE = Path(__file__).resolve().parent
 FLAGS = "-shared -fPIC -O2 -g -ffp-contract=off -Wall -Wextra -Werror -fno-sanitize-recover=all"
 SANITIZERS = {  # the runtime library, and the tests
     "address,undefined": ("libasan.so", [HERE, HERE.parent / "proto/test_pipes.py"]),
-    "thread": ("libtsan.so", [HERE / "test_pump.py", HERE / "test_payload_threads.py"]),
+    "thread": (
+        "libtsan.so",
+        [HERE / "test_pump.py", HERE / "test_payload_threads.py", HERE / "test_piece_batches.py"],
+    ),
 }
 
 

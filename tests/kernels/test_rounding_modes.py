@@ -25,7 +25,9 @@ def run_kernels(values, other, body):
         results.append(out.tobytes())
         assert native.add(out, wide, other, wide, source, wide, 1)
         results.append(out.tobytes())
-    return [*results, native.encode_difference(values, other.copy(), 4)]
+        assert native.add_pieces(((out, (source, other, other)),), wide, 3) == (out.nbytes,)
+        results.append(out.tobytes())
+    return [*results, *native.encode_differences(((values, other.copy(), None),), 4)]
 
 
 @pytest.mark.parametrize("mode", [1, 2, 3])

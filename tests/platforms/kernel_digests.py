@@ -62,8 +62,9 @@ for case in range(900):
 differences = hashlib.sha256()
 for width in (2, 4) * 500:
     base, new = draw_versions(rng, width)
-    differences.update(body := _native.encode_difference(new, own := base.copy(), width))
-    _native.apply_difference(body, base, width)
+    (body,) = _native.encode_differences(((new, own := base.copy(), None),), width)
+    differences.update(body)
+    _native.apply_differences(((body, base, None),), width)
     assert base.tobytes() == own.tobytes() == new.tobytes()
 
 found = {name: digest.hexdigest() for name, digest in digests.items()}

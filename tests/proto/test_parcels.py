@@ -8,6 +8,7 @@ import pytest
 from gradsum.errors import ProtocolError
 from gradsum.proto import parcels
 from gradsum.proto.codec import pack
+from gradsum.proto.condensing import ZERO_ROWS, condense
 from gradsum.proto.handshake import create_endpoints
 from gradsum.proto.parcels import Parcels
 from tests.proto.channels import CIPHERS, make_permit
@@ -82,3 +83,15 @@ def test_junk_gives_a_protocol_error_or_the_announced_sizes():
             assert list(map(len, parcel[1])) == sizes
             completed += bool(sizes)
     assert completed > 50
+
+
+@pytest.mark.parametrize("cipher", [*CIPHERS, ""])
+def test_a_payload_may_shrink_as_it_is_sealed_but_not_grow(cipher, monkeypatch):
+    monkeypatch.setattr(parcels, "PIECE_BYTES", 8192)
+    sender, receiver = make_ends(cipher, limit=1 << 20)
+    bodies = [condense(bytes(size) + b"end", 0, 1, ZERO_ROWS) for size in (4096, 8192)] + [b"x"]
+    *_, (_, found) = (receiver.decode(*each) for each in carry(sender.encode(0, bodies)))
+    assert found == list(map(bytes, bodies)) and len(found[0]) < 100
+    receiver.decode(*carry([next(sender.encode(0, [bytes(20)]))])[0])
+    with pytest.raises(ProtocolError, match="21 bytes where 20"):
+        receiver.decode(*carry([sender._seal(b"S", memoryview(bytes(21)))])[0])

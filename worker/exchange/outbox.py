@@ -72,7 +72,7 @@ class Outbox:
     def _send_parcel(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:
         parcels, (pipe,) = self.proven[rank], self.connections[rank].pipes
         for head, body in parcels.encode(header, payloads):
-            if body and not parcels.is_encrypting:
+            if not parcels.is_encrypting and body:
                 body = memoryview(bytes(body))
             if not pipe.send(head, body):
                 self._disconnected.setdefault(rank, time.monotonic())

@@ -9,8 +9,10 @@ same, that bounds all queues without acknowledgments.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -21,12 +23,13 @@ from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.sharded import pieces
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Kind
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
-from gradsum.worker.data_parallel.sharded.sums import add_parts
+from gradsum.worker.data_parallel.sharded.sums import add_pieces
 from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
 from gradsum.worker.exchange.peers import SAME_GROUP_CALLS
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 PIECE_BYTES: Final = 1 << 20
+BATCH_PIECES: Final = 6  # of one message, which the payload threads process at once
 AHEAD_BYTES: Final = 16 << 20  # sent to all counterparts beyond what they have answered
 
 
@@ -34,7 +37,7 @@ class Channel:
     """Exchanges the host memory of one call at a time.
 
     Args:
-        give_way: Makes it a channel of the background, and is called before it sends a piece.
+        give_way: Makes it a channel of the background, and is called before it sends a batch.
 
     Attributes:
         column: This rank and its counterparts, in the order of their machines.
@@ -63,53 +66,84 @@ class Channel:
         self._overfull = dict.fromkeys(self.counterparts, False)
         self._size = len(column) * len(self._here)
         self._members = format_ranges(rank for row in machines.rows for rank in row)
-        ahead = min(AHEAD_BYTES, job.staging_bytes // 8)
-        self._ahead = max(ahead // (PIECE_BYTES * len(self._others)), 2)  # pieces
+        room, piece_bytes = job.staging_bytes // 8, PIECE_BYTES * len(self._others)
+        self._batch = max(min(room // (2 * piece_bytes), BATCH_PIECES), 1)  # pieces
+        self._ahead = min(AHEAD_BYTES, room) // piece_bytes  # pieces, but at least two batches
         self._calls = 0
-        self._description = ""
+        self._announced: deque[tuple[str, str]] = deque()
+        self.description = ""
 
-    def begin_call(self, description: str, timeout: float) -> None:
+    def begin_call(self, description: str, timeout: float, what: str = "") -> None:
         """Start a call, which all ranks must describe alike. Raise if the job has failed."""
         self._calls += 1
-        self._description, self.timeout = description, timeout
-        self.what = f"{description} (call {self._calls} of the group of ranks {self._members})"
+        self.description, self.timeout = description, timeout
+        place = f"call {self._calls} of the group of ranks {self._members}"
+        self.what = what or f"{description} ({place})"
         self._peers.check(self.what, ())
+
+    def announce_call(self) -> None:
+        """Describe a call whose pieces take another channel, to counterparts that may differ."""
+        for rank in self.counterparts:
+            self._peers.send(rank, self.name, (self.description, None))
+        self._announced.append((self.description, self.what))
+
+    def compare_announcements(self, newest: int = 0) -> None:
+        """Wait until the counterparts have announced the same calls, except for the ``newest``."""
+        running = self.description, self.what
+        while len(self._announced) > newest:
+            self.description, self.what = self._announced.popleft()
+            for rank in self.counterparts:
+                self._receive(rank)
+        self.description, self.what = running
 
     def meet_neighbors(self, value: Any = None) -> Any:
         """Wait until this machine's ranks have reached this point. Return the first one's value."""
         neighbors = [rank for rank in self._here if rank != self._peers.rank]
         for rank in neighbors:
-            self._peers.send(rank, self.name, (self._description, value))
+            self._peers.send(rank, self.name, (self.description, value))
         values = {rank: self._receive(rank)[0] for rank in neighbors}
         return values.get(self._here[0], value)
 
     def gather(
-        self, rows: Sequence[Bytes], dtype: torch.dtype, shard_bytes: int, offset: int
+        self,
+        rows: Sequence[Bytes],
+        dtype: torch.dtype,
+        shard_bytes: int,
+        offset: int,
+        source: Bytes | None = None,
     ) -> None:
-        """Send ``rows[index]``, which lies at ``offset`` in a shard, and receive the other rows."""
-        job, form = self._job, self._find_format(dtype)
+        """Send ``rows[index]``, which lies at ``offset`` in a shard, and receive the other rows.
 
-        def send(piece: slice) -> int:
-            data, start = rows[self.index][piece], offset + piece.start
-            kind = Kind(self.name, self.counterparts, form.width, shard_bytes, start, data.size)
-            entry = job.choose_entry(kind, data, may_grow=not any(self._overfull.values()))
-            is_difference, body = pieces.encode_piece(data, entry, form)
-            number, version = (0, 0) if entry is None else entry[:2]
-            header = self._description, (number, version, is_difference, job.is_overfull)
-            for rank in self.counterparts:
-                self._peers.send(rank, self.name, header, [body], self._lane)
-            return len(body) * len(self.counterparts)
+        ``source`` overlaps no row, and is copied to ``rows[index]`` in the same pass.
+        """
+        job, form, own = self._job, self._find_format(dtype), rows[self.index]
 
-        def receive(piece: slice) -> None:
+        def send(spans: list[slice]) -> int:
+            job.priority.reserve_link()
+            batch, may_grow = [], not any(self._overfull.values())
+            for span in spans:
+                data, out = (own[span], None) if source is None else (source[span], own[span])
+                start = offset + span.start
+                kind = Kind(self.name, self.counterparts, form.width, shard_bytes, start, data.size)
+                batch.append((data, job.choose_entry(kind, data, may_grow=may_grow), out))
+            are_differences, bodies = zip(*pieces.encode_pieces(batch, form), strict=True)
+            versions = [(0, 0) if entry is None else entry[:2] for _, entry, _ in batch]
+            value = versions, are_differences, job.is_overfull
+            return sum(self._send(rank, value, bodies) for rank in self.counterparts)
+
+        def receive(spans: list[slice]) -> None:
             for index in reversed(self._others):
-                rank, out = self.column[index], rows[index][piece]
-                header, (body,) = self._receive(rank)
-                number, version, is_difference, self._overfull[rank] = header
+                rank, outs = self.column[index], [rows[index][span] for span in spans]
+                (versions, are_differences, self._overfull[rank]), bodies = self._receive(rank)
                 with self._blame(rank):
-                    entry = job.advance_mirror(rank, number, version, out.size) if number else None
-                    pieces.decode_piece(out, entry, form, is_difference, body)
+                    entries = [
+                        job.advance_mirror(rank, number, version, out.size) if number else None
+                        for (number, version), out in zip(versions, outs, strict=True)
+                    ]
+                    batch = zip(outs, entries, are_differences, bodies, strict=True)
+                    pieces.decode_pieces(list(batch), form)
 
-        self._stream(rows[0].size, send, receive)
+        self._stream(own.size, send, receive)
 
     def reduce(
         self, rows: Sequence[Bytes], out: Bytes, dtype: torch.dtype, factor: float, divisor: float
@@ -119,26 +153,24 @@ class Channel:
         Receivers multiply this rank's rows by ``factor``, which would fill their low bits here.
         """
         form = self._find_format(dtype)
+        condense = partial(pieces.condense_piece, form=form, divisor=self._size, is_shared=False)
 
-        def send(piece: slice) -> int:
-            if self._give_way is not None:
-                self._give_way()
+        def send(spans: list[slice]) -> int:
             sent = 0
             for index in self._others:
-                body = pieces.condense_piece(rows[index][piece], form, self._size)
-                header = self._description, factor
-                self._peers.send(self.column[index], self.name, header, [body], self._lane)
-                sent += len(body)
+                bodies = [condense(rows[index][span]) for span in spans]
+                sent += self._send(self.column[index], factor, bodies)
             return sent
 
-        def receive(piece: slice) -> None:
-            own = rows[self.index][piece]
+        def receive(spans: list[slice]) -> None:
+            own = [rows[self.index][span] for span in spans]
             parts, factors = [own] * len(rows), [factor] * len(rows)
             for index in reversed(self._others):
-                factors[index], (body,) = self._receive(self.column[index])
+                factors[index], bodies = self._receive(self.column[index])
                 with self._blame(self.column[index]):
-                    parts[index] = pieces.open_piece(body, own.size)
-            out[piece] = add_parts(parts, dtype, factors, divisor)
+                    parts[index] = list(map(pieces.open_piece, bodies, map(len, own)))
+            batch = [(out[span], tuple(each)) for span, *each in zip(spans, *parts, strict=True)]
+            add_pieces(batch, dtype, factors, divisor)
 
         self._stream(out.size, send, receive)
 
@@ -146,24 +178,36 @@ class Channel:
         return pieces.Format(dtype_name(dtype), dtype.itemsize, self._job.level)
 
     def _stream(
-        self, nbytes: int, send: Callable[[slice], int], receive: Callable[[slice], None]
+        self,
+        nbytes: int,
+        send: Callable[[list[slice]], int],
+        receive: Callable[[list[slice]], None],
     ) -> None:
         """Send and receive the pieces of rows of ``nbytes``. ``send`` returns the bytes it sent."""
         spans = [slice(start, start + PIECE_BYTES) for start in range(0, nbytes, PIECE_BYTES)]
+        size = self._batch
+        batches = [spans[start : start + size] for start in range(0, len(spans), size)]
+        ahead = max(self._ahead // size, 2)
         with self._job.meter.measure("exchange"):
-            sent = sum(map(send, spans[: self._ahead]))
-            for following, span in enumerate(spans, self._ahead):
-                receive(span)
-                if following < len(spans):
-                    sent += send(spans[following])
+            sent = sum(map(send, batches[:ahead]))
+            for following, batch in enumerate(batches, ahead):
+                receive(batch)
+                if following < len(batches):
+                    sent += send(batches[following])
         self._job.count_bytes(nbytes * len(self._others), sent)
+
+    def _send(self, rank: int, value: Any, bodies: Sequence[Any]) -> int:
+        if self._give_way is not None:
+            self._give_way()
+        self._peers.send(rank, self.name, (self.description, value), bodies, self._lane)
+        return pieces.count_sent(bodies)
 
     def _receive(self, rank: int) -> tuple[Any, list[Any]]:
         peers = self._peers
         with self._job.meter.measure("receive"):
             message = peers.receive(rank, self.name, self.what, self.timeout, is_concurrent=True)
         description, value = message.value
-        if description != self._description:
+        if description != self.description:
             text = f"rank {peers.rank} calls {self.what}, but rank {rank} calls {description}"
             peers.fail(MismatchError(text, peer=f"rank {rank}", hint=SAME_GROUP_CALLS))
         return value, message.frames

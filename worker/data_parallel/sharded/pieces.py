@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import condensing, kernels
-from gradsum.proto.differences import apply_difference, encode_difference
+from gradsum.proto.differences import apply_differences, encode_differences
 from gradsum.proto.dtypes import CODES
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry
 
@@ -28,10 +29,19 @@ class Format(NamedTuple):
         return 4 if self.itemsize >= 4 else 2
 
 
-def condense_piece(data: Bytes, form: Format, divisor: int = 1) -> memoryview:
-    """Return the condensed form of a piece if it is shorter, and otherwise the piece."""
-    body: Any = condensing.condense(data, CODES.get(form.dtype, 0), divisor, form.level)
-    return data.data if body is None else memoryview(body)
+def condense_piece(data: Bytes, form: Format, divisor: int = 1, *, is_shared: bool = True) -> Any:
+    """Return a buffer of a piece, which is condensed on its first use if that makes it shorter.
+
+    Unless it ``is_shared``, it can be sent only once, and is encrypted in place.
+    """
+    code = CODES.get(form.dtype, 0)
+    body = condensing.condense(data, code, divisor, form.level, is_shared=is_shared)
+    return data if body is None else body
+
+
+def count_sent(bodies: Sequence[Any]) -> int:
+    """Return the bytes of bodies that have been sent."""
+    return sum(len(body) if type(body) is bytes else body.size for body in bodies)
 
 
 def open_piece(body: memoryview, nbytes: int) -> Any:
@@ -39,36 +49,63 @@ def open_piece(body: memoryview, nbytes: int) -> Any:
     return body if len(body) == nbytes else condensing.open_body(body, nbytes)
 
 
-def encode_piece(data: Bytes, entry: Entry | None, form: Format) -> tuple[bool, Any]:
-    """Update an owner's entry to ``data``. Return whether the body is a difference, and the body.
+def encode_pieces(
+    batch: Sequence[tuple[Bytes, Entry | None, Bytes | None]], form: Format
+) -> list[tuple[bool, Any]]:
+    """Write each piece to its entry and its output, if any. Return ``(is_difference, body)``s.
 
-    Whole pieces are sent from the entry, so that mirrors equal it even if ``data`` is changing.
+    Whole pieces are sent from the entry, so that mirrors equal it even if a piece is changing.
     """
-    if entry is None:
-        return False, condense_piece(data, form)
-    if entry.version == 1:
-        entry.data[:] = data
-        return False, condense_piece(entry.data, form)
-    difference = encode_difference(data, entry.data, form.width)
-    if len(difference) > _SMALL_DIFFERENCE * data.size:
-        whole = condense_piece(entry.data, form)
-        if len(whole) <= len(difference):
-            return False, whole
-    return True, difference
+    known = [(data, entry.data, out) for data, entry, out in batch if entry and entry.version > 1]
+    differences, results = iter(encode_differences(known, form.width)), []
+    for data, entry, out in batch:
+        if entry is not None and entry.version > 1:
+            results.append(_choose_shorter(next(differences), entry.data, form))
+        else:
+            whole = data if entry is None else _copy(entry.data, data)
+            results.append((False, condense_piece(whole, form)))
+            if out is not None:
+                _copy(out, whole)
+    return results
+
+
+def decode_pieces(batch: Sequence[tuple[Bytes, Entry | None, bool, Any]], form: Format) -> None:
+    """Write each ``(out, mirror, is_difference, body)``. Raise ProtocolError if one is invalid."""
+    known = []
+    for out, entry, is_difference, body in batch:
+        if not is_difference:
+            whole = open_piece(body, out.size)
+            _copy(out, whole if entry is None else _copy(entry.data, whole))
+        elif entry is None or entry.version == 1:
+            raise ProtocolError("it sent a difference from a piece that this rank does not have")
+        else:
+            known.append((body, entry.data, out))
+    apply_differences(known, form.width)
+
+
+def encode_piece(data: Bytes, entry: Entry | None, form: Format) -> tuple[bool, Any]:
+    """Call ``encode_pieces`` for one piece."""
+    return encode_pieces([(data, entry, None)], form)[0]
 
 
 def decode_piece(
     out: Bytes, entry: Entry | None, form: Format, is_difference: bool, body: memoryview
 ) -> None:
-    """Write a received piece to ``out`` and to its mirror. Raise ProtocolError if it is invalid."""
-    target = out if entry is None else entry.data
-    if is_difference:
-        if entry is None or entry.version == 1:
-            raise ProtocolError("it sent a difference from a piece that this rank does not have")
-        apply_difference(body, target, form.width)
-    elif kernels.native is None:
-        target[:] = np.frombuffer(open_piece(body, out.size), np.uint8)
+    """Call ``decode_pieces`` for one piece."""
+    decode_pieces([(out, entry, is_difference, body)], form)
+
+
+def _choose_shorter(difference: bytes, data: Bytes, form: Format) -> tuple[bool, Any]:
+    if len(difference) > _SMALL_DIFFERENCE * data.size:
+        whole = condense_piece(data, form)
+        if len(whole) <= len(difference):
+            return False, whole
+    return True, difference
+
+
+def _copy(target: Bytes, source: Any) -> Bytes:
+    if kernels.native is None:
+        target[:] = np.frombuffer(source, np.uint8)
     else:
-        kernels.native.copy(target, 0, open_piece(body, out.size))
-    if entry is not None:
-        out[:] = target
+        kernels.native.copy(target, 0, source)
+    return target

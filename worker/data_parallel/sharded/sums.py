@@ -19,36 +19,35 @@ def add_parts(
     parts: Sequence[Any], dtype: torch.dtype, factors: Sequence[float], divisor: float
 ) -> Bytes:
     """Return the sum of two or more buffers, each times its factor, divided by ``divisor``."""
-    if set(factors) == {1} and divisor in (1, len(parts)):
-        result = _add_natively(parts, dtype, int(divisor))
-        if result is not None:
-            return result
-    tensors = [from_bytes(part, dtype, [-1]) for part in parts]
-    if dtype.is_floating_point:
-        total = _add_floats(tensors, factors, divisor)
-    else:
-        total = torch.stack(tensors).sum(0).div_(int(divisor), rounding_mode="trunc")
-    return as_bytes(total.to(dtype)).numpy()
+    out = np.empty(len(parts[0]), np.uint8)
+    add_pieces([(out, tuple(parts))], dtype, factors, divisor)
+    return out
 
 
-def _add_natively(parts: Sequence[Any], dtype: torch.dtype, divisor: int) -> Bytes | None:
-    """Return the bits of ``_add_floats``, or None if the kernels decline, as near an overflow."""
-    native, own = kernels.native, kernels.TYPES.get(dtype_name(dtype))
-    if native is None or own is None:
-        return None
-    result = np.empty(len(parts[0]), np.uint8)
-    wide = np.empty(result.size // dtype.itemsize, np.float32)
-    total, total_type = parts[0], own
-    is_rounded = own != kernels.FLOAT32  # by the last addition
-    for part in parts[1:-1] if is_rounded else parts[1:]:
-        if not native.add(wide, kernels.FLOAT32, total, total_type, part, own, 1):
-            return None
-        total, total_type = wide, kernels.FLOAT32
-    if not is_rounded:
-        native.divide(result, 0, total, own, divisor)
-    elif not native.add(result, own, total, total_type, parts[-1], own, divisor):
-        return None
-    return result
+def add_pieces(
+    batch: Sequence[tuple[Bytes, tuple[Any, ...]]],
+    dtype: torch.dtype,
+    factors: Sequence[float],
+    divisor: float,
+) -> None:
+    """Write the sum of each ``(out, parts)`` like ``add_parts``. ``out`` may be one of its parts.
+
+    The kernels compute the bits of ``_add_floats``, but stop where a sum might overflow.
+    """
+    native, code = kernels.native, kernels.TYPES.get(dtype_name(dtype))
+    is_plain = set(factors) == {1} and divisor in (1, len(factors))
+    added: Sequence[int] = [0] * len(batch)
+    if native is not None and code is not None and is_plain:
+        added = native.add_pieces(tuple(batch), code, int(divisor))
+    for (out, parts), start in zip(batch, added, strict=True):
+        if start == out.size:
+            continue
+        tensors = [from_bytes(part[start:], dtype, [-1]) for part in parts]
+        if dtype.is_floating_point:
+            total = _add_floats(tensors, factors, divisor)
+        else:
+            total = torch.stack(tensors).sum(0).div_(int(divisor), rounding_mode="trunc")
+        out[start:] = as_bytes(total.to(dtype)).numpy()
 
 
 def _add_floats(parts: Sequence[Tensor], factors: Sequence[float], divisor: float) -> Tensor:
