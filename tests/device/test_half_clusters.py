@@ -8,7 +8,11 @@ from tests.device.cluster import GRADIENT_BYTES, STAGING_BYTES, run_job
 
 pytestmark = pytest.mark.timeout(1200)
 
-CASTS = {"cast_shards-fsdp-bf16": 0.02, "cast_shards-fsdp-fp16": 0.003}
+CASTS = {
+    "cast_shards-fsdp-bf16": 0.02,
+    "cast_shards-fsdp-fp16": 0.003,
+    "cast_shards-fsdp-fp32": 1e-5,
+}
 FORMS = "bf16-hook fp16-wrapper bf16-both bf16-group fp16-no_sync"
 FORMS += " bf16-unused fp16-views bf16-static bf16-nested"
 HOOKED = [f"hooked_buckets-ddp-{form}" for form in FORMS.split()]

@@ -11,6 +11,7 @@ import pytest
 
 from tests.device.cluster import GRADIENT_BYTES, STAGING_BYTES, run_job, share_job
 from tests.device.cluster.launch_order import count_orders, find_conflicts
+from tests.gpu import overlap_checks
 from tests.gpu.sharded_checks import CALLS, COUNT, TOLERANCES
 
 MODES, UNITS = ("gather", "all"), ("layers", "whole")
@@ -33,6 +34,7 @@ def list_cases(mode):
         "sharded_orders-fsdp-3",
         "sharded_save-fsdp",
         "sharded_capture-call",
+        *(["sharded_planted-fsdp"] if mode == "all" else []),
     ]
 
 
@@ -103,7 +105,12 @@ def test_each_form_of_a_call_is_carried_and_exact(job, name):
 @pytest.mark.parametrize("mode", ["all"])
 @pytest.mark.parametrize("habit", HABITS)
 def test_scatters_overlap_without_a_race_and_keep_their_bits(job, habit):
-    assert job.read(f"sharded_overlap-fsdp-{habit}") == [{"habit": habit}] * 2 * job.gpus
+    assert job.read(f"sharded_overlap-fsdp-{habit}")[0]["ahead"] == overlap_checks.HABITS[habit]
+
+
+@pytest.mark.parametrize("mode", ["all"])
+def test_the_simulator_finds_a_sum_that_is_added_out_of_order(job):
+    assert any(rank["found"] for rank in job.read("sharded_planted-fsdp"))
 
 
 @each_mode

@@ -127,14 +127,15 @@ def _read_shard(gradient):
     return shard.to("cpu", copy=True).flatten()
 
 
-def _run_passes(model, habit):
+def _run_passes(model, habit, blocks=False):
     """Run a trial, a pass with new gradients and one that adds to them. Return all that is read."""
     seen, aliases, rank = [], [], dist.get_rank()
 
     def read():
         if aliases or (habit == "reads" and rank == 0):
-            torch.cuda.synchronize()  # as with NCCL
-            seen.append(_read_shard(aliases[0] if aliases else model[-1].weight.grad))
+            if blocks or aliases or turn == 0:
+                torch.cuda.synchronize()  # as with NCCL; a late sum orders its first use itself
+            seen.append(_read_shard(aliases[0] if aliases else model[1].weight.grad))
 
     for turn in range(3):
         if turn == 1:
@@ -156,7 +157,8 @@ def check_habit(habit):
     for parameter in twin.parameters():
         parameter.register_post_accumulate_grad_hook(lambda parameter: None)
     found, ahead = _run_passes(model, habit)
-    wanted, twin_ahead = _run_passes(twin, habit)
+    wanted, twin_ahead = _run_passes(twin, habit, blocks=True)
     assert wanted.isfinite().all() and wanted.any()
     assert torch.equal(found.view(torch.int32), wanted.view(torch.int32))
     assert dist.get_rank() or (ahead, twin_ahead) == (HABITS[habit], 1), (ahead, twin_ahead)
+    return ahead

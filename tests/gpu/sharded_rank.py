@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from tests.gpu import overlap_checks
 from tests.gpu import sharded_checks as checks
 
 
@@ -33,6 +34,8 @@ def main():
     if checks.carries_scatters():
         for check in checks.CALLS.values():
             check()
+        for habit in "float32", "bfloat16", "recomputed", "reads", "large":
+            overlap_checks.check_habit(habit)
     Path(f"{dist.get_rank()}.json").write_text(json.dumps(result))
     dist.destroy_process_group()
 

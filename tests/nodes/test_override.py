@@ -113,7 +113,7 @@ def test_an_elastic_job_keeps_a_group_of_nccl2(daemons, tmp_path):
 import gradsum, torch, torch.distributed as dist
 dist.Backend.register_backend("nccl2", dist.ProcessGroupGloo, devices=["cpu"])
 dist.init_process_group("nccl2", store=dist.HashStore(), rank=0, world_size=1)
-gradsum.init()
+gradsum.init(stall_timeout=777)
 print(type(dist.group.WORLD).__name__, gradsum.push_pull(torch.ones(1), name="x").item())
 """
     daemons.start(1, 1, None, "--min-workers", "1")

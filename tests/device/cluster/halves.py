@@ -15,7 +15,7 @@ from tests.device.cluster.models import GPUS, get_mesh, make_large
 from tests.device.simulator import costs, nccl
 from tests.support.backward_hooks import tensor_hook
 
-DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
 def _call_nested(blocks, x):

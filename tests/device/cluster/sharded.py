@@ -1,5 +1,6 @@
 """The cases of a cluster under ``--collectives``."""
 
+import contextlib
 import functools
 import json
 import os
@@ -14,6 +15,8 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import fully_shard
 
+from gradsum.worker.data_parallel.ddp.late_sums import LateSum
+from tests.device import simulator
 from tests.device.cluster import GRADIENT_BYTES, WIDTH, cases, models
 from tests.device.simulator import costs, nccl
 from tests.gpu import overlap_checks
@@ -34,8 +37,17 @@ def sharded_form(place, name):
 
 
 def sharded_overlap(place, habit):
-    overlap_checks.check_habit(habit)
-    return {"habit": habit}
+    return {"ahead": overlap_checks.check_habit(habit)}
+
+
+def sharded_planted(place):
+    """Add the sums without waiting for the stream on which FSDP has stored the gradients."""
+    with mock.patch.object(LateSum, "_follow_writes"), contextlib.suppress(AssertionError):
+        overlap_checks.check_habit("reads")
+    torch.cuda.synchronize()
+    found = dict(simulator.faults)
+    simulator.faults.clear()
+    return {"found": found}
 
 
 def _measure(run):

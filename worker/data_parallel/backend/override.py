@@ -23,7 +23,11 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from gradsum.errors import ConfigError, Refused
+from gradsum.errors import ConfigError, GradsumError, Refused
+from gradsum.proto.address import parse_addresses
+from gradsum.proto.control import Moved, StatusQuery, StatusReply
+from gradsum.proto.transport.client import request as ask_coordinator
+from gradsum.proto.transport.keys import keys_of
 from gradsum.scheduler.members.admission import OTHER_SIZE
 from gradsum.settings.table import Settings
 from gradsum.system.kept_backend import record_kept_backend
@@ -173,7 +177,7 @@ class BackendOverride:
         """Return why replacing a default group would be refused, or "". This may join the job."""
         if request.is_reconfigurable:
             return "it has enable_reconfigure=True"
-        if settings.launcher and settings.world_size is None:
+        if (settings.launcher and settings.world_size is None) or _is_known_elastic(settings):
             return "the job is elastic"
         try:
             client, self._leave = self.join_job(request.rank, request.size, request.timeout)
@@ -185,6 +189,21 @@ class BackendOverride:
         if not all(session.gather("same ranks", request.rank == session.rank).values()):
             return "its ranks differ from those of the job"
         return ""
+
+
+def _is_known_elastic(settings: Settings) -> bool:
+    """Ask the coordinator without joining, since the script may join later with other settings."""
+    if settings.drop_in or not settings.coordinator:
+        return False
+    try:
+        first, *others = parse_addresses(settings.coordinator)
+        query, keys = StatusQuery(1, settings.job), keys_of(settings, "admin")
+        reply = ask_coordinator(first, query, settings.connect_timeout, keys, tuple(others))
+    except GradsumError:  # this machine may lack the key; joining reports any other cause
+        return False
+    if isinstance(reply, StatusReply):
+        return bool(reply.status.get("min_workers"))
+    return isinstance(reply, Moved)  # only an elastic job has a standby
 
 
 def _warn_not_replaced(
