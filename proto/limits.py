@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL: Final = 5
+PROTOCOL: Final = 6
 """Version of the wire protocol. A message of another version is refused, with both versions
 named."""
 

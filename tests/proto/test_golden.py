@@ -70,7 +70,7 @@ def test_a_frame_from_before_a_field_was_added_has_the_default(text: str, frame:
 
 
 def test_the_golden_frames_are_of_this_protocol() -> None:
-    assert PROTOCOL == 5, "replace the golden frames, but keep older.txt and protocol*.txt"
+    assert PROTOCOL == 6, "replace the golden frames, but keep older.txt and protocol*.txt"
 
 
 def test_a_process_of_protocol_1_gets_a_refusal_that_it_can_read() -> None:
@@ -87,7 +87,7 @@ def test_a_process_of_protocol_1_gets_a_refusal_that_it_can_read() -> None:
         assert unpack(ours)[:2] == ("Hello", PROTOCOL)  # all that an older coordinator reads
 
 
-@pytest.mark.parametrize("old", [2, 3, 4])
+@pytest.mark.parametrize("old", [2, 3, 4, 5])
 def test_the_processes_of_older_protocols_are_refused_with_the_upgrade_step(old: int) -> None:
     *hellos, report, attach = (frame for _, frame in frames(f"protocol{old}"))
     refusal = Refusal(

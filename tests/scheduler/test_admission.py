@@ -30,7 +30,7 @@ from .driver import CoreDriver, hello
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"protocol": 9}, "protocol version 9, the coordinator 5"),
+        ({"protocol": 9}, "protocol version 9, the coordinator 6"),
         ({"world": 3}, "has a world size of 3, the coordinator expects 2 workers"),
         ({"rank": 2}, "rank 2 is outside a world of 2 workers"),
         ({"rank": -1}, "rank -1 is outside"),

@@ -186,7 +186,7 @@ def test_junk_and_other_protocols_harm_nobody(start: Any) -> None:
     stranger.send(JobEnd("job", True))
     stranger.socket.send(pack(("Hello", 99, "a field of tomorrow")))
     refusal = stranger.want(Refusal)
-    assert "version 99, the coordinator 5" in refusal.message
+    assert "version 99, the coordinator 6" in refusal.message
     with socket.create_connection(coordinator.address, timeout=LIMIT) as raw:
         raw.sendall(b"GET / HTTP/1.1\r\n\r\n")
     too_large = coordinator.peer()
