@@ -23,6 +23,8 @@ LIMIT = 900.0
 TIMEOUT = 2 * LIMIT + 60
 """Seconds for a job, and for a test that runs one with each launcher."""
 
+_uncounted = {}
+
 
 class Job(NamedTuple):
     """By machine: the results of the cases, and the launcher's stderr."""
@@ -92,12 +94,18 @@ def run_cases(cases):
     results = {}
     for name in sys.argv[1:]:
         torch.manual_seed(zlib.crc32(name.encode()))  # no case finds its weights in the cache
-        before, values = _count_bytes(), cases[name]()
-        results[name] = {key: count - before[key] for key, count in _count_bytes().items()}
+        reset_counts()
+        values = cases[name]()
+        results[name] = {key: count - _uncounted[key] for key, count in _count_bytes().items()}
         results[name]["values"] = values
     torch.save(results, f"results-{dist.get_rank()}.pt")
     dist.barrier()
     dist.destroy_process_group()
+
+
+def reset_counts():
+    """In a worker: leave the bytes so far out of a case's result."""
+    _uncounted.update(_count_bytes())
 
 
 def _count_bytes():

@@ -10,7 +10,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
-from tests.frameworks.sharded_jobs import run_cases
+from tests.frameworks.sharded_jobs import reset_counts, run_cases
 from tests.frameworks.sharded_model import RATE, STEPS, Block, Model, make_batch
 
 
@@ -110,7 +110,9 @@ def resume(save):
 def gather_full_tensors():
     model = Model()
     whole = [p.detach().clone() for p in model.parameters()]
-    shard(model)
+    for p in 3 * list(shard(model).parameters()):  # after other cases, these could be saves
+        p.detach().full_tensor().clone()
+    reset_counts()
     for _ in range(STEPS):
         gathered = [p.detach().full_tensor().clone() for p in model.parameters()]
         torch.testing.assert_close(gathered, whole, rtol=0, atol=0)

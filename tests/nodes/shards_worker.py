@@ -133,7 +133,7 @@ def forms():
 def crash():
     """Lose rank 1 in the first start, and return what the next one sends."""
     notes, sent = default.client.session.notes, []
-    for _ in range(2):
+    for _ in range(3):
         gather(draw(0, 2))
         sent.append(notes["shards_sent"])
     is_first = not Path("error").exists()

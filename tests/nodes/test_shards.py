@@ -70,7 +70,10 @@ def test_a_dead_peer_is_named_and_a_restart_has_empty_caches(tmp_path):
     assert codes == (0, 0), "\n".join(logs)
     error = (tmp_path / "error").read_text()
     assert "all_gather of 20000 x float32" in error and "rank 1" in error, error
-    assert [20_000 < first == both for first, both in results] == [True, True]
+    assert [40_000 < 2 * first == second == third for first, second, third in results] == [
+        True,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from gradsum.proto import condensing, kernels
 from gradsum.worker.data_parallel.sharded import cache, pieces
 from gradsum.worker.data_parallel.sharded.cache import LIFETIME, Kind, Mirrors, Owner
 from gradsum.worker.data_parallel.sharded.job import Terms, find_budget
+from gradsum.worker.data_parallel.sharded.samples import draw_sample
 
 COUNT = 4096
 SIZE = 2 * COUNT
@@ -112,20 +113,20 @@ def run_seed(seed):
 
 @pytest.mark.parametrize("seed", range(24))
 def test_mirrors_restore_every_input(seed, monkeypatch):
-    for name, value in {"LIFETIME": 16, "MAX_UNCACHED": 6, "MAX_ALIKE": 4}.items():
+    for name, value in {"LIFETIME": 16, "MAX_UNCACHED": 6}.items():
         monkeypatch.setattr(cache, name, value)
     if seed % 6 == 0:
         monkeypatch.setattr(kernels, "native", None)
     run_seed(seed)
 
 
-def trust_the_sample(new, base, width, encode=pieces.encode_difference):
-    is_alike = cache._draw_sample(new, width) == cache._draw_sample(base, width)
-    return b"" if is_alike else encode(new, base, width)
+def trust_the_sample(batch, width, encode=pieces.encode_differences):
+    is_alike = all(draw_sample(new, width) == draw_sample(base, width) for new, base, _ in batch)
+    return [b""] * len(batch) if is_alike else encode(batch, width)
 
 
-def keep_the_old_base(new, base, width, encode=pieces.encode_difference):
-    return encode(new, base.copy(), width)
+def keep_the_old_base(batch, width, encode=pieces.encode_differences):
+    return encode([(new, base.copy(), out) for new, base, out in batch], width)
 
 
 def keep_the_old_mirror(out, entry, *message, decode=pieces.decode_piece):
@@ -136,8 +137,8 @@ def keep_the_old_mirror(out, entry, *message, decode=pieces.decode_piece):
 @pytest.mark.parametrize(
     ("name", "bug"),
     [
-        ("encode_difference", trust_the_sample),
-        ("encode_difference", keep_the_old_base),
+        ("encode_differences", trust_the_sample),
+        ("encode_differences", keep_the_old_base),
         ("decode_piece", keep_the_old_mirror),
     ],
 )
@@ -151,9 +152,9 @@ def test_the_seeds_find_a_planted_stale_entry(name, bug, monkeypatch):
 @pytest.mark.parametrize("missed", [0, 1])
 def test_a_mirror_that_has_missed_a_version_refuses_the_next(missed):
     network, (weights,) = Network(COST), draw(np.random.default_rng(0), 1)
-    for _ in range(3):
+    for _ in range(4):
         network.send(round_bytes(weights))
-    del network.queues[1, "a"][missed]
+    del network.queues[1, "a"][missed + 1]
     with pytest.raises(ProtocolError, match=f"version {missed + 2} .* has version {missed}"):
         network.deliver()
 
@@ -161,7 +162,7 @@ def test_a_mirror_that_has_missed_a_version_refuses_the_next(missed):
 def test_layers_of_one_size_find_their_own_bases():
     rng, network = np.random.default_rng(0), Network(100 * COST)
     layers = draw(rng, 40)
-    network.gather(*layers)
+    network.gather(*layers * 2)
     for _ in range(8):
         assert network.gather(*layers[::-1]) == [0] * 40
         train(rng, layers)
@@ -172,7 +173,7 @@ def test_layers_of_one_size_find_their_own_bases():
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_small_cache_keeps_what_fits_and_knows_the_need(order):
     network, layers = Network(6 * COST), draw(np.random.default_rng(0), 10)
-    network.gather(*layers)
+    network.gather(*layers * 2)
     for _ in range(20):
         assert network.gather(*layers[::order], *layers).count(0) == 12
     assert network.owner.needed == 10 * COST

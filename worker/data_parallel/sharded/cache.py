@@ -1,50 +1,52 @@
 """The gather cache: which pieces of its shards a rank and its counterparts keep. No I/O.
 
-The owner of a shard makes every decision, and receivers mirror its entries. It recognizes a piece
-by a sample, since addresses are recycled and the order of calls varies. The sample only chooses a
+The owner of a shard makes every decision, and receivers mirror its entries. A sample only chooses a
 base: pieces.py compares every byte with it, so a wrong choice costs only bytes.
 
-- A new piece gets an entry if there is room. Otherwise only its sample is kept.
-- A piece that keeps recurring displaces entries that were not used meanwhile. So the layers of a
-  model that is too large do not displace each other, and activations displace nothing.
-- An entry expires once it is long overdue. Its sample stays, so a longer cycle is learned.
-
-Time is counted in gathers.
+- A piece earns credit by recurring within a few steps. With enough, it is *proven*.
+- A proven piece gets an entry. It displaces those that were not used during its last three uses,
+  so the layers of a model that is too large do not displace each other.
+- Other recurring pieces get entries *on trial*. Once training runs, those add at most a quarter.
+- An unused piece stays for about as long as it had been recurring.
 """
 
 from __future__ import annotations
 
 import itertools
 import mmap
-from collections import OrderedDict, defaultdict
-from collections.abc import Iterable
+from collections import Counter, OrderedDict, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from gradsum.errors import ProtocolError
-
-Bytes = np.ndarray[Any, np.dtype[np.uint8]]
+from gradsum.worker.data_parallel.sharded.samples import NUMBERS, Index, Sampled, draw_sample
+from gradsum.worker.data_parallel.sharded.samples import Bytes as Bytes
+from gradsum.worker.data_parallel.sharded.step_clock import StepClock, Time
 
 MIN_ENTRY_BYTES: Final = 256
-RECURRING: Final = 4  # uses after which a piece may displace others
-LIFETIME: Final = 256  # gathers for which an unused entry is kept at least
-MAX_UNCACHED: Final = 16_384  # samples without an entry
-MAX_ALIKE: Final = 1024  # samples of one kind, beyond which those without an entry are dropped
+FEW_STEPS: Final = 8  # within which a piece must recur
+LIFETIME: Final = 256  # gathers for which an unused entry is kept until training runs
+MAX_UNCACHED: Final = 1 << 17  # samples of pieces that are neither proven nor on trial
+
+# Credit. The third use proves a piece, but three saves in one step must not grow the cache.
+_REPEAT: Final = 2
+_RECURRENCE: Final = 3
+_PROVEN: Final = 5
+_REGULAR: Final = 12  # from which a piece drives the clock
+
+_TRIAL_SHARE: Final = 0.25
+_CLOSE: Final = 3 * NUMBERS  # the distance up to which a difference saves about half
+_SLACK_STEPS: Final = 2
+_SLACK_GATHERS: Final = 8
+_SAMPLE_STEPS: Final = 1024  # for which an unused sample is kept
+_FORMER_SAMPLES: Final = 32  # of a piece with an entry
+_REFUSALS: Final = 3  # in a row, after which a proven piece has displaced all that it can
 
 _MIN_MAPPED_BYTES: Final = 128 << 10
 _MADV_WIPEONFORK: Final = 18
-
-_SAMPLES: Final = 64
-_POSITIONS: Final = np.arange(1, _SAMPLES + 1) * 0.6180339887 % 1  # follow no row or column
-_STEPS: Final = np.arange(1 << 16).astype(np.int16).astype(np.float32)
-_DISTANCES: Final = np.minimum(np.frexp(_STEPS)[1], 7).astype(np.uint8)
-"""The bits in the difference of two 16-bit numbers, up to 7. Unrelated ones average over 6."""
-_SIMILAR: Final = 5 * _SAMPLES
-_NOISE: Final = 8  # a distance that a few weights can cover by changing back
-_FORMER_SAMPLES: Final = 32
 
 
 class Kind(NamedTuple):
@@ -84,14 +86,16 @@ class Eviction(NamedTuple):
     version: int
 
 
-@dataclass(eq=False, slots=True)
-class _Piece:
+@dataclass(eq=False, slots=True, kw_only=True)
+class _Piece(Sampled):
     kind: Kind
-    sample: bytes
-    uses: tuple[int, ...] = ()  # the times of the last few
-    interval: int = 0  # the longest time between two uses
-    repeats: int = 0  # the owner's count at the last use
-    former: tuple[bytes, ...] = ()  # the samples before its last changes
+    last: Time
+    first_step: int  # since which it has been recurring
+    earlier: tuple[int, ...] = ()  # the gathers of up to two uses before the last
+    interval: int = 0  # the most gathers between two uses
+    credit: int = 0
+    refusals: int = 0
+    was_rare: bool = False
 
 
 def _allocate(nbytes: int) -> Bytes:
@@ -102,42 +106,6 @@ def _allocate(nbytes: int) -> Bytes:
     with suppress(OSError):  # some sandboxes lack it
         memory.madvise(_MADV_WIPEONFORK)
     return np.frombuffer(memory, np.uint8)
-
-
-def _match_sample(pieces: list[_Piece], sample: bytes) -> _Piece | None:
-    """Return the piece that has changed into one with this sample, if any, and update it."""
-    if not pieces:
-        return None
-    samples = [piece.sample for piece in pieces]
-    if sample in samples:
-        return pieces[samples.index(sample)]
-    index, distance = _find_nearest(samples, sample)
-    if distance > _SIMILAR:
-        return None
-    # Similar tensors, such as a model and its reference copy, would overwrite one entry in turn.
-    # That shows as a return to an earlier state.
-    piece = pieces[index]
-    if piece.former and 2 * _find_nearest(piece.former, sample)[1] + _NOISE <= distance:
-        piece.former = ()
-        return None
-    piece.former = (*piece.former, piece.sample)[-_FORMER_SAMPLES:]
-    piece.sample = sample
-    return piece
-
-
-def _draw_sample(data: Bytes, width: int) -> bytes:
-    """Return the upper 16 bits of a few numbers."""
-    count = data.size // width
-    numbers = data[: count * width].view(np.uint16).reshape(count, -1)
-    return bytes(numbers[(_POSITIONS * count).astype(np.intp), -1])
-
-
-def _find_nearest(samples: Iterable[bytes], sample: bytes) -> tuple[int, int]:
-    """Return the index of the most similar sample, and its distance."""
-    rows = np.frombuffer(b"".join(samples), np.uint16).reshape(-1, _SAMPLES)
-    distances = _DISTANCES.take(rows - np.frombuffer(sample, np.uint16)).sum(axis=1)
-    index = int(distances.argmin())
-    return index, int(distances[index])
 
 
 class Owner:
@@ -151,40 +119,59 @@ class Owner:
     def __init__(self, budget: int) -> None:
         self.nbytes = self.needed = 0
         self._budget = self._room = budget
-        self._candidates: defaultdict[Kind, list[_Piece]] = defaultdict(list)
-        self._entries: OrderedDict[_Piece, Entry] = OrderedDict()  # least recently used first
+        self._clock = StepClock()
+        self._indexes: defaultdict[Kind, Index[_Piece]] = defaultdict(Index)
+        self._entries: dict[_Piece, Entry] = {}
+        # Each piece is in one of these queues, which begin with the least recently used.
+        self._cached: OrderedDict[_Piece, None] = OrderedDict()  # proven
+        self._refused: OrderedDict[_Piece, None] = OrderedDict()  # proven, but without room
+        self._on_trial: OrderedDict[_Piece, None] = OrderedDict()
         self._uncached: OrderedDict[_Piece, None] = OrderedDict()
+        self._proven_bytes: Counter[int] = Counter()  # by width
+        self._trial_bytes = 0
+        self._is_training = False  # whether a proven piece has recurred
+        self._uses_until_sweep = 0
         self._evictions: list[Eviction] = []
         self._numbers = itertools.count(1)
-        self._now = 0
-        self._repeats = 0  # gathers that had a known piece
-        self._is_repeat = False
 
     def begin_gather(self) -> None:
-        """Advance the time, and evict the entries that have expired."""
-        self._now += 1
-        self._repeats += self._is_repeat
-        self._is_repeat = False
-        if self._now % (LIFETIME // 8) == 0:
-            for piece in list(filter(self._has_expired, self._entries)):
+        """Advance the time, and drop the entries and samples that have expired."""
+        self._clock.gather += 1
+        if self._uses_until_sweep <= 0:
+            pieces = [*self._entries, *self._refused]
+            self._uses_until_sweep = len(pieces) // 4
+            for piece in filter(self._has_expired, pieces):
                 self._evict(piece)
+        while self._uncached:
+            piece = next(iter(self._uncached))
+            is_recent = self._clock.step - piece.last.step <= _SAMPLE_STEPS
+            if is_recent and len(self._uncached) <= MAX_UNCACHED:
+                break
+            del self._uncached[piece]
+            self._indexes[piece.kind].remove(piece)
+            if not self._indexes[piece.kind].pieces:
+                del self._indexes[piece.kind]
 
     def choose_entry(self, kind: Kind, data: Bytes, *, may_grow: bool = True) -> Entry | None:
         """Return the next version of a piece's entry, which the caller must update and send."""
         if kind.nbytes < MIN_ENTRY_BYTES or not self._budget:
             return None
-        piece = self._record_use(kind, _draw_sample(data, kind.width))
-        self._uncached.pop(piece, None)
-        if (entry := self._entries.pop(piece, None)) is not None:
-            entry = Entry(entry.number, entry.version + 1, entry.data)
-        elif may_grow and self._make_room(piece):
-            entry = Entry(next(self._numbers), 1, _allocate(kind.nbytes))
+        if not any(sample := draw_sample(data, kind.width)):
+            return None  # zeros condense to nothing
+        self._uses_until_sweep -= 1
+        piece = self._take_piece(kind, sample)
+        if (entry := self._entries.get(piece)) is not None:
+            entry = self._entries[piece] = Entry(entry.number, entry.version + 1, entry.data)
+        elif may_grow and piece.earlier and self._make_room(piece):
+            entry = self._entries[piece] = Entry(next(self._numbers), 1, _allocate(kind.nbytes))
             self._room -= kind.cost
             self.nbytes += kind.nbytes
+        if piece.credit >= _PROVEN:
+            queue = self._refused if entry is None else self._cached
         else:
-            self._keep_sample(piece)
-            return None
-        self._entries[piece] = entry
+            queue = self._uncached if entry is None else self._on_trial
+        queue[piece] = None
+        self._count_bytes(piece, kind.nbytes)
         return entry
 
     def close_channel(self, channel: str) -> None:
@@ -197,65 +184,117 @@ class Owner:
         evictions, self._evictions = self._evictions, []
         return evictions
 
-    def _record_use(self, kind: Kind, sample: bytes) -> _Piece:
-        candidates = self._candidates[kind]
-        if (piece := _match_sample(candidates, sample)) is None:
-            piece = _Piece(kind, sample)
-            candidates.append(piece)
-        else:
-            piece.interval = max(piece.interval, self._now - piece.uses[-1])
-            self._is_repeat = True
-        piece.uses = (*piece.uses, self._now)[-RECURRING:]
-        piece.repeats = self._repeats
+    def _take_piece(self, kind: Kind, sample: bytes) -> _Piece:
+        """Record a use of the piece with this sample, and return it outside of the queues."""
+        index, clock = self._indexes[kind], self._clock
+        known, distance = index.find(sample)
+        if known is not None and not (distance and known.is_return(sample, distance)):
+            if distance:
+                index.update(known, sample, _FORMER_SAMPLES if known in self._entries else 2)
+            self._record_use(known, distance)
+            return known
+        piece = _Piece(sample, kind=kind, last=clock.now, first_step=clock.step)
+        if known is not None:
+            # Similar tensors, such as a model and its reference copy, were taking turns as one.
+            known.former = b""
+            piece.credit, piece.earlier = min(known.credit, _PROVEN), known.earlier
+            piece.interval = known.interval
+        index.add(piece)
         return piece
 
-    def _is_overdue(self, piece: _Piece) -> bool:
-        return self._now - piece.uses[-1] > 2 * piece.interval
+    def _record_use(self, piece: _Piece, distance: int) -> None:
+        clock, last, nbytes = self._clock, piece.last, piece.kind.nbytes
+        is_proven = piece in self._cached or piece in self._refused
+        self._is_training |= is_proven
+        if is_proven and piece.credit >= _REGULAR:
+            clock.count_regular(nbytes)
+        if distance and is_proven:
+            clock.count_change(last, distance)
+        elif 0 < distance <= _CLOSE:  # by size, since a frozen model's save has a few changes
+            clock.count_change(last, 16 * nbytes / max(clock.regular, 1))
+        self._dequeue(piece)
+        steps = clock.step - last.step
+        is_rare = steps > FEW_STEPS and not is_proven
+        if is_rare:
+            piece.credit, piece.interval, piece.earlier = 0, 0, ()
+            piece.first_step, piece.was_rare = clock.step, distance <= _CLOSE
+        else:
+            piece.earlier = (*piece.earlier, last.gather)[-2:]
+            piece.interval = max(piece.interval, clock.gather - last.gather)
+            piece.credit = self._rate_use(piece, steps, distance)
+        if piece.was_rare and piece.credit < _REGULAR:
+            clock.count_rare(nbytes if is_rare else 0)
+        piece.last = clock.now
+
+    def _rate_use(self, piece: _Piece, steps: int, distance: int) -> int:
+        """Return the credit of a piece that has recurred after ``steps``."""
+        proven, is_repeat = self._proven_bytes, not steps and not distance
+        if is_repeat:
+            self._clock.count_repeat(piece.kind.nbytes)
+        if piece.credit < _PROVEN:
+            # Beside weights that a step gathers twice, what changes much is a momentum.
+            if distance > _CLOSE and 3 * self._clock.repeated > proven.total() > 0:
+                return max(piece.credit - 1, 0)
+            # Beside 16-bit weights, float32 is a save or an export, unless each step gathers it.
+            if piece.kind.width == 4 and proven[2] > proven[4]:
+                return piece.credit + 1 if steps <= _SLACK_STEPS else 0
+        would_grow = piece.kind.cost <= self._room
+        return piece.credit + (_REPEAT if is_repeat and would_grow else _RECURRENCE)
 
     def _has_expired(self, piece: _Piece) -> bool:
-        if len(piece.uses) == 1:
-            return self._now - piece.uses[0] > LIFETIME
-        # A run of activations says nothing about whether weights are still in use.
-        return self._repeats - piece.repeats > LIFETIME and self._is_overdue(piece)
+        clock, last = self._clock, piece.last
+        if (age := last.step - piece.first_step) > 1:
+            return clock.step - last.step > min(age + _SLACK_STEPS, 2 * FEW_STEPS)
+        slack = _SLACK_GATHERS if self._is_training else LIFETIME
+        is_overdue = clock.gather - last.gather > 2 * piece.interval + slack
+        return is_overdue or clock.step - last.step > _SLACK_STEPS
 
     def _make_room(self, piece: _Piece) -> bool:
         """Evict what a piece may displace until it fits, and return whether it does."""
-        cost, since = piece.kind.cost, piece.uses[0]
-        if cost <= self._room or len(piece.uses) < RECURRING:
-            return cost <= self._room
-        unused = itertools.takewhile(lambda other: other.uses[-1] < since, self._entries)
-        for other in list(filter(self._is_overdue, unused)):
+        kind, since, now = piece.kind, piece.earlier[0], self._clock.gather
+        if piece.credit < _PROVEN:
+            is_small = self._trial_bytes + kind.nbytes <= _TRIAL_SHARE * self._proven_bytes.total()
+            is_first_model = not self._is_training and piece.credit >= _REPEAT
+            return kind.cost <= self._room and (is_small or is_first_model)
+        is_new = piece.first_step == piece.last.step and piece.credit < _REGULAR
+        is_burst = is_new and now - since <= _SLACK_GATHERS  # as of one layer's activations
+        while kind.cost > self._room and self._entries:
+            other = next(iter(self._on_trial or self._cached))
+            is_equal = other in self._cached or not self._is_training
+            if is_equal and other.last.gather >= since:
+                break
+            if is_burst and now - other.last.gather <= other.interval:
+                return False
             self._evict(other)
-            if cost <= self._room:
-                return True
-        if not self.needed:
-            used = (it for it in (piece, *self._entries, *self._uncached) if it.uses[-1] >= since)
-            needed = sum(it.kind.cost for it in used if len(it.uses) >= RECURRING - 1)
-            self.needed = needed if needed > self._budget else 0
-        return False
+        piece.refusals = 0 if kind.cost <= self._room else piece.refusals + 1
+        if piece.refusals >= _REFUSALS and not self.needed:
+            pieces = piece, *self._cached, *self._refused
+            self.needed = sum(each.kind.cost for each in pieces if each.last.gather >= since)
+        return not piece.refusals
 
     def _evict(self, piece: _Piece) -> None:
-        entry = self._entries.pop(piece)
-        self._room += piece.kind.cost
-        self.nbytes -= piece.kind.nbytes
-        self._evictions.append(Eviction(piece.kind.receivers, entry.number, entry.version))
-        self._keep_sample(piece)
-
-    def _keep_sample(self, piece: _Piece) -> None:
+        """Keep only the sample and the credit of a piece."""
+        self._dequeue(piece)
         self._uncached[piece] = None
-        alike = self._candidates[piece.kind]
-        if len(alike) > MAX_ALIKE:
-            uncached = (other for other in alike if other in self._uncached)
-            self._forget(min(uncached, key=lambda other: other.uses[-1]))
-        elif len(self._uncached) > MAX_UNCACHED:
-            self._forget(next(iter(self._uncached)))
+        piece.former, piece.refusals = b"", 0
+        if (entry := self._entries.pop(piece, None)) is not None:
+            self._room += piece.kind.cost
+            self.nbytes -= piece.kind.nbytes
+            self._evictions.append(Eviction(piece.kind.receivers, entry.number, entry.version))
 
-    def _forget(self, piece: _Piece) -> None:
-        del self._uncached[piece]
-        alike = self._candidates[piece.kind]
-        alike.remove(piece)
-        if not alike:
-            del self._candidates[piece.kind]
+    def _dequeue(self, piece: _Piece) -> None:
+        self._count_bytes(piece, -piece.kind.nbytes)
+        for queue in self._cached, self._refused, self._on_trial, self._uncached:
+            queue.pop(piece, None)
+
+    def _count_bytes(self, piece: _Piece, nbytes: int) -> None:
+        """Add to the totals that include a piece."""
+        if piece in self._on_trial:
+            self._trial_bytes += nbytes
+        elif piece not in self._uncached:
+            self._proven_bytes[piece.kind.width] += nbytes
+            if piece.credit >= _REGULAR:
+                self._clock.regular += nbytes
 
 
 class Mirrors:
