@@ -187,6 +187,16 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
             f"plan     version {status['epoch']}, {status['tensors']} tensors, "
             f"{format_bytes(status['bytes'])}, slices of {format_bytes(status['slice_bytes'])}"
         )
+    if shards := status.get("shards"):
+        plain, sent = shards["plain"], shards["sent"]
+        yield (
+            f"shards   {format_bytes(plain)} took {format_bytes(sent)} on the network "
+            f"({sent / max(plain, 1):.0%}); the gather caches hold {format_bytes(shards['cache'])}"
+        )
+        yield (
+            f"waited   {shards['wait_seconds']:,.1f} s for shards, of which the host worked on "
+            f"them for {shards['host_seconds']:,.1f} s"
+        )
     if found := status.get("bottleneck"):
         yield f"limit    {found['kind']}: {found['text']}"
     for label, text in describe_slow_link(status):

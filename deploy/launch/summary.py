@@ -12,7 +12,7 @@ from gradsum.deploy.top.render import duration
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.ranges import format_bytes
 from gradsum.system.division_note import has_early_division
-from gradsum.system.kept_backend import read_kept_calls
+from gradsum.system.kept_backend import read_kept_calls, read_large_transfers
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.verdict_file import Verdict, read_verdict
 
@@ -43,15 +43,21 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if verdict := read_verdict(folder):
         lines.append(printable(f"compare: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
+    if kinds := " and ".join(read_large_transfers(folder)):
+        text = f"{kinds} between machines were a large part of it, and stayed with Gloo or NCCL"
+        lines.append(printable(f"traffic: {text}"))
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
     if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
         lines.append(_describe_network(network))
     if any(worker.shards_plain for worker in workers):
-        lines.append(_describe_shards(workers))
+        lines += _describe_shards(workers)
     lines += [printable(f"shards: {reason}") for reason in read_kept_calls(folder)[:_MAX_REASONS]]
     bottleneck = _describe_bottleneck(job, verdict)
-    if latest.carried > latest.served and not (job or {}).get("bottleneck"):
-        bottleneck = "bottleneck: not measured for all-gathers and reduce-scatters"
+    if latest.carried > latest.served and job is not None and not job.get("bottleneck"):
+        bottleneck = (
+            "bottleneck: not measured; that takes some seconds of steps in which gradsum sends at "
+            "least a third of the bytes"
+        )
     lines += [bottleneck, *map(printable, _describe_slow(job or {}))]
     if has_early_division(folder) and _gains_from_shorter_sums(job or {}):
         lines.append(_DIVISION_HINT)
@@ -119,14 +125,20 @@ def _describe_network(network: Mapping[str, float]) -> str:
     )
 
 
-def _describe_shards(workers: Sequence[Totals]) -> str:
+def _describe_shards(workers: Sequence[Totals]) -> Iterator[str]:
     plain = sum(worker.shards_plain for worker in workers)
     sent = sum(worker.shards_sent for worker in workers)
     cached = sum(worker.cached for worker in workers)
-    return (
+    yield (
         f"shards: this machine's {format_bytes(plain)} for other machines took "
         f"{format_bytes(sent)} on the network ({sent / plain:.1%}), which saved "
         f"{format_bytes(plain - sent)}; its gather cache held {format_bytes(cached)}"
+    )
+    waited = sum(worker.shards_waited for worker in workers) / len(workers)
+    host = sum(worker.shards_host for worker in workers) / len(workers)
+    yield (
+        f"shards: the script waited {duration(waited)} in these calls, of which its host worked "
+        f"on them for {duration(host)}"
     )
 
 
@@ -134,8 +146,9 @@ def _describe_slow(job: Mapping[str, Any]) -> Iterator[str]:
     """Yield the slow link, the remedies, and the shares of the slowest machines."""
     for label, text in describe_slow_link(job):
         yield f"{label}: {text}"
-    uses_tcp = (job.get("network") or {}).get("gradients")
-    if uses_tcp and (job.get("bottleneck") or {}).get("kind") == "link":
+    pushed = (job.get("network") or {}).get("gradients", 0)
+    uses_connections = pushed > (job.get("shards") or {}).get("sent", 0)  # shards do not
+    if uses_connections and (job.get("bottleneck") or {}).get("kind") == "link":
         yield _FLOW_HINT
     yield from describe_slow_machines(list_shares(job))
 

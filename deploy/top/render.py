@@ -143,7 +143,12 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
     if (network := view.network) is not None and (network.gradients or network.sums):
         pushes = f"{rate(network.gradients)}/s of gradients in {rate(network.gradients_condensed)}"
         sums = f"{rate(network.sums)}/s of sums in {rate(network.sums_condensed)}"
-        yield (Span(f"network: {pushes}/s, {sums}/s"),)
+        label = "network" if view.shards is None else "all-reduces"
+        yield (Span(f"{label}: {pushes}/s, {sums}/s"),)
+    if (shards := view.shards) is not None:
+        sent = f"{rate(shards.plain_per_second)}/s in {rate(shards.sent_per_second)}/s"
+        waits = f"workers wait for them {share(shards.waiting)} of the time"
+        yield (Span(f"shards: {sent}, {rate(shards.cache)} cached; {waits}"),)
     if view.bottleneck is not None:
         yield (Span(printable(f"limit: {view.bottleneck.kind}; {view.bottleneck.text}")),)
 
@@ -270,6 +275,12 @@ WORKER: Final = (
     Column("STEP", lambda row: str(row[0].step), 30),
     Column("STEP TIME", lambda row: duration(row[0].step_seconds), 40),
     Column("WAITS", lambda row: share(row[0].waiting), 60, hide_if_empty=True),
+    Column(
+        "SHARDS/s",
+        lambda row: rate(row[0].shards and row[0].shards.sent_per_second),
+        80,
+        hide_if_empty=True,
+    ),
     Column("PUSH/s", lambda row: rate(row[0].pushed_per_second), 70),
     Column("PULL/s", lambda row: rate(row[0].pulled_per_second), 70),
     Column("LAST CALL", lambda row: duration(row[0].called), 100),

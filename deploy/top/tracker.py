@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from dataclasses import astuple
 from typing import Any, Final
 
 from gradsum.deploy.commands.shares import list_shares
@@ -17,6 +18,7 @@ from gradsum.deploy.top.view import (
     PoolServerView,
     ServerView,
     ServiceView,
+    ShardsView,
     ShareView,
     SlowLinkView,
     TableServerView,
@@ -25,8 +27,17 @@ from gradsum.deploy.top.view import (
     WorkerView,
 )
 from gradsum.proto.plans import IMMEDIATE
-from gradsum.scheduler.monitoring.network_traffic import NetworkTraffic, add_traffic, read_traffic
+from gradsum.scheduler.monitoring.network_traffic import (
+    GATHER_CACHE,
+    SHARDS_PLAIN,
+    SHARDS_SENT,
+    SHARDS_WAITED,
+    NetworkTraffic,
+    add_traffic,
+    read_traffic,
+)
 from gradsum.scheduler.monitoring.progress import is_waiting_known, read_pace
+from gradsum.scheduler.monitoring.tcp_ceilings import read_amount
 
 ACTIVE_STATES: Final = ("here", "busy")
 SAMPLES: Final = 500
@@ -99,6 +110,16 @@ class RateWindow:
         rates = [(new - old) / (end - start) for old, new in zip(first, last, strict=True)]
         return NetworkTraffic(*rates) if min(rates) >= 0 else None
 
+    @property
+    def shards(self) -> ShardsView | None:
+        """A worker's all-gathers and reduce-scatters, or None if it has reported none."""
+        plain, sent, waiting = map(self.per_second, (SHARDS_PLAIN, SHARDS_SENT, SHARDS_WAITED))
+        if plain is None or sent is None or waiting is None:
+            return None
+        info = self._counts[-1][1]
+        cache = int(read_amount(info.get(GATHER_CACHE)))
+        return ShardsView(plain, sent, cache, min(waiting, 1.0)) if info[SHARDS_PLAIN] else None
+
 
 def _mean(first: tuple[int, float], last: tuple[int, float]) -> float | None:
     """Return the mean step time in seconds between two (step, timestamp) reports."""
@@ -155,6 +176,7 @@ class JobTracker:
             network=self._network(everyone),
             shares=tuple(map(_share, list_shares(status))),
             slow_link=_slow_link(status),
+            shards=_add_shards(working),
         )
 
     def _network(self, everyone: Mapping[str, list[Status]]) -> NetworkView | None:
@@ -233,6 +255,7 @@ class JobTracker:
             heard=entry["age"],
             unreachable=tuple(map(int, (entry.get("info") or {}).get("silent") or ())),
             site=entry.get("site", ""),
+            shards=rates.shards,
         )
 
     def _server(self, kind: str, entry: Status) -> ServerView:
@@ -249,6 +272,13 @@ class JobTracker:
             site=entry.get("site", ""),
             stands_by=bool(entry.get("stands_by")),
         )
+
+
+def _add_shards(workers: list[WorkerView]) -> ShardsView | None:
+    if not (parts := [astuple(worker.shards) for worker in workers if worker.shards]):
+        return None
+    plain, sent, cache, waiting = map(sum, zip(*parts, strict=True))
+    return ShardsView(plain, sent, cache, waiting / len(parts))
 
 
 def _bottleneck(job: Status) -> BottleneckView | None:

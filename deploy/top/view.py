@@ -27,6 +27,16 @@ class WaitView(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class ShardsView:
+    """The all-gathers and reduce-scatters of a worker or a job. ``waiting`` is a fraction."""
+
+    plain_per_second: float
+    sent_per_second: float
+    cache: float
+    waiting: float
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerView:
     """A worker as shown by ``gradsum top``.
 
@@ -50,6 +60,7 @@ class WorkerView:
     heard: float
     unreachable: tuple[int, ...]
     site: str = ""
+    shards: ShardsView | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,3 +226,4 @@ class View:
     network: NetworkView | None = None
     shares: tuple[ShareView, ...] = ()
     slow_link: SlowLinkView | None = None
+    shards: ShardsView | None = None

@@ -7,8 +7,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from gradsum.scheduler.members.member import SERVER, Member, MemberState
-from gradsum.scheduler.monitoring.bottleneck import Bottleneck, Usage, classify
-from gradsum.scheduler.monitoring.progress import BYPASSED
+from gradsum.scheduler.monitoring.bottleneck import Bottleneck, ShardUsage, Usage, classify
+from gradsum.scheduler.monitoring.network_traffic import (
+    SHARDS_HOST,
+    SHARDS_SENDING,
+    SHARDS_SENT,
+    SHARDS_WAITED,
+)
+from gradsum.scheduler.monitoring.progress import BYPASSED, FORWARDED
 from gradsum.scheduler.monitoring.slow_link import SlowLink, describe_equal_links, find_slow_link
 from gradsum.scheduler.monitoring.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
 from gradsum.scheduler.transfer.link_report import LinkReport
@@ -22,6 +28,7 @@ NO_CREDIT: Final = 0.25  # unused credit of at most this fraction of the bytes i
 NO_QUEUE: Final = 1.5  # bytes in flight for up to this many round trips have met no queue
 MIN_HELD: Final = 3  # samples that must show a sender without credit
 UNMEASURED: Final = LinkReport()
+_SHARDS: Final = (SHARDS_WAITED, SHARDS_HOST, SHARDS_SENDING, SHARDS_SENT)  # as in ShardUsage
 
 
 class _Counters(NamedTuple):
@@ -33,6 +40,7 @@ class _Counters(NamedTuple):
     shared: float
     busy: float
     deferred: float
+    shards: Sequence[float]
     load: float
     in_flight: float
     credit: float
@@ -79,7 +87,7 @@ class BottleneckFinder:
         is_starting = not step and any(member.is_worker for member in members)
         if is_starting or not self.links.machines:
             self._keep(links)
-        if any(member.info.get(BYPASSED) for member in members):
+        if any(member.info.get(FORWARDED, member.info.get(BYPASSED)) for member in members):
             samples.clear()  # waits for Gloo or NCCL would pass for computation
             self.last = None
             return
@@ -132,9 +140,9 @@ def _read(member: Member) -> _Counters:
     sent, shared = read_amount(info.get(name)), read_amount(info.get(f"{name}_shared"))
     names = ("busy_seconds", "deferred", "in_flight", "credit")
     busy, deferred, in_flight, credit = (read_amount(info.get(name)) for name in names)
-    return _Counters(
-        member.heard, member.waited, sent, shared, busy, deferred, member.load, in_flight, credit
-    )
+    shards = [read_amount(info.get(name)) for name in _SHARDS]
+    gauges = member.load, in_flight, credit
+    return _Counters(member.heard, member.waited, sent, shared, busy, deferred, shards, *gauges)
 
 
 def _measure_members(
@@ -161,16 +169,21 @@ def _measure_members(
 def _measure_member(member: Member, history: Sequence[_Counters], step_rate: float) -> Usage:
     start, end, trip = history[0], history[-1], read_amount(member.info.get("trip"))
 
-    def fraction(seconds: float) -> float:
+    def per_second(amount: float) -> float:
         span = end.heard - start.heard
-        return min(max(seconds / span, 0.0), 1.0) if span > 0 else 0.0
+        return max(amount / span, 0.0) if span > 0 else 0.0
 
+    def fraction(seconds: float) -> float:
+        return min(per_second(seconds), 1.0)
+
+    pairs = zip(start.shards, end.shards, strict=True)
+    shards = ShardUsage(*(per_second(new - old) for old, new in pairs))
     shared = end.shared - start.shared  # ``uplink`` counts these bytes as if they were condensed
     sent = end.sent - start.sent - shared + shared * read_ratio(member.info)
     return Usage(
         member.name,
         member.is_worker,
-        waiting=fraction(end.waited - start.waited),
+        waiting=min(per_second(end.waited - start.waited) + shards.waiting, 1.0),
         sending=fraction(sent / member.uplink) if member.uplink else 0.0,
         busy=fraction(end.busy - start.busy),
         deferred=fraction(end.deferred - start.deferred),
@@ -179,6 +192,7 @@ def _measure_member(member: Member, history: Sequence[_Counters], step_rate: flo
         load=sum(counters.load for counters in history) / len(history),
         trip=trip,
         traveling=min(step_rate * trip, 1.0),
+        shards=shards,
     )
 
 

@@ -357,8 +357,8 @@ class JobPhases:
         elif last and self.job and self.job.plans.shortage.has_expired:  # the script has caught it
             state, failure = "stopped", EXPIRED
         steps = [worker.trained for worker in self._members.workers.values()]
-        network = self._members.describe_network()
-        return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0), network)
+        traffic = self._members.describe_network(), self._members.describe_shards()
+        return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0), *traffic)
 
 
 def is_meant(members: Membership, message: Restarting) -> bool:

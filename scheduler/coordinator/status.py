@@ -13,7 +13,12 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import NODE
 from gradsum.scheduler.members.waits import waits
-from gradsum.scheduler.monitoring.network_traffic import BYTE_COUNTERS, RECEIVED, SENT
+from gradsum.scheduler.monitoring.network_traffic import (
+    BYTE_COUNTERS,
+    RECEIVED,
+    SENT,
+    SHARD_COUNTERS,
+)
 from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, TRAINED
 from gradsum.scheduler.plan.policy import SUM
 
@@ -25,6 +30,7 @@ BRIEF: Final = (*_PROGRESS, *SENT, *RECEIVED, NODE)
 
 MAX_WITH_PLAIN: Final = 2000
 """Maximum members for which ``BYTE_COUNTERS`` are included too. A status must fit one message."""
+MAX_WITH_SHARDS: Final = 1500  # the same for ``SHARD_COUNTERS``
 
 SHOWN_TENSORS: Final = 100
 SHOWN_GONE: Final = 64  # servers that are listed after they have left
@@ -53,6 +59,7 @@ def describe(
         "failure": phases.failure.message if phases.failure else "",
         "job": members.job,
         "workers": config.workers,
+        "min_workers": config.min_workers,
         "servers_expected": config.servers,
         "members": [_worker(m, config, now) for _, m in sorted(members.workers.items())],
         "servers": [_server(m, job, now) for _, m in sorted(members.servers.items())],
@@ -62,10 +69,13 @@ def describe(
         "epoch": 0,
         "evicted": dict(members.evicted),
         "network": members.describe_network(),
+        "shards": members.describe_shards(),
     }
     everyone = snapshot["members"] + snapshot["servers"] + snapshot["relays"]
     if len(everyone) > detailed:
         names = BRIEF if len(everyone) > MAX_WITH_PLAIN else (*BRIEF, *BYTE_COUNTERS)
+        if len(everyone) <= MAX_WITH_SHARDS:
+            names = (*names, *SHARD_COUNTERS)
         for entry in everyone:
             entry["info"] = _brief(entry["info"], names)
     snapshot["tunes"] = config.tune

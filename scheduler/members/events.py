@@ -90,6 +90,7 @@ class JobOutcome(NamedTuple):
     workers: int
     step: int
     network: dict[str, float] | None = None  # as in the status
+    shards: dict[str, float] | None = None
 
 
 class JobOver(NamedTuple):

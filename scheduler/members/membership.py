@@ -19,7 +19,7 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import ROLES, WORKER, Member, MemberState
 from gradsum.scheduler.members.relays import Relays
-from gradsum.scheduler.monitoring.network_traffic import add_traffic, read_traffic
+from gradsum.scheduler.monitoring.network_traffic import add_shards, add_traffic, read_traffic
 
 if TYPE_CHECKING:
     from gradsum.scheduler.members.durable_state import Seat
@@ -86,6 +86,11 @@ class Membership:
         """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""
         senders = (*self.workers.values(), *self.relays.members.values())
         total = add_traffic(read_traffic(sender.info) for sender in senders)
+        return None if total is None else total._asdict()
+
+    def describe_shards(self) -> dict[str, float] | None:
+        """Return the totals of the job's all-gathers and reduce-scatters, or None without any."""
+        total = add_shards(worker.info for worker in self.workers.values())
         return None if total is None else total._asdict()
 
     def _closed(self) -> list[Member]:

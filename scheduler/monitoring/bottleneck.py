@@ -16,6 +16,9 @@ MIN_BUSY: Final = 0.5  # fraction of all time below which a thread is never name
 MAX_IDLE: Final = 0.1  # a full machine idles for at most this fraction of the time that it explains
 CROWDED: Final = 0.5  # and a member's thread on it is busy for at least this fraction of that time
 IN_DEMAND: Final = 0.2  # from this fraction on, a full machine cannot be ruled out
+MOST: Final = (
+    0.5  # the fraction of the waiting from which shards, or one of their causes, are named
+)
 FULL_RATE: Final = 0.5  # below this fraction of its peak rate, a link is not what holds data up
 
 
@@ -27,11 +30,20 @@ class Bottleneck(NamedTuple):
     text: str
 
 
+class ShardUsage(NamedTuple):
+    """How much a worker's counters of shards grow in a second; see network_traffic.py."""
+
+    waiting: float = 0.0
+    host: float = 0.0
+    sending: float = 0.0
+    sent: float = 0.0
+
+
 class Usage(NamedTuple):
     """The fractions of time that one member spent in each way; 0 if not measured.
 
     Attributes:
-        waiting: A worker's training threads were blocked on sums.
+        waiting: A worker's training threads were blocked on sums or shards.
         sending: It had data in flight: the bytes sent, divided by ``uplink``.
         busy: A worker's I/O thread, or another member's busiest thread, ran or was ready to run.
         deferred: A worker had pending sums for which PyTorch does the waiting, as in DDP.
@@ -55,6 +67,7 @@ class Usage(NamedTuple):
     trip: float = 0.0
     traveling: float = 0.0
     window: str = ""
+    shards: ShardUsage = ShardUsage()
 
     @property
     def pending(self) -> float:
@@ -73,22 +86,28 @@ def classify(members: Sequence[Usage], slow_link: Bottleneck | None = None) -> B
     usual = median_high(worker.pending for worker in workers)
     # The slowest worker waits for no other, so its waiting is the cost of communication.
     cost = slowest.pending
+    what = "shards or sums" if any(worker.shards.sent for worker in workers) else "sums"
     if usual - cost >= max(NOTICEABLE, cost):
-        text = f"{slowest.name} waits for sums {cost:.0%} of the time, others {usual:.0%}"
+        text = f"{slowest.name} waits for {what} {cost:.0%} of the time, others {usual:.0%}"
         return Bottleneck("straggler", slowest.name, text)
     overlaps = any(worker.deferred for worker in workers)
-    waits = f"{'sums are pending' if overlaps else 'workers wait for sums'} {usual:.0%} of the time"
+    waits = f"{what} are pending" if overlaps else f"workers wait for {what}"
+    waits += f" {usual:.0%} of the time"
     if slowest.waiting < NOTICEABLE and cost < NOTICEABLE_DEFERRED:
         if usual >= NOTICEABLE_DEFERRED or (usual >= NOTICEABLE and not overlaps):
             waits += f", but {slowest.name} only {cost:.0%}"
         return Bottleneck("computation", "", waits)
-    # A processor that cannot keep up also keeps data in flight, so it is tested before the links.
-    kind, member, text = (
-        _blame_processor(members, cost)
-        or _blame_transfer(members, cost, slow_link)
-        or _blame_round_trips(members, cost)
-        or _list_suspects(members)
-    )
+    if slowest.shards.waiting >= MOST * cost:
+        kind, member, text = _blame_shards(workers, slowest.shards.waiting)
+    else:
+        cost -= slowest.shards.waiting
+        # A processor that cannot keep up also keeps data in flight, so it is tested first.
+        kind, member, text = (
+            _blame_processor(members, cost)
+            or _blame_transfer(members, cost, slow_link)
+            or _blame_round_trips(members, cost)
+            or _list_suspects(members)
+        )
     if kind == "link" and slow_link is not None:
         return Bottleneck(kind, slow_link.member or member, f"{slow_link.text}; {waits}")
     return Bottleneck(kind, member, f"{waits}; {text}")
@@ -103,6 +122,26 @@ def format_rate(rate: float) -> str:
 def format_trip(seconds: float) -> str:
     """Format a short duration, such as ``0.4 ms`` or ``50 ms``."""
     return f"{seconds * 1000:,.{1 if seconds < 0.01 else 0}f} ms"
+
+
+def _blame_shards(workers: Sequence[Usage], cost: float) -> Bottleneck:
+    """Name the host or the link that accounts for the waiting for shards."""
+    busiest = max(workers, key=lambda worker: worker.shards.host)
+    sender = max(workers, key=lambda worker: worker.shards.sending)
+    host, sending = busiest.shards.host, sender.shards.sending
+    # Data is also in flight while the script computes, so a saturated host goes first.
+    if host < SATURATED * cost and sending >= max(host, MOST * cost):
+        rate = format_rate(sender.shards.sent / sending)
+        text = f"{sender.name} sends shards {min(sending, 1):.0%} of the time, at {rate}"
+        return Bottleneck("link", sender.name, text)
+    if host >= MOST * cost:
+        text = f"the host of {busiest.name} works on shards {min(host, 1):.0%} of the time"
+        return Bottleneck("processor", busiest.name, text)
+    text = (
+        f"no one cause explains it (hosts work on shards up to {host:.0%}, shards are in flight up "
+        f"to {sending:.0%}): suspect workers that are late in turn, or too few cores"
+    )
+    return Bottleneck("unclear", "", text)
 
 
 def _blame_processor(members: Sequence[Usage], cost: float) -> Bottleneck | None:

@@ -24,8 +24,10 @@ from gradsum.scheduler.monitoring.network_traffic import (
     GATHER_CACHE,
     RECEIVED,
     SENT,
+    SHARDS_HOST,
     SHARDS_PLAIN,
     SHARDS_SENT,
+    SHARDS_WAITED,
     read_tcp_bytes,
 )
 from gradsum.scheduler.monitoring.progress import is_waiting_known
@@ -249,6 +251,20 @@ METRICS: Final = (
         "counter",
         "Bytes that those all-gathers and reduce-scatters took on the network.",
         _info(SHARDS_SENT),
+        WORKER,
+    ),
+    Metric(
+        "gradsum_shard_wait_seconds_total",
+        "counter",
+        "Time that the script has waited in those calls, but not for its GPU.",
+        _info(SHARDS_WAITED),
+        WORKER,
+    ),
+    Metric(
+        "gradsum_shard_host_seconds_total",
+        "counter",
+        "The part of that time in which the worker coded, encrypted, copied or added shards.",
+        _info(SHARDS_HOST),
         WORKER,
     ),
     Metric(

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+from gradsum.scheduler.monitoring.tcp_ceilings import read_amount
+
 SENT: Final = ("pushed", "bytes_out")  # by workers and servers; a relay has both
 RECEIVED: Final = ("pulled", "bytes_in")
 SUFFIXES: Final = ("", "_plain", "_shared")
@@ -18,6 +20,11 @@ BYTE_COUNTERS: Final = tuple(name + end for name in (*SENT, *RECEIVED) for end i
 SHARDS_PLAIN: Final = "shards_plain"  # of the shards that it has sent to other machines
 SHARDS_SENT: Final = "shards_sent"  # what those took on the link
 GATHER_CACHE: Final = "gather_cache"
+# And in seconds.
+SHARDS_WAITED: Final = "shards_waited"  # its script has waited in these calls
+SHARDS_HOST: Final = "shards_host"  # the part of those in which it worked on them
+SHARDS_SENDING: Final = "shards_sending"  # its busiest connection had data in flight
+SHARD_COUNTERS: Final = (SHARDS_PLAIN, SHARDS_SENT, GATHER_CACHE, SHARDS_WAITED, SHARDS_HOST)
 
 
 class TcpBytes(NamedTuple):
@@ -34,6 +41,29 @@ class NetworkTraffic(NamedTuple):
     gradients_condensed: float = 0
     sums: float = 0
     sums_condensed: float = 0
+
+
+class ShardTotals(NamedTuple):
+    """The ``SHARD_COUNTERS`` of workers: sums of bytes, and means of seconds. Public JSON."""
+
+    plain: float
+    sent: float
+    cache: float
+    wait_seconds: float
+    host_seconds: float
+
+
+def add_shards(infos: Iterable[Mapping[str, Any]]) -> ShardTotals | None:
+    """Return the totals of the workers that have sent shards, or None if there are none."""
+    senders = [info for info in infos if read_amount(info.get(SHARDS_PLAIN))]
+    if not senders:
+        return None
+    plain, sent, cache, waited, host = (
+        sum(read_amount(info.get(name)) for info in senders) for name in SHARD_COUNTERS
+    )
+    return ShardTotals(
+        int(plain), int(sent), int(cache), waited / len(senders), host / len(senders)
+    )
 
 
 def read_tcp_bytes(info: Mapping[str, Any], *names: str) -> TcpBytes | None:

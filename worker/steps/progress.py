@@ -20,8 +20,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from _gradsum_autoload import NODE_VARIABLE
 from gradsum.errors import UsageError
-from gradsum.scheduler.monitoring.network_traffic import GATHER_CACHE, SHARDS_PLAIN, SHARDS_SENT
-from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, TRAINED
+from gradsum.scheduler.monitoring.network_traffic import SHARD_COUNTERS
+from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, FORWARDED, TRAINED
 from gradsum.system.progress_file import (
     NOTHING,
     ProgressFile,
@@ -45,6 +45,7 @@ from gradsum.worker.steps.optimizer_keys import OptimizerKey, OptimizerKeys, has
 from gradsum.worker.steps.outcomes import Outcomes
 from gradsum.worker.steps.tally import MARK, StepTally
 from gradsum.worker.steps.traffic import traffic
+from gradsum.worker.steps.transfers import TransferCheck
 
 _TURN: Final = "optimizer steps"
 """The count's name among the session's turns, which a rank receives when it joins a running job."""
@@ -64,6 +65,7 @@ class StepCounter(Resource):
         self._session = cast(Any, client.session)
         self._features = client.features
         self._bypass = BypassCheck(client)
+        self._transfers = TransferCheck(client)
         self._file = ProgressFile(os.environ.get(NODE_VARIABLE), client.session.rank)
         self._before = before
         self._keys, self._tally = OptimizerKeys(), StepTally()
@@ -140,9 +142,14 @@ class StepCounter(Resource):
             self._session.turns[_TURN] = self._tally.steps + self._missed
         now = self._report()
         start = self._start = now if rounds == 1 else self._start
-        elsewhere = now.forwarded + now.carried - start.forwarded - start.carried
-        is_bypassed = elsewhere > 2 * (now.served - start.served)
-        self._session.job.notes[BYPASSED] = is_bypassed
+        served, forwarded = now.served - start.served, now.forwarded - start.forwarded
+        carried, notes = now.carried - start.carried, self._session.job.notes
+        notes[BYPASSED] = forwarded + carried > 2 * served
+        if now.shards_plain:
+            plain = max(now.shards_plain - start.shards_plain, 1)
+            coded = carried * (now.shards_sent - start.shards_sent) / plain
+            notes[FORWARDED] = forwarded > 2 * (served + coded)
+        self._transfers.end_step(now.served + now.forwarded + now.carried)
         if self._session.settings.compare:  # the path changes, so only the last step counts
             self._start = now
         self._bypass.check_steps(rounds, self._last - self._first)
@@ -152,7 +159,7 @@ class StepCounter(Resource):
         served = 0 if core is None else core.links.plain_bytes_sent
         forwarded = traffic.forwarded - self._forwarded
         carried, notes = traffic.carried - self._carried, self._session.job.notes
-        shards = (notes.get(name, 0) for name in (SHARDS_PLAIN, SHARDS_SENT, GATHER_CACHE))
+        shards = (notes.get(name, 0) for name in SHARD_COUNTERS)
         totals = Totals(steps, self._first, self._last, served, forwarded, carried, *shards)
         self._file.write(self._before.add(totals))
         self._session.job.notes[TRAINED] = (steps + self._missed, self._last)

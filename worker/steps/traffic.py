@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 import torch
@@ -14,6 +15,12 @@ from gradsum.worker.steps.gradient_scatters import is_reducing_parameter_gradien
 
 MAX_SCALAR: Final = 8
 """The bytes up to which a collective is taken for a metric or a flag, not for gradients."""
+
+_TRANSFERS: Final = {
+    "broadcast": "broadcasts",
+    **dict.fromkeys(("alltoall", "alltoall_base", "all_to_all_single"), "all-to-alls"),
+    **dict.fromkeys(("send", "recv", "recv_anysource"), "sends"),
+}
 
 
 @dataclass(slots=True)
@@ -30,6 +37,7 @@ class Traffic:
         undecided: The elements of such reductions outside of a backward pass. They are gradients if
             an optimizer step follows. Activations are followed by a backward pass with collectives.
         inspects_scatters: Whether these two are counted.
+        transfers: Of the broadcasts, all-to-alls and sends between machines in this step.
         on_call: Called before each collective.
     """
 
@@ -41,6 +49,7 @@ class Traffic:
     undecided: int = 0
     inspects_scatters: bool = False
     on_call: Callable[[], None] | None = None
+    transfers: Counter[str] = field(default_factory=Counter)
 
     def count_all_reduce(self, tensors: list[torch.Tensor]) -> None:
         """Count an all-reduce before its path is chosen, as forwarded until ``count_served``."""
@@ -68,6 +77,18 @@ class Traffic:
         self.exchanged += nbytes
         if self.inspects_scatters:
             self._count_scatter(max(map(_count_floats, arguments)) if "reduce" in name else 0)
+
+    def count_transfer(
+        self, name: str, arguments: Sequence[object], remote: Collection[int]
+    ) -> None:
+        """Count a call if it is a transfer with ``remote``, its group's ranks on other machines."""
+        if not remote or name not in _TRANSFERS:
+            return
+        if name in ("send", "recv"):
+            peer = next((each for each in arguments if isinstance(each, int)), None)
+            if peer not in remote:
+                return
+        self.transfers[_TRANSFERS[name]] += max(map(_count_bytes, arguments), default=0)
 
     def count_carried(self, nbytes: int) -> None:
         """Count a call that the exchange carries."""

@@ -8,6 +8,7 @@ from typing import Final
 
 _NAME: Final = "kept-backend"
 _CALLS: Final = "kept-calls"
+_TRANSFERS: Final = "kept-transfers"
 
 
 def record_kept_backend(folder: str | None, reason: str) -> None:
@@ -34,7 +35,25 @@ def record_kept_calls(folder: str | None, reason: str) -> None:
 
 def read_kept_calls(folder: Path) -> list[str]:
     """Return the different reasons, in the order of their first occurrence."""
+    return _read_lines(folder / _CALLS)
+
+
+def record_large_transfers(folder: str | None, kinds: list[str]) -> bool:
+    """Add kinds of calls that move many bytes. Return whether they are this machine's first."""
+    if folder:
+        with suppress(OSError), Path(folder, _TRANSFERS).open("ab", buffering=0) as file:
+            written = file.write("".join(f"{kind}\n" for kind in kinds).encode())
+            return file.tell() == written
+    return True
+
+
+def read_large_transfers(folder: Path) -> list[str]:
+    """Return those kinds."""
+    return _read_lines(folder / _TRANSFERS)
+
+
+def _read_lines(path: Path) -> list[str]:
     try:
-        return list(dict.fromkeys((folder / _CALLS).read_text("utf-8", "replace").splitlines()))
+        return list(dict.fromkeys(path.read_text("utf-8", "replace").splitlines()))
     except OSError:
         return []

@@ -26,6 +26,7 @@ _PAGE: Final = os.sysconf("SC_PAGE_SIZE")
 _CLOCK_NANOSLEEP: Final = {"x86_64": "230", "aarch64": "115"}.get(platform.machine())
 _TIMER_ABSTIME: Final = 1
 _TCP_INFO: Final = struct.Struct("120xQQ")  # up to tcpi_bytes_acked and tcpi_bytes_received
+_TCP_TIMES: Final = struct.Struct("168xQQ")  # up to tcpi_busy_time and tcpi_rwnd_limited
 _IO_FIELDS: Final = ("rchar:", "wchar:", "read_bytes:", "write_bytes:")
 
 
@@ -107,9 +108,19 @@ def list_sockets() -> dict[str, int]:
 
 def read_socket_bytes(descriptor: int) -> int:
     """Return the bytes that a TCP connection has delivered and received."""
-    info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
+    return sum(_read_tcp_info(descriptor, _TCP_INFO))
+
+
+def read_sending_seconds(descriptor: int) -> float:
+    """Return how long a TCP connection has had data in flight, unless the receiver held it up."""
+    busy, held = _read_tcp_info(descriptor, _TCP_TIMES)
+    return (busy - held) / 1e6
+
+
+def _read_tcp_info(descriptor: int, fields: struct.Struct) -> tuple[int, ...]:
+    info, size = ctypes.create_string_buffer(fields.size), ctypes.c_uint(fields.size)
     _libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
-    return int(sum(_TCP_INFO.unpack(info.raw)))
+    return fields.unpack(info.raw)
 
 
 def read_machine_bytes() -> int:

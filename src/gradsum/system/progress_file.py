@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 _PREFIX: Final = "progress-"
 _EARLIER: Final = "earlier-steps"
-_FORMAT: Final = struct.Struct("<qddqqqqqq")
+_FORMAT: Final = struct.Struct("<qddqqqqqqdd")
 
 
 class Totals(NamedTuple):
@@ -25,6 +25,8 @@ class Totals(NamedTuple):
         shards_plain: The part of those that it had to deliver to other machines.
         shards_sent: What that part took on the network.
         cached: The size of its gather cache at its last such call.
+        shards_waited: The seconds for which its script has waited in these calls.
+        shards_host: The part of those in which it worked on them.
     """
 
     steps: int
@@ -36,6 +38,8 @@ class Totals(NamedTuple):
     shards_plain: int = 0
     shards_sent: int = 0
     cached: int = 0
+    shards_waited: float = 0.0
+    shards_host: float = 0.0
 
     def add(self, later: Totals) -> Totals:
         """Return the totals of this job and a later one."""
@@ -49,6 +53,8 @@ class Totals(NamedTuple):
             self.shards_plain + later.shards_plain,
             self.shards_sent + later.shards_sent,
             later.cached or self.cached,
+            self.shards_waited + later.shards_waited,
+            self.shards_host + later.shards_host,
         )
 
 

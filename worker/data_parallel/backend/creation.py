@@ -129,6 +129,10 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         )
     group.is_replacement, group.features = replaced is not None, client.features
     group.job_start, group.device = start, bound
+    if start is not None:
+        group.remote_ranks = {
+            n for n in range(size) if start.spans_machines((ranks[rank], ranks[n]))
+        }
     if nccl is not None:
         group.nccl_links = NcclLinks(client.session, nccl, asked, bound)
         if device is None and inherited is not None:

@@ -139,6 +139,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         shards, arguments = self.shards, args or list(kwargs.values())
         if shards is None or name not in shards.methods:
             self._report_plaintext(name, arguments)
+            traffic.count_transfer(name, [*args, *kwargs.values()], self.remote_ranks)
         elif carried := shards.choose_call(name, args, kwargs):
             return self._carry(shards, carried)
         start = partial(_call, partial(getattr(self, route), name), name, args, kwargs)
@@ -195,6 +196,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._monitor: StallMonitor | None = None
         self._report_plaintext: Callable[[str, Any], None] = lambda name, arguments: None
         self.job_start: JobStart | None = None
+        self.remote_ranks: Collection[int] = ()  # of the group, on other machines
         self.drift: GroupChecks | None = None
         self.route: Route | None = None
         self.shards: ShardedCalls | None = None
@@ -321,7 +323,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if self._order is not None:
                 self._order.close()
             if self.shards is not None:
-                self.shards.wait_for_calls()
+                self.shards.prepare_to_leave(0.0)
                 self.shards.close()
             if self.has_nccl and self._sums is not None and self._sums.has_failed():
                 self.abort()  # NCCL's shutdown would wait for the lost rank
@@ -366,10 +368,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self._scales is not None and len(listed) == 1 and not self._coalescing:
             change = self._scales.announce_sum(listed[0], divides_last)
         work, is_nccl, is_async = None, False, getattr(opts, "asyncOp", True)
-        call, request = (
-            self._begin_call("all_reduce", listed),
-            _Request(op, timeout, is_async, caller),
-        )
+        call = self._begin_call("all_reduce", listed)
+        request = _Request(op, timeout, is_async, caller)
         if self._models is not None and caller is not None and not origin.is_wrapped:
             if self._order is not None and call is not None:
                 self._order.follow_in_backward(call)
@@ -530,7 +530,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             timeout = call.timeout
         pending = self._begin_call(call.name, call.pairs)
         start = partial(
-            shards.start_call, call, timeout.total_seconds(), is_batched=self._coalescing
+            shards.start_call,
+            call,
+            timeout.total_seconds(),
+            is_batched=self._coalescing,
+            group=self,
         )
         operation = "REDUCE_SCATTER" if call.op else "ALLGATHER"
         work = self.run_with_hooks(

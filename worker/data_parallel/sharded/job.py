@@ -14,6 +14,8 @@ from gradsum.system.machine_limits import memory
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry, Kind, Mirrors, Owner
 from gradsum.worker.data_parallel.sharded.meter import Meter
+from gradsum.worker.data_parallel.sharded.priority import GatherPriority
+from gradsum.worker.data_parallel.sharded.windows import create_segments
 from gradsum.worker.exchange import open_exchange
 
 CACHE_FRACTION: Final = 0.25
@@ -72,11 +74,15 @@ class ShardedJob:
     def __init__(self, client: Client, place: bytes) -> None:
         terms = _gather_terms(client, place)
         self.client = client
-        self.meter = Meter()
         self.places = {rank: each.place for rank, each in terms.items()}
         self.level = min(each.level for each in terms.values())
         self.staging_bytes = min(each.staging_bytes for each in terms.values())
+        self.segments = create_segments(self.staging_bytes, len(terms))
+        self.priority = GatherPriority()
         self.peers, self.backends = open_exchange(client).links
+        addresses = client.session.gather("shard ports", self.peers.mailbox.address)
+        remote = {tuple(each) for rank, each in addresses.items() if self.places[rank] != place}
+        self.meter = Meter(client.session.notes, remote)
         self._local_size = list(self.places.values()).count(place)
         self._budget = find_budget(list(terms.values()))
         self._owner, self._mirrors = Owner(self._budget), Mirrors()
