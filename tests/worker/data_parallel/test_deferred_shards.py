@@ -1,7 +1,9 @@
 """Whatever uses a gradient of FSDP2 during the backward pass sees its sum, which is deferred."""
 
 import copy
+import weakref
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import torch
@@ -237,6 +239,31 @@ def test_sums_beside_their_gradients_take_bounded_memory(mesh):
     model.layers(model.inputs).sum().backward()
     assert waited == ["begin 2", "begin 1", "begin 0", "wait 2"]
     torch.testing.assert_close(model.last.grad.to_local(), 2 * model.wanted)
+
+
+def test_a_sum_from_the_callback_of_a_second_model_ends_with_the_pass(mesh):
+    ends = []
+    first, second = Model(mesh, end_pass=lambda: ends.append(1)), Model(mesh)
+    second._deferred = first._deferred
+    first.layers.set_is_last_backward(False)
+    second.layers(first.layers(first.inputs.detach())).sum().backward()
+    assert first.events[-2:] == ["begin 0", "wait 0"] and len(ends) == 2
+    assert type(first.layers[0].weight.grad) is type(first.last)
+
+
+def test_a_failed_pass_keeps_no_gradient_that_the_script_has_dropped(model):
+    receivers = []  # as a queue of scatters holds them
+    add_sum = partial(model._deferred.add_sum, redirect=lambda it: receivers.append(it) or 0)
+    model._deferred.add_sum = add_sum
+    memory = weakref.ref(model.last.grad.to_local().untyped_storage())
+    tensor_hook(model.layers[1], lambda: 1 / 0)
+    with suppress(ZeroDivisionError):
+        model.layers(model.inputs).sum().backward()
+    torch.ones(1, requires_grad=True).backward()  # autograd drops the failed pass
+    assert memory() is not None
+    model.layers[2].zero_grad()
+    assert memory() is None and len(receivers) == 1
+    receivers[0](0, torch.ones(12))
 
 
 def test_an_unforeseen_change_before_the_cast_is_refused(mesh):

@@ -183,7 +183,7 @@ def test_the_budget_holds_for_a_rank_in_groups_with_different_counterparts():
     def work(world):
         for other in (1, 2, 3) if world.rank == 0 else (world.rank,):
             pair = Rank(world.client, world.job, (0, other))
-            for seed in range(4):
+            for seed in [*range(4)] * 2:
                 assert torch.equal(pair.gather(draw(seed, 2)[pair.rank]), draw(seed, 2))
         return world.notes["gather_cache"]
 
@@ -296,6 +296,6 @@ def test_a_late_rank_is_named_and_no_later_call_returns():
 
 
 def test_an_invalid_piece_names_its_sender(monkeypatch):
-    monkeypatch.setattr(pieces, "encode_piece", lambda *_: (True, b""))
+    monkeypatch.setattr(pieces, "encode_pieces", lambda batch, _: [(True, b"")] * len(batch))
     with pytest.raises(PeerLost, match=r"rank \d sent an invalid piece in all_gather"):
         run("ab", lambda rank: rank.gather(draw(0)))

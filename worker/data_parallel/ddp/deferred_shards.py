@@ -49,6 +49,8 @@ class _BackwardPass:
     """
 
     def __init__(self) -> None:
+        self.has_callback = False
+        self.is_counted = False
         self.deferred: list[tuple[Any, LateSum]] = []  # with their modules
         self.trials: list[tuple[Any, _Form, LateSum]] = []
 
@@ -107,6 +109,8 @@ class DeferredShards:
         running = self._passes.get(task)
         if running is None and task != -1:
             running = self._passes[task] = _BackwardPass()
+        if running is not None and not running.has_callback:
+            running.has_callback = True  # again, if a second model's callback reduces after ours
             call_after_backward(partial(self._finish, running))
         self._finish_earlier(module)
         parts = [] if conversion is None else list_parts(module, buffer, conversion)
@@ -125,13 +129,15 @@ class DeferredShards:
         else:
             finish()
             running.trials.append((module, form, late))
-        adopt = partial(self._adopt_gradient, late)
+        adopt = partial(self._adopt_gradient, weakref.ref(late))
         hooks = (part.parameter.register_post_accumulate_grad_hook(adopt) for part in parts)
         self._hooks = list(map(protect_hook, hooks))
 
     @untraced
-    def _adopt_gradient(self, late: LateSum, parameter: torch.Tensor) -> None:
+    def _adopt_gradient(self, reference: weakref.ref[LateSum], parameter: torch.Tensor) -> None:
         """Make a gradient that FSDP has just stored wait for its sum."""
+        if (late := reference()) is None:  # its pass has failed
+            return
         gradient = late.adopt_gradient(parameter)
         if gradient is not None and late.is_pending:
             guard_gradient(gradient, partial(self._wait_for_use, late))
@@ -168,7 +174,10 @@ class DeferredShards:
     def _finish(self, ended: _BackwardPass) -> None:
         """Wait for the outstanding sums of a backward pass, and write their results."""
         self._remove_hooks()
-        self._end_pass()
+        ended.has_callback = False
+        if not ended.is_counted:
+            ended.is_counted = True
+            self._end_pass()
         if get_running_node() is not None:
             self._explain("a checkpoint nests another pass in it; set use_reentrant=False")
         for _, late in ended.deferred:

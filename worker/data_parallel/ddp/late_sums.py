@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 import threading
+import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -75,7 +77,8 @@ class LateSum:
         self._finish = finish
         zero = math.copysign(0.0, -self._divisor)
         if redirect is not None:
-            buffer.data[redirect(self._add_values) :].fill_(zero)
+            receive = partial(_call_if_alive, weakref.WeakMethod(self._add_values))
+            buffer.data[redirect(receive) :].fill_(zero)
         elif not self.only_stores_views:
             self._sum, self.held_bytes = buffer.data, buffer.nbytes
             buffer.data = torch.full_like(buffer, zero)
@@ -167,6 +170,12 @@ class LateSum:
     def _record_write(self) -> None:
         if self._lanes is not None and self.is_pending:
             self._written = self._lanes.record_event()
+
+
+def _call_if_alive(method: weakref.WeakMethod[Callable[..., None]], *args: object) -> None:
+    """Pass sums on, unless their pass has failed and the script has dropped its gradients."""
+    if (call := method()) is not None:
+        call(*args)
 
 
 def _shares_memory(one: Tensor, other: Tensor) -> bool:

@@ -125,14 +125,17 @@ class TwoLevels:
         windows = self._layout.list_windows(outputs, scratch)
         downloads: list[Ready] = []
         for index, (span, padded, rows, column, host) in enumerate(windows):
+            source = None
             if lanes is not None:  # the next window is copied during the exchange of this one
                 for window in windows[len(downloads) : index + 2]:
                     copy_all([window.host[own]], [shard[window.span]])
                     downloads.append(lanes.record_event())
                 wait_for_device(self._job, channel, lanes, downloads[index])
                 channel.compare_announcements()
-            copy_all([column[own]], [shard[span]])
-            channel.gather(to_arrays(host), dtype, shard.nbytes, span.start)
+                copy_all([column[own]], [shard[span]])
+            elif column[own].data_ptr() != shard[span].data_ptr():
+                (source,) = to_arrays([shard[span]])  # the exchange copies it while it compares it
+            channel.gather(to_arrays(host), dtype, shard.nbytes, span.start, source)
             copy_all(column[:own] + column[own + 1 :], host[:own] + host[own + 1 :])
             if padded is not None:
                 channel.meet_neighbors()
