@@ -122,7 +122,7 @@ def test_the_table_has_the_formula_of_the_ring_and_the_savings(has_kernels, monk
 def test_shards_arrive_whole_and_unchanged_ones_cost_nothing(machines, gpus):
     links = shard_bytes.ShardLinks(machines, gpus)
     weights = [torch.randn(101, 300).bfloat16(), torch.randn(5).bfloat16()]  # both are padded
-    for is_cached in False, True:
+    for is_cached in False, False, True:
         links.reset_counts()
         assert all(map(torch.equal, links.gather_weights(weights), weights))
         assert (links.sent == 0) is is_cached

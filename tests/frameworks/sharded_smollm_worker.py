@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from tests.frameworks.sharded_jobs import run_cases
+from tests.frameworks.sharded_jobs import reset_counts, run_cases
 
 NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS = 4
@@ -31,6 +31,10 @@ def train(rate, adapter=None):
     optimizer = torch.optim.AdamW(trained, rate, fused=True)
     tokens = AutoTokenizer.from_pretrained(NAME).encode(TEXTS[dist.get_rank()], return_tensors="pt")
     pretrained, losses = hash_shards(model), []
+    with torch.no_grad():  # a piece gets its entry in the second gather
+        model(input_ids=tokens, use_cache=False)
+    model.reshard()
+    reset_counts()
     for _ in range(STEPS):
         optimizer.zero_grad()
         loss = model(input_ids=tokens, labels=tokens, use_cache=False).loss

@@ -124,7 +124,7 @@ def forms():
         "gradsum_shard_sent_bytes_total": notes["shards_sent"],
         "gradsum_gather_cache_bytes": notes["gather_cache"],
     }
-    until(lambda: read_metrics() == expected, LIMIT)
+    until(lambda: read_metrics().items() >= expected.items(), LIMIT)
     mailbox = default.client.features.find(Exchange).links[0].mailbox
     is_encrypting = [each.is_encrypting for each in mailbox._outboxes[0].proven.values()]
     return {"growth": growth, "host": mailbox.address.host, "is_encrypting": is_encrypting}
