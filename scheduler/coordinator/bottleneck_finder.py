@@ -126,7 +126,8 @@ class BottleneckFinder:
             owner = next((m.name for m in members if m.machine == link.machine), "")
             slow = Bottleneck("link", owner, link.text)
         found, remark = classify(usages, slow), ""
-        if found.kind == "link" and slow is None:
+        has_shards = any(usage.shards.sent for usage in usages)  # only sums renew the probes
+        if found.kind == "link" and slow is None and not has_shards:
             remark = describe_equal_links(self.links)
         elif found.kind in ("straggler", "server", "processor") and len(self.links.machines) > 1:
             host = next(member.hello.host for member in members if member.name == found.member)

@@ -16,9 +16,7 @@ MIN_BUSY: Final = 0.5  # fraction of all time below which a thread is never name
 MAX_IDLE: Final = 0.1  # a full machine idles for at most this fraction of the time that it explains
 CROWDED: Final = 0.5  # and a member's thread on it is busy for at least this fraction of that time
 IN_DEMAND: Final = 0.2  # from this fraction on, a full machine cannot be ruled out
-MOST: Final = (
-    0.5  # the fraction of the waiting from which shards, or one of their causes, are named
-)
+MOST: Final = 0.5  # fraction of the waiting from which shards, or one of their causes, are named
 FULL_RATE: Final = 0.5  # below this fraction of its peak rate, a link is not what holds data up
 
 

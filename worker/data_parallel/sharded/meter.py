@@ -99,10 +99,12 @@ class Meter:
 
     def _count_waiting(self, seconds: float) -> None:
         """Attribute ``seconds`` in which no thread has changed its activity."""
-        stacks = list(self._stacks.values())
-        if not any("script" in stack and stack[-1] != "device" for stack in stacks):
+        is_waiting, running = False, set()
+        for stack in list(self._stacks.values()):
+            is_waiting |= "script" in stack and stack[-1] != "device"
+            running.add(stack[-1])
+        if not is_waiting:
             return
-        running = {stack[-1] for stack in stacks}
         if "device" in running and running.isdisjoint(("exchange", "receive")):
             return  # the GPU still computes the gradients of the awaited scatter
         self._notes[SHARDS_WAITED] += seconds

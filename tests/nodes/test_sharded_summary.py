@@ -1,0 +1,49 @@
+"""What a real job without all-reduces reports about its shards and its other calls."""
+
+import os
+import re
+from contextlib import closing
+
+import pytest
+
+from gradsum.proto.transport.ports import find_lasting_port
+from tests.support import ROOT
+from tests.support.processes import LIMIT, Processes
+
+pytestmark = pytest.mark.usefixtures("forked_jobs")
+
+SCRIPT = """
+import time, torch, torch.distributed as dist
+from gradsum.worker.session.global_session import default
+dist.init_process_group("gloo")
+rank, job, data = dist.get_rank(), default.get().session.job, torch.zeros(1 << 17)
+optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
+for _ in range(5):
+    began = time.monotonic()
+    dist.reduce_scatter_tensor(torch.empty(1 << 18), torch.randn(1 << 19))
+    assert job.called > began
+    dist.broadcast(data, 0)
+    dist.all_to_all_single(torch.empty_like(data), data)
+    (dist.recv if rank else dist.send)(data, 1 - rank)
+    optimizer.step()
+assert job.notes["bypassed"] and not job.notes["forwarded"]
+assert 0 < job.notes["shards_host"] <= job.notes["shards_waited"]
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.long
+def test_large_transfers_are_named_once_and_pass_strict(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+    words = "run --keys keys --collectives all --nnodes 2 --master-addr 127.0.0.1"
+    words += f" --master-port {find_lasting_port()} --node-rank"
+    with closing(Processes(tmp_path, PYTHONPATH=path, GRADSUM_STRICT="1")) as machines:
+        assert machines.gradsum("keygen", "keys").finish(LIMIT)[0] == 0
+        nodes = [machines.gradsum(*words.split(), node, "train.py") for node in "01"]
+        codes, _, logs = zip(*(node.finish(LIMIT) for node in nodes), strict=True)
+    assert codes == (0, 0), "\n".join(logs)
+    kinds = "all-to-alls and broadcasts and sends between machines"
+    assert len(re.findall(f"WARNING.*{kinds}", "".join(logs))) == 1, logs
+    for log in logs:
+        assert f"traffic: {kinds}" in log and "shards: the script waited" in log
