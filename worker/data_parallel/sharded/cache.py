@@ -156,10 +156,8 @@ class Owner:
         """Return the next version of a piece's entry, which the caller must update and send."""
         if kind.nbytes < MIN_ENTRY_BYTES or not self._budget:
             return None
-        if not any(sample := draw_sample(data, kind.width)):
-            return None  # zeros condense to nothing
         self._uses_until_sweep -= 1
-        piece = self._take_piece(kind, sample)
+        piece = self._take_piece(kind, draw_sample(data, kind.width))
         if (entry := self._entries.get(piece)) is not None:
             entry = self._entries[piece] = Entry(entry.number, entry.version + 1, entry.data)
         elif may_grow and piece.earlier and self._make_room(piece):
@@ -198,7 +196,7 @@ class Owner:
             # Similar tensors, such as a model and its reference copy, were taking turns as one.
             known.former = b""
             piece.credit, piece.earlier = min(known.credit, _PROVEN), known.earlier
-            piece.interval = known.interval
+            piece.first_step, piece.interval = known.first_step, known.interval + LIFETIME
         index.add(piece)
         return piece
 
@@ -228,6 +226,8 @@ class Owner:
 
     def _rate_use(self, piece: _Piece, steps: int, distance: int) -> int:
         """Return the credit of a piece that has recurred after ``steps``."""
+        if not any(piece.sample):
+            return 0  # zeros condense to almost nothing
         proven, is_repeat = self._proven_bytes, not steps and not distance
         if is_repeat:
             self._clock.count_repeat(piece.kind.nbytes)
@@ -255,7 +255,7 @@ class Owner:
         if piece.credit < _PROVEN:
             is_small = self._trial_bytes + kind.nbytes <= _TRIAL_SHARE * self._proven_bytes.total()
             is_first_model = not self._is_training and piece.credit >= _REPEAT
-            return kind.cost <= self._room and (is_small or is_first_model)
+            return kind.cost <= self._room and (is_small or is_first_model or not self._entries)
         is_new = piece.first_step == piece.last.step and piece.credit < _REGULAR
         is_burst = is_new and now - since <= _SLACK_GATHERS  # as of one layer's activations
         while kind.cost > self._room and self._entries:

@@ -59,7 +59,7 @@ def _find_nearest(samples: bytes, sample: bytes) -> tuple[int, int]:
     distances = _DISTANCES.take(rows - numbers).sum(axis=1)
     index = int(distances.argmin())
     # Common zeros do not make sparse tensors similar.
-    return index, int(distances[index]) * NUMBERS // int(np.count_nonzero(numbers))
+    return index, int(distances[index]) * NUMBERS // max(int(np.count_nonzero(numbers)), 1)
 
 
 def _hash_locally(sample: bytes) -> Bytes:
@@ -69,7 +69,7 @@ def _hash_locally(sample: bytes) -> Bytes:
 
 
 class Index(Generic[_Piece]):
-    """The ``pieces`` of one kind. Their samples differ, and none consists of zeros."""
+    """The ``pieces`` of one kind, whose samples all differ."""
 
     def __init__(self) -> None:
         self.pieces: list[_Piece] = []
