@@ -23,7 +23,7 @@ TORCH  :=
 NEWEST := 2.16.0
 CUDA   := .venv-cuda-$(or $(TORCH),2.14.1)
 ORACLE := $(if $(TORCH),$(CUDA),$(VENV))
-NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,eight_gpus frameworks pretrained spot)
+NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,benchmarks eight_gpus frameworks pretrained spot)
 
 # The option for so many pytest workers per core. Most tests wait for a part of their time.
 workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
@@ -37,7 +37,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Users' machines have payload threads, which two cores would not start.
 test-faults test-frameworks test-nodes: export TEST_PAYLOAD_THREADS ?= 3
 
-.PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -64,7 +64,8 @@ help:
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
-	@echo "make paper      all figures of the manual, into build/paper.json and build/paper: about four hours; needs root, installs into $(PAPER)"
+	@echo "make bench-cuda  steps on emulated GPUs against a model of NCCL, into build/cuda.json; needs root, a C++ compiler and 6 GB of disk"
+	@echo "make paper      all other figures of the manual, into build/paper.json and build/paper: about four hours; needs root, installs into $(PAPER)"
 	@echo "make install    only install, into $(VENV)"
 	@echo "make lint       ruff, mypy, import-linter, and actionlint if it is installed"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"
@@ -173,6 +174,10 @@ bench: $(VENV)/.installed-test
 
 bench-short: $(VENV)/.installed-test
 	$(BIN)/python -m benchmarks short $(ARGS)
+
+bench-cuda: .venv-cuda-$(or $(TORCH),$(NEWEST))/.installed-frameworks
+	$(<D)/bin/python -m tests.cuda.fake.build
+	. $(<D)/fake-cuda/activate && $(<D)/bin/python -m benchmarks cuda $(ARGS)
 
 paper: $(PAPER)/.installed
 	$(PAPER)/bin/python -m benchmarks paper $(ARGS)

@@ -40,17 +40,20 @@ from benchmarks.harness.results import (
 )
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.row import Row
-from benchmarks.rows import COST_ROWS, ROWS, SHORT_ROWS
+from benchmarks.rows import COST_ROWS, CUDA_ROWS, ROWS, SHORT_ROWS
 from benchmarks.targets import list_broken_guards
 from gradsum.deploy.plan.costs import MEASURED
 
 SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
 _CITED: Final = manual.list_cited_rows()
-_PAPER: Final = [row for row in ROWS if row.name in _CITED or row.target is not None]
+_PAPER: Final = [
+    row for row in ROWS if (row.name in _CITED or row.target is not None) and row not in CUDA_ROWS
+]
 SUITES: Final[dict[str, tuple[str, Sequence[Row]]]] = {
     "run": ("any rows; by default all", ROWS),
     "short": ("the data plane against its targets", SHORT_ROWS),
-    "paper": ("all figures of the manual and all targets, with plots", _PAPER),
+    "paper": ("all figures and targets but those of cuda, with plots", _PAPER),
+    "cuda": ("steps on emulated GPUs against NCCL; use make bench-cuda", CUDA_ROWS),
     "costs": ("the planner's CPU costs", list(COST_ROWS.values())),
 }
 
@@ -163,7 +166,8 @@ def _publish(results: dict[str, Any]) -> None:
     merged = merge_results(read_results(manual.RESULTS), results, names)
     rows = [row for row in merged["rows"] if "seconds" in row]
     if missing := cited - {row["name"] for row in rows}:
-        raise Failed(f"not measured: {', '.join(sorted(missing))}; run make paper ARGS=--resume")
+        target = "bench-cuda" if missing <= {row.name for row in CUDA_ROWS} else "paper"
+        raise Failed(f"not measured: {', '.join(sorted(missing))}; run make {target} ARGS=--resume")
     pages = {page: manual.fill_page(page.read_text("utf-8"), merged) for page in manual.PAGES}
     outdated = {n for plot in manual.list_plots().values() if new & set(plot) for n in plot}
     if outdated:

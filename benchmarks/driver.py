@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from benchmarks.harness.errors import Failed, Unavailable
 from benchmarks.harness.job import preload_modules
 from benchmarks.harness.results import Result, describe_job, list_peers
+from benchmarks.harness.series import time_in_series
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing, time_in_turns
 from benchmarks.row import Comparison, Figure, Row
@@ -62,7 +63,8 @@ def _measure_group(rows: Sequence[Row], options: Options) -> list[Result]:
     turns = options.turns or max(row.turns for row in rows)
     specs = [spec for row in rows for jobs in _choose_jobs(row, options).values() for spec in jobs]
     specs.sort(key=lambda spec: spec.tree == options.before)
-    timings = time_in_turns(specs, turns) if specs else {}
+    time_jobs = time_in_series if any(spec.fake_cuda for spec in specs) else time_in_turns
+    timings = time_jobs(specs, turns) if specs else {}
     return [compute_result(row, timings, options) | Result(turns=turns) for row in rows]
 
 

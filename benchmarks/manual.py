@@ -137,8 +137,12 @@ def _describe_runs(results: Mapping[str, Any]) -> str:
     for row in results["rows"]:
         if "run" in row:
             others.setdefault(_describe_run(row["run"]), []).append(row["name"])
-    main = _describe_run(results) if any("run" not in row for row in results["rows"]) else ()
-    clauses = [", ".join(main)] if main else []
+    if any("run" not in row for row in results["rows"]):
+        main: tuple[str, ...] = _describe_run(results)
+    else:
+        main = next(iter(others))
+        del others[main]
+    clauses = [", ".join(main)]
     for (commit, *setup), own in others.items():
         differences = [part for part in setup if part not in main]
         rows = f"the row{'s' * (len(own) > 1)} {_abbreviate_names(own, names)}"

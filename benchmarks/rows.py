@@ -418,6 +418,46 @@ def _list_sharded_rows() -> Iterator[Row]:
         jobs = {"gradsum": ours, "Gloo": ours.with_gloo(), "gradsum, HSDP": hybrid}
         name, title = f"fsdp-{name}-{short}", f"{title}, {rate}: speedup"
         yield Row(name, title, jobs, measures.SHARDED_SPEEDUP, target, turns=15)
+    large = replace(two, workload="large_shards.LargeShards", nbytes=2560 * MB, mbit=40_000)
+    title = "2.56 GB in 40 layers, 40 Gbit/s: seconds per GB"
+    yield Row("shards-host", title, {"gradsum": large}, reduce_samples(median, "step"), turns=3)
+
+
+def _list_cuda_rows() -> Iterator[Row]:
+    def compare(
+        name: str, title: str, ours: Spec, ratio: float, target: float | None = None
+    ) -> Row:
+        ours = ours.with_options(ratio=ratio)
+        jobs = {"gradsum": ours, "NCCL": ours.with_nccl()}
+        name, title = f"cuda-{name}-{ratio:g}", f"{title}, ratio {ratio:g}"
+        return _speedup(name, title, jobs, 3, target=target, runs=3)
+
+    job = Spec(workload="cuda_steps.CudaSteps", keys=True, servers=0, launched=True, fake_cuda=True)
+    # The usual burst would pass most of a block's gradients in no time.
+    job = replace(job, mbit=25, tcp=Tcp(small_buffers=False), network=Network(burst=10_000))
+    job = job.with_settings(COLLECTIVES="all")
+    fsdp, hsdp = job.with_options(kind="fsdp"), job.with_options(kind="hsdp")
+    zero = replace(job, workload="cuda_steps.ZeroSteps", needs=("deepspeed",))
+    ddp = compare("ddp", "DDP", job.with_options(kind="ddp"), 2, 1.814)
+    hooked = replace(ddp.list_jobs()["NCCL"][0], compression="bf16")
+    title = "DDP, ratio 2, against bf16_compress_hook"
+    yield from _group(
+        3,
+        compare("fsdp", "FSDP2", fsdp, 0.5),
+        compare("fsdp", "FSDP2", fsdp, 1, 0.98),
+        compare("fsdp", "FSDP2", fsdp, 2, 1.65),
+        compare("fsdp", "FSDP2", fsdp, 4, 2.1),
+        compare("accum", "FSDP2, 2 micro-batches", fsdp.with_options(microbatches=2), 2, 1.65),
+        compare("lora", "FSDP2, frozen as for LoRA", job.with_options(kind="lora"), 2, 1.64),
+        ddp,
+        _speedup("cuda-ddp-hook-2", title, {**ddp.contenders, "NCCL": hooked}, 3, runs=3),
+        compare("hsdp", "HSDP", hsdp, 2, 1.174),
+        compare("hsdp-accum", "HSDP, 2 micro-batches", hsdp.with_options(microbatches=2), 2),
+        compare("fsdp1", "FSDP1", job.with_options(kind="fsdp1"), 2, 1.164),
+        compare("zero2", "ZeRO-2", zero.with_options(kind="zero2"), 2),
+        compare("zero3", "ZeRO-3", zero.with_options(kind="zero3"), 2),
+    )
+    yield compare("2x2", "FSDP2, 2 machines of 2 GPUs", replace(fsdp, workers=4, per_machine=2), 2)
 
 
 def _list_difference_rows() -> Iterator[Row]:
@@ -808,6 +848,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Bytes on a link": _list_ring_rows(),
     "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
+    "Emulated GPUs": _list_cuda_rows(),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
     "Throughput": (
         *_list_loopback_rows(),
@@ -832,6 +873,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
 
 ROWS: Final = tuple(replace(row, section=name) for name, rows in _SECTIONS.items() for row in rows)
 SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and not row.claim)
+CUDA_ROWS: Final = tuple(row for row in ROWS if row.section == "Emulated GPUs")
 HEADLINES: Final = (
     *("amp-4+0", "amp-4+0-1g", "amp-4+0-10g"),
     *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),

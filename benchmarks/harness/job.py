@@ -94,12 +94,21 @@ class Job:
                 self._ranks.append(connection)
         self.traits, *_ = [self._receive(rank) for rank in self._ranks]
 
+    def replace_workload(self, spec: Spec) -> None:
+        """Give the ranks the workload of another job that needs the same processes."""
+        self.spec = spec
+        self.traits, *_ = self._call_ranks(spec)
+
     def set_up(self) -> None:
         """Set up the workload, and find the processes of the servers' shards."""
         self.nbytes = self._call_ranks("start")[0]
         servers = self._pids["servers"]
         children = [child.pid for pid in servers for child in psutil.Process(pid).children(True)]
-        servers += [pid for pid in children if pid not in self._pids["workers"]]
+        servers += set(children) - {*servers, *self._pids["workers"]}
+
+    def end_warm_up(self) -> None:
+        """Tell the ranks that the next rounds count."""
+        self._call_ranks("end_warm_up")
 
     def watch_io_threads(self) -> None:
         """Measure ZeroMQ's threads separately from now on."""
@@ -155,8 +164,9 @@ class Job:
 
     def _create_environment(self) -> dict[str, str]:
         spec = self.spec
-        settings = {"TRANSPORT": "tcp", "LOCAL": "off", "LOG_LEVEL": "WARNING"}
-        settings["FLIGHT"] = str(self._folder)
+        settings = {"LOG_LEVEL": "WARNING", "FLIGHT": str(self._folder)}
+        if not spec.fake_cuda:
+            settings |= {"TRANSPORT": "tcp", "LOCAL": "off"}
         if spec.relays:
             settings |= {"TRANSPORT": "auto", "LOCAL": "relay"}
         if spec.slice_bytes:
@@ -197,7 +207,7 @@ class Job:
         self._env["GRADSUM_TABLE_SERVERS"] = str(spec.table_servers)
 
     def _start_launchers(self) -> None:
-        """Run ``gradsum run`` on each machine. All its processes but the ranks count as servers."""
+        """Run the launcher on each machine. All its processes but the ranks count as servers."""
         spec = self.spec
         self._callers = launched.Callers(spec, self._folder)
         self._stack.callback(self._callers.close)
@@ -207,6 +217,10 @@ class Job:
             node, env = f"w{number}", {"TMPDIR": str(self._folder)}
             if node in spec.site_numbers:
                 env["GRADSUM_SITE"] = f"site{spec.site_numbers[node]}"
+            if spec.fake_cuda:
+                env |= {"FAKE_MACHINE": str(number), "FAKE_GPUS": str(spec.per_machine)}
+                env |= dict.fromkeys(("FAKE_DIR", "TRITON_CACHE_DIR"), str(self._folder))
+                env["MBIT"] = f"{spec.mbit:g}"
             self._launchers.append(self._start("servers", node, words, env))
             self._stack.callback(launched.kill_tree, self._launchers[-1])
 
@@ -287,9 +301,9 @@ class Job:
         self._ranks[0].send(method)
         return self._receive(self._ranks[0])
 
-    def _call_ranks(self, method: str) -> list[Any]:
+    def _call_ranks(self, command: str | Spec) -> list[Any]:
         for rank in self._ranks:
-            rank.send(method)
+            rank.send(command)
         return [self._receive(rank) for rank in self._ranks]
 
     def _receive(self, rank: Connection) -> Any:

@@ -1,4 +1,4 @@
-"""Ranks that ``gradsum run`` starts. They call the driver, and then obey it like the others."""
+"""Ranks that a launcher starts. They call the driver, and then obey it like the others."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ _MASTER_PORTS: Final = count(29500)  # the jobs of a group share their machines
 
 def list_commands(spec: Spec, master: str, folder: Path) -> list[list[str]]:
     """Return the module and arguments of each machine's launcher."""
-    words = ["gradsum", "run", f"--nnodes={spec.machines}", f"--nproc-per-node={spec.per_machine}"]
+    words = ["gradsum", "run"] if spec.system == "gradsum" else ["torch.distributed.run"]
+    words += [f"--nnodes={spec.machines}", f"--nproc-per-node={spec.per_machine}"]
     words += [f"--master-addr={master}", f"--master-port={next(_MASTER_PORTS)}"]
     script = ["-m", __name__, str(folder)]
     return [[*words, f"--node-rank={number}", *script] for number in range(spec.machines)]

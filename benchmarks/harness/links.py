@@ -50,8 +50,11 @@ def burst(mbit: float) -> int:
     return max(int(2 * mbit * 1e6 / 8 / _HZ), 2 * _SEGMENT)
 
 
-def _limit_rate(device: str, mbit: float, queue_ms: int, space: str | None = None) -> None:
-    bucket = "tbf", "rate", f"{mbit}mbit", "burst", str(burst(mbit)), "latency", f"{queue_ms}ms"
+def _limit_rate(
+    device: str, mbit: float, queue_ms: int, space: str | None = None, size: int = 0
+) -> None:
+    size = size or burst(mbit)
+    bucket = "tbf", "rate", f"{mbit}mbit", "burst", str(size), "latency", f"{queue_ms}ms"
     run("tc", *(("-n", space) if space else ()), "qdisc", "add", "dev", device, "root", *bucket)
 
 
@@ -154,7 +157,7 @@ class Lab:
         if words := [f"{name}={value}" for name, value in settings.items()]:
             run("ip", "netns", "exec", space, "sysctl", "-qw", *words)
         mbit = dict(self._network.rates).get(node, self.mbit)
-        _limit_rate("eth0", mbit, self._tcp.send_queue_ms, space)
+        _limit_rate("eth0", mbit, self._tcp.send_queue_ms, space, self._network.burst)
         _limit_rate(outside, mbit, _QUEUE_MS)
         if self._network.loss:
             _drop_packets(space, self._network.loss)

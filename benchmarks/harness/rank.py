@@ -44,14 +44,21 @@ def run_rank(
     import gradsum
 
     _alias_former_modules(spec.tree)
-    from benchmarks.harness.workload import create_workload
+    from benchmarks.harness.workload import create_workload, join_job
 
     if not Path(gradsum.__file__).is_relative_to(spec.tree):
         raise ImportError(f"gradsum was imported from {gradsum.__file__}, not from {spec.tree}")
-    workload = create_workload(spec, int(os.environ["RANK"]), folder)
+    rank = int(os.environ["RANK"])
+    workload = create_workload(spec, rank, folder)
+    join_job(spec, rank, folder)
     driver.send(workload.traits)
     while driver.poll(_IDLE):
-        driver.send(getattr(workload, driver.recv())())
+        command = driver.recv()
+        if isinstance(command, Spec):
+            workload = create_workload(command, rank, folder)
+            driver.send(workload.traits)
+        else:
+            driver.send(getattr(workload, command)())
 
 
 def _alias_former_modules(tree: Path) -> None:

@@ -31,6 +31,7 @@ class Network(NamedTuple):
     sites: int = 0  # among which the workers' machines are divided in order
     site_mbit: float = 0.0  # rate of each site's link to the others
     site_round_trip: float = 0.0  # milliseconds between two sites
+    burst: int = 0  # bytes that a node's idle link passes at once; 0 follows from the rate
 
 
 EQUAL_LINKS: Final = Network()
@@ -41,11 +42,11 @@ class Spec:
     """A job to benchmark: the system under test, its workload, its machines and their links.
 
     The systems are gradsum's service, a process group over ``gloo``, the bare sum of
-    workloads/floor.py, and ``local`` ranks that do not communicate.
+    workloads/floor.py, and ``local`` ranks that do not communicate. ``nccl`` needs ``fake_cuda``.
     """
 
     nbytes: int = 0  # of one rank's tensors; a real model has its own size
-    system: Literal["gradsum", "gloo", "floor", "local"] = "gradsum"
+    system: Literal["gradsum", "gloo", "nccl", "floor", "local"] = "gradsum"
     workload: str = "sums.Sum"  # a class in benchmarks/workloads/
     options: tuple[tuple[str, Any], ...] = ()  # its fields
     needs: tuple[str, ...] = ()  # optional packages that it imports
@@ -65,6 +66,7 @@ class Spec:
     tenants: tuple[tuple[str, int], ...] = ()  # names and sizes of jobs that share the workers
     coordinator_flags: tuple[str, ...] = ()
     launched: bool = False  # whether ``gradsum run`` starts the ranks and the service; needs a lab
+    fake_cuda: bool = False  # whether each rank has an emulated GPU; needs ``launched``
 
     mbit: float = 0.0  # rate of the shaped links; 0 is loopback
     latency: float = 0.0  # milliseconds that each of them adds in each direction
@@ -95,9 +97,14 @@ class Spec:
         alone = replace(plain, servers=0, table_servers=0, colocated=False, relays=False)
         return replace(alone, system="gloo", launched=False)
 
+    def with_nccl(self) -> Spec:
+        """Return the job in which torchrun and NCCL do the same work."""
+        return replace(self.with_gloo(), system="nccl", launched=True)
+
     def find_missing_packages(self) -> list[str]:
         """Return the packages that the job needs and that are not installed."""
-        return [name for name in self.needs if find_spec(name) is None]
+        needs = ("fake_cuda", *self.needs) if self.fake_cuda else self.needs
+        return [name for name in needs if find_spec(name) is None]
 
     @property
     def machines(self) -> int:

@@ -38,6 +38,9 @@ class Workload(ABC):
     def set_up(self) -> None:  # noqa: B027
         """Create what all rounds use. No other job is active meanwhile."""
 
+    def end_warm_up(self) -> None:  # noqa: B027
+        """Stop taking shortcuts, since the next rounds count. Called only on the fake CUDA."""
+
     def prepare_round(self) -> None:  # noqa: B027
         """Create the inputs."""
 
@@ -92,19 +95,28 @@ class Workload(ABC):
 
 
 def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
-    """Connect to the other processes of the job and create this rank's workload."""
+    """Create this rank's workload, without setting it up."""
     torch.set_num_threads(1)
     module, name = spec.workload.split(".")
     kind: type[Workload] = getattr(import_module(f"benchmarks.workloads.{module}"), name)
+    return kind(spec, rank, folder, **dict(spec.options))
+
+
+def join_job(spec: Spec, rank: int, folder: Path) -> None:
+    """Connect to the other processes of the job."""
+    if spec.fake_cuda:
+        device = torch.device("cuda", rank % spec.per_machine)
+        torch.cuda.set_device(device)
+        dist.init_process_group("nccl", device_id=device)
+        return
     if spec.launched:  # as in an unedited script, whose backend the launcher replaces
         dist.init_process_group("gloo")
-        return kind(spec, rank, folder, **dict(spec.options))
+        return
     if spec.system == "gradsum":
         api.init()
     if spec.system == "gloo" or spec.front_end in ("attach", "backend"):
         backend = "gradsum" if spec.front_end == "backend" else "gloo"
         dist.init_process_group(backend, (folder / "store").as_uri(), _TIMEOUT, spec.workers, rank)
-    return kind(spec, rank, folder, **dict(spec.options))
 
 
 def read_peak_memory() -> int:

@@ -137,7 +137,7 @@ class FsdpShares(_FineTuning):
         gradients = [self._compute_gradients(current) for _ in range(self._ranks)]
         for machines, gpus in product(self.machines, self.gpus):
             links = ShardLinks(machines, gpus)
-            for block in previous.transformer.h:  # the step before has filled the caches
+            for block in 3 * list(previous.transformer.h):  # earlier steps have filled the caches
                 links.gather_weights(list(block.parameters()))
             links.reset_counts()
             for block in (*current.transformer.h, *reversed(current.transformer.h)):

@@ -188,6 +188,7 @@ def test_a_run_whose_rows_are_all_replaced_is_not_named(copied_manual, tmp_path)
     assert publish(tmp_path, make_run("c", 3), measure_all(["sum-int8", "sum-topk"], 3)) == 0
     sentence, _ = read_figures(copied_manual)
     assert re.findall(r"commit (\w)", sentence) == ["b", "c"]
+    assert sentence.startswith("Measured on 2030-01-02") and "; the rows `sum-*` on" in sentence
 
 
 def test_a_plot_is_redrawn_with_the_rows_of_both_runs(copied_manual, tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ from benchmarks.harness.job import preload_modules
 from benchmarks.harness.turns import time_in_turns
 from benchmarks.measures import BEST_GAIN
 from benchmarks.report import format_row
-from benchmarks.rows import ROWS
+from benchmarks.rows import CUDA_ROWS, ROWS
 from tests.benchmarks.timings import find_row
 
 TINY = {
@@ -32,6 +32,7 @@ TINY = {
     "hosted_tables.Hosted": {"ids": 64},
     "hosted_tables.ServerLoad": {"ids": 64},
     "hosted_tables.TorchRec": {"ids": 64},
+    "large_shards.LargeShards": {"layers": 2},
     "members.ManyMembers": {"members": 20, "quiet": 0.1},
     "moe.MixtralStep": {"batch": 1, "width": 16},
     "pipelines.EqualStages": {"width": 16, "length": 8},
@@ -59,7 +60,7 @@ NAMES = """
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
-    lost-machine
+    lost-machine shards-host
 """.split()
 DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits", "ring-ddp-last", "ring-lora"]
 
@@ -88,7 +89,8 @@ def list_workloads(rows):
 
 
 def test_the_tested_rows_cover_all_workloads():
-    assert list_workloads(map(find_row, NAMES + DOWNLOADING)) == list_workloads(ROWS)
+    tested = *map(find_row, NAMES + DOWNLOADING), *CUDA_ROWS  # the latter in tests/cuda
+    assert list_workloads(tested) == list_workloads(ROWS)
 
 
 @pytest.mark.long

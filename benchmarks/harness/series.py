@@ -1,0 +1,71 @@
+"""Times jobs on the fake CUDA one after the other. They share processes, which start slowly."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Final
+
+from benchmarks.harness.errors import Failed
+from benchmarks.harness.job import Job
+from benchmarks.harness.links import Lab
+from benchmarks.harness.spec import Spec
+from benchmarks.harness.turns import Timing
+
+BFLOAT16: Final = 1e-2  # the relative tolerance for sums that are rounded differently
+
+
+def time_in_series(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
+    """Run each distinct job for ``turns`` rounds after its warm-up.
+
+    Raises Unavailable if links cannot be shaped here, and Failed if a job fails.
+    """
+    series: dict[Spec, list[Spec]] = {}
+    for spec in dict.fromkeys(specs):
+        processes = replace(spec, workload="", options=(), needs=(), compression="none")
+        series.setdefault(processes, []).append(spec)
+    timings, results = {}, {}
+    for members in series.values():
+        first = members[0]
+        lab = Lab(first.nodes, first.mbit, first.latency, first.tcp, first.network)
+        with lab, ExitStack() as stack:
+            job = Job(first, lab, stack)
+            job.wait_until_joined()
+            for spec in members:
+                job.replace_workload(spec)
+                timings[spec], results[spec] = _time_rounds(job, turns), job.read_results()
+                _compare_ranks(spec, results)
+    return timings
+
+
+def _time_rounds(job: Job, turns: int) -> Timing:
+    """Time the last rounds. One is enough for NCCL, whose transfers take a calculated time."""
+    spec = job.spec
+    timed = 1 if spec.system == "nccl" else turns
+    job.set_up()
+    for _ in range((job.traits.warmup_rounds or 0) + turns - timed):
+        job.run_round()
+    job.end_warm_up()
+    rounds = [job.run_round() for _ in range(timed)]
+    samples = {quantity: [sample[quantity] for sample in rounds] for quantity in rounds[0]}
+    timing = Timing(spec, job.nbytes, 0, samples, job.read_summary())
+    print(f"{spec.system} {dict(spec.options)}: {timing.seconds:.2f} s", file=sys.stderr)
+    return timing
+
+
+def _compare_ranks(spec: Spec, results: Mapping[Spec, Sequence[Sequence[float]]]) -> None:
+    """Raise Failed unless each rank has the result that it had in the first job with this work."""
+    work = spec.workload, spec.options
+    first = next(other for other in results if (other.workload, other.options) == work)
+    is_exact = spec.workers == 2 and spec.compression == first.compression  # two terms commute
+    tolerance = 0.0 if is_exact else BFLOAT16
+    for rank, (expected, actual) in enumerate(zip(results[first], results[spec], strict=True)):
+        pairs = zip(expected, actual, strict=True)
+        if wrong := sum(not math.isclose(a, b, rel_tol=tolerance) for a, b in pairs):
+            raise Failed(
+                f"{wrong} values differ on rank {rank}: {actual} of {spec}\n"
+                f"and {expected} of {first}"
+            )

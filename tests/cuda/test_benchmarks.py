@@ -1,0 +1,35 @@
+"""Every row of ``make bench-cuda`` runs at a tiny size, and has NCCL's values."""
+
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.driver import Options, measure_rows
+from benchmarks.rows import CUDA_ROWS
+
+pytestmark = pytest.mark.long
+
+MBIT, BLOCKS = 1000, 2
+
+
+def shrink_row(row):
+    jobs = {
+        label: replace(spec, mbit=MBIT).with_options(blocks=BLOCKS)
+        for label, spec in row.contenders.items()
+    }
+    return replace(row, contenders=jobs)
+
+
+def test_tiny_rows_are_measured_at_their_ratios():
+    groups = measure_rows(list(map(shrink_row, CUDA_ROWS)), Options(turns=1, runs=1))
+    for result in (result for group in groups for result in group):
+        if "skipped" in result:
+            pytest.skip(result["skipped"])
+        assert "failed" not in result, result["failed"]
+        name, ((ours,), (nccl,)) = result["name"], result["contenders"].values()
+        (sent,) = nccl["samples"]["nccl_bytes"]
+        assert ours["samples"]["nccl_bytes"][0] < 0.01 * sent, name
+        # The hook halves the bytes, ZeRO-3 keeps its last blocks, and four fake GPUs form no ring.
+        if name not in ("cuda-ddp-hook-2", "cuda-zero3-2", "cuda-2x2-2"):
+            ratio = sent * 1514 / 1448 * 8e-6 / MBIT / nccl["summary"]["compute_s"]
+            assert ratio == pytest.approx(nccl["summary"]["ratio"], rel=0.01), name
