@@ -87,9 +87,9 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     add = commands.add_parser("show", help="print a result file again").add_argument
     add("results", type=Path, metavar="FILE")
     add("--out", type=Path, metavar="DIRECTORY", help="also draw its plots")
-    summary = "write the rows of a result file into the manual, and keep its other rows"
+    summary = "write the rows of result files into the manual, and keep its other rows"
     add = commands.add_parser("publish", help=summary).add_argument
-    add("results", type=Path, metavar="FILE", nargs="?", default=manual.RESULTS)
+    add("results", type=Path, metavar="FILE", nargs="*", default=[manual.RESULTS])
     commands.add_parser("clean", help="remove network namespaces that killed runs have left")
     return parser.parse_args(words)
 
@@ -154,16 +154,18 @@ def _draw_plots(rows: Sequence[Result], folder: Path) -> None:
         raise Failed(f"not measured: {', '.join(missing)}")
 
 
-def _publish(results: dict[str, Any]) -> None:
-    """Write a run's rows into the manual's result file, tables and plots. Its other rows stay.
+def _publish(runs: Sequence[dict[str, Any]]) -> None:
+    """Write the runs' rows into the manual's result file, tables and plots. Its other rows stay.
 
-    Raises Failed, and changes nothing, if a cited row has failed or is in neither file.
+    Raises Failed, and changes nothing, if a cited row has failed or is in no file.
     """
-    cited, new = manual.list_cited_rows(), {row["name"] for row in results["rows"]}
+    cited, new = manual.list_cited_rows(), {row["name"] for run in runs for row in run["rows"]}
     if not new & cited:
         raise Failed("no table or plot of the manual names a row of this file")
     names = [row.name for row in ROWS if row.name in cited]
-    merged = merge_results(read_results(manual.RESULTS), results, names)
+    merged = read_results(manual.RESULTS)
+    for run in runs:
+        merged = merge_results(merged, run, names)
     rows = [row for row in merged["rows"] if "seconds" in row]
     if missing := cited - {row["name"] for row in rows}:
         target = "bench-cuda" if missing <= {row.name for row in CUDA_ROWS} else "paper"
@@ -198,7 +200,7 @@ def main(words: Sequence[str]) -> int:
             print("removed:", *remove_dead())
             return 0
         if args.command == "publish":
-            _publish(read_results(args.results))
+            _publish([read_results(path) for path in args.results])
             return 0
         if args.command == "show":
             _print_rows(read_results(args.results)["rows"])

@@ -149,6 +149,7 @@ def drop_samples(row: Result) -> Result:
     for jobs in smaller["contenders"].values():
         for job in jobs:
             job["samples"] = {}
+            job["spec"].pop("tree", None)  # the path of --before
             job["summary"].pop("layers", None)
     return smaller
 

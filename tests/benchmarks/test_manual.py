@@ -191,6 +191,16 @@ def test_a_run_whose_rows_are_all_replaced_is_not_named(copied_manual, tmp_path)
     assert sentence.startswith("Measured on 2030-01-02") and "; the rows `sum-*` on" in sentence
 
 
+def test_new_rows_of_several_runs_are_published_together(copied_manual, tmp_path):
+    copied_manual.write_text(copied_manual.read_text().replace("ours 1g", "ours 1g 1g-keys shm"))
+    write_results(tmp_path / "b.json", make_run("b", 2), measure_all(["1g", "1g-keys"], 3))
+    write_results(tmp_path / "c.json", make_run("c", 3), measure_all(["1g", "shm"], 4))
+    assert main(["publish", str(tmp_path / "b.json"), str(tmp_path / "c.json")]) == 0
+    sentence, figures = read_figures(copied_manual)
+    assert figures == {"1g": "4", "1g-keys": "3", "shm": "4", "sum-int8": "2", "sum-topk": "2"}
+    assert "the row `1g-keys` on 2030-01-02 at commit bbbbbbbb" in sentence
+
+
 def test_a_plot_is_redrawn_with_the_rows_of_both_runs(copied_manual, tmp_path, monkeypatch):
     drawn = []
     plots = {"a.png": ["1g"], "b.png": ["sum-int8", "sum-topk"]}
