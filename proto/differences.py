@@ -61,7 +61,7 @@ def encode_differences(batch: Sequence[Update], width: int) -> Sequence[bytes]:
     """Call ``encode_difference`` for disjoint pieces, on the payload threads."""
     if kernels.native is None:
         return [_encode_body(*each, width) for each in batch]
-    return kernels.native.encode_differences(tuple(batch), width)
+    return list(kernels.native.encode_differences(tuple(batch), width))
 
 
 def apply_differences(batch: Sequence[Update], width: int) -> None:

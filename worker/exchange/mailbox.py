@@ -265,8 +265,10 @@ class Mailbox:
         """Close all sockets. No thread may be in ``guard_port``."""
         with self._read_lock:
             self._is_closed = True
-            for each in (*self._outboxes, self._reading, self._guarding):
-                each.close()
+            for outbox in self._outboxes:
+                outbox.close()
+            self._reading.close()
+            self._guarding.close()
             self._listeners.close()
             os.close(self._wake)
 

@@ -42,6 +42,8 @@ def add_pieces(
     for (out, parts), start in zip(batch, added, strict=True):
         if start == out.size:
             continue
+        if start:  # all NaNs of such a piece get the bits that torch gives them
+            out[:start] = as_bytes(from_bytes(out[:start], dtype, [-1]).double().to(dtype)).numpy()
         tensors = [from_bytes(part[start:], dtype, [-1]) for part in parts]
         if dtype.is_floating_point:
             total = _add_floats(tensors, factors, divisor)
