@@ -16,7 +16,7 @@ from gradsum.worker.compat.missing import (
 get_version: Callable[[Tensor], int] = make_getter("_version", Tensor)  # counts writes in place
 get_storage_id: Callable[[torch.UntypedStorage], int] = make_getter("_cdata", torch.UntypedStorage)
 count_storage_users = resolve_private(lambda: torch._C._storage_Use_Count)  # noqa: TID251
-count_tensor_users = resolve_private(lambda: Tensor._use_count)
+count_tensor_users = resolve_private(lambda: Tensor._use_count)  # type: ignore[attr-defined]
 has_storage = resolve_private(lambda: torch._C._has_storage)  # noqa: TID251
 is_view = resolve_private(lambda: Tensor._is_view)
 toggle_negation = resolve_private(lambda: torch._neg_view)

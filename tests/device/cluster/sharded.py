@@ -70,7 +70,7 @@ def _measure(run):
 def sharded_costs(place):
     """Measure single calls of the large model's size."""
     data = Data(count=GRADIENT_BYTES // 2 // dist.get_world_size(), dtype=torch.bfloat16)
-    calls = {"gather": data.gather, "cached": data.gather, "scatter": data.scatter}
+    calls = dict.fromkeys(("gather", "second", "cached"), data.gather) | {"scatter": data.scatter}
     result = {name: _measure(call) for name, call in calls.items()}
     data.check()
     return result

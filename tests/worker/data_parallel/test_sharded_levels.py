@@ -177,7 +177,8 @@ def test_one_large_gather_gains_as_much_as_the_cache_holds(settings, cached, sen
     assert caplog.text.count("gather cache") == caplog.text.count(message) == (cached == 0.5)
 
 
-def test_the_budget_holds_for_a_rank_in_groups_with_different_counterparts():
+def test_the_budget_holds_for_a_rank_in_groups_with_different_counterparts(monkeypatch):
+    monkeypatch.setattr(channel, "BATCH_PIECES", 1)  # two batches are in flight
     budget = 1 << 20
 
     def work(world):
