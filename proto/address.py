@@ -8,13 +8,11 @@ import re
 from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError
-from gradsum.settings.values import port_numbers
+from gradsum.settings.values import port_numbers, split_list
 
 DEFAULT_PORT: Final = 7700  # of the coordinator
 _SPAN: Final = "[0-9]{1,9}(-[0-9]{1,9})?"
-_ADVERTISED: Final = re.compile(
-    rf"(?P<host>\[[^][]+\]|[^][:,]+)(:(?P<ports>{_SPAN}(, ?{_SPAN})*))?"
-)
+_ADVERTISED: Final = re.compile(rf"(?P<host>\[[^][]+\]|[^][:,]+)(:(?P<ports>{_SPAN}(,{_SPAN})*))?")
 
 
 class AddressUnavailable(ConfigError):
@@ -56,8 +54,8 @@ def parse_address(text: str, what: str = "address") -> Address:
 
 
 def parse_addresses(text: str, what: str = "address") -> tuple[Address, ...]:
-    """Parse one address, or several separated by commas."""
-    return tuple(parse_address(part.strip(), what) for part in text.split(","))
+    """Parse one address, or several separated by commas or white space."""
+    return tuple(parse_address(part, what) for part in split_list(text))
 
 
 class Advertised(NamedTuple):
@@ -83,9 +81,9 @@ def parse_advertised(text: str | None, port_range: str | None) -> Advertised:
     The ports are those that are mapped to ``port_range``, in order. An IPv6 address has ports only
     after brackets. Raise ConfigError if the text is malformed, or its ports do not fit the range.
     """
-    if text is None or not (text.startswith("[") or text.count(":") == 1 or "," in text):
+    if not text or _literal(text) is not None:
         return Advertised(text)
-    match = _ADVERTISED.fullmatch(text)
+    match = _ADVERTISED.fullmatch(",".join(split_list(text)))
     if match is None:
         raise ConfigError(
             f"--advertise {text} is not HOST, HOST:FIRST-LAST, HOST:FIRST or HOST:PORT,PORT,...",

@@ -73,7 +73,7 @@ def test_sizes_are_read_exactly(text: str, value: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["0", "-1", "abc", "4.5", "0x10", "nan", "inf", "1e99", "1KB", "1 000", "²"]
+    "text", ["0", "-1", "abc", "4.5", "0x10", "nan", "inf", "1e99", "1Kb", "1 000", "²"]
 )
 def test_bad_sizes_are_refused_with_the_variables_name(text: str) -> None:
     with pytest.raises(ConfigError) as caught:

@@ -12,6 +12,7 @@ from gradsum.errors import ConfigError
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, is_unspecified, parse_address
 from gradsum.proto.limits import MAX_LISTED, MAX_LISTED_TEXT
 from gradsum.settings.table import Settings
+from gradsum.settings.values import split_list
 
 _EXAMPLE: Final = "for example --failover 10.0.0.1,10.0.0.2,10.0.0.3:7701"
 
@@ -30,7 +31,7 @@ def parse_list(text: str, coordinator: str | None) -> tuple[Address, ...]:
         )
     first = parse_address(coordinator, "--coordinator") if coordinator else None
     port = DEFAULT_PORT if first is None else first.port
-    listed = [_parse_entry(entry.strip(), port) for entry in text.split(",", MAX_LISTED)]
+    listed = [_parse_entry(entry, port) for entry in split_list(text)[: MAX_LISTED + 1]]
     if first is not None and first not in listed:
         listed.insert(0, first)
     if len(listed) > MAX_LISTED:
@@ -50,7 +51,11 @@ def _parse_entry(entry: str, port: int) -> Address:
         raise ConfigError("--failover has an empty entry", hint=_EXAMPLE)
     with suppress(ValueError):
         return Address(str(ipaddress.IPv6Address(entry.removeprefix("[").removesuffix("]"))), port)
-    return parse_address(entry if ":" in entry else f"{entry}:{port}", "--failover")
+    address = parse_address(entry if ":" in entry else f"{entry}:{port}", "--failover")
+    if set(address.host) & set(";|/@\\\"'[]()"):
+        text = f"--failover {entry[:80]!r} is not a host; separate hosts by commas or spaces"
+        raise ConfigError(text, hint=_EXAMPLE)
+    return address
 
 
 class Listing(NamedTuple):

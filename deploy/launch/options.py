@@ -134,9 +134,6 @@ def _validate_failover(args: argparse.Namespace) -> None:
     if args.standalone:
         hint = "use --serve instead of --standalone"
         raise ConfigError("--failover cannot be combined with --standalone", hint=hint)
-    if not args.serve:
-        hint = "add --serve; a separate coordinator outlives the job's machines without --failover"
-        raise ConfigError("--failover needs --serve", hint=hint)
     if not (args.min_workers or args.join):
         hint = "add --min-workers N; to restart only at full size, make N the job's size"
         raise ConfigError("--failover needs an elastic job, with --min-workers", hint=hint)

@@ -10,6 +10,7 @@ from typing import Final
 
 from gradsum.deploy.launch.service import ServicePlan, count_processes
 from gradsum.settings.table import Settings
+from gradsum.settings.values import port_numbers
 
 NO_SITE: Final = MappingProxyType({"GRADSUM_SITE": "off"})
 """The variables that make child processes ignore the site, also one in gradsum.toml."""
@@ -74,6 +75,12 @@ def count_listeners(plan: ServicePlan) -> int:
     if plan.is_mapped and not plan.site:  # its relays are on loopback
         return max(servers, relays)
     return servers + relays
+
+
+def needs_port(port_range: str | None, listeners: int, port: int) -> bool:
+    """Return whether so many processes need a port. Each takes an even and an odd one."""
+    ports = port_numbers(port_range) if port_range else range(0)
+    return port in ports and len(ports[ports.index(port) % 2 :: 2]) <= listeners
 
 
 def add_coordinator(plan: ServicePlan, settings: Settings, options: Sequence[str]) -> ServicePlan:

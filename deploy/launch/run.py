@@ -21,9 +21,9 @@ from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
 
 
-def run(launch: Launch) -> int:
+def run(launch: Launch, *notes: str) -> int:
     """Run the job to its end. Returns 0, the exit code of the child that has caused the failure, or
-    128 + N after signal N."""
+    128 + N after signal N. ``notes`` are printed first."""
     if not (launch.servers or launch.serve or launch.coordinator) and launch.layout.world > 1:
         raise ConfigError(
             f"{launch.layout.world} workers need a coordinator",
@@ -35,6 +35,8 @@ def run(launch: Launch) -> int:
             hint="remove one of the two options",
         )
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
+    for line in notes:
+        console.note(line)
     if launch.preload:
         preloaded.validate_command(launch.command)
         if warning := preloaded.describe_late_setup(launch.command):

@@ -152,9 +152,12 @@ class Standby:
         self._service.start_coordinator(self.reporter.report.launcher)
 
     def _choose_unlisted_address(self) -> Address:
-        """Return the list's port on this machine, unless another launcher may need it."""
+        """Return the list's port on this machine, unless a launcher or server may need it."""
+        listeners = planning.count_listeners(self._service.plan)
+        is_needed = planning.needs_port(self._settings.port_range, listeners, self._port)
         listed = [Address(addresses.look_up(h) or h, port) for h, port in self._listing.machines]
-        if Address(self._bind, self._port) in listed or not can_listen(self._bind, self._port):
+        is_needed |= Address(self._bind, self._port) in listed
+        if is_needed or not can_listen(self._bind, self._port):
             with suppress(OSError):  # the coordinator then names the fault
                 self._port = free_port(self._bind)
         return Address(self._bind, self._port)

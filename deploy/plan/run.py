@@ -41,6 +41,7 @@ from gradsum.scheduler.estimator.fluid_model import all_reduce, fifo, optimum, s
 from gradsum.scheduler.estimator.link_bytes import COMPRESSIONS, PRECISIONS, UNCONDENSED, Encoding
 from gradsum.scheduler.estimator.profiles import MODELS, Profile, parse, profile
 from gradsum.scheduler.estimator.run import simulate
+from gradsum.settings.values import split_list
 from gradsum.system import textfile
 from gradsum.system.parent_death import end_with_parent
 from gradsum.system.paths import typed
@@ -449,7 +450,7 @@ def _plot(figure: Any, found: PlanReport, path: Path) -> None:
 def _range(text: str) -> tuple[int, ...]:
     """Parse server counts written as ``4``, ``0..64`` or ``0,8,16``."""
     found: set[int] = set()
-    for part in text.split(","):
+    for part in split_list(text):
         low, dots, high = part.partition("..")
         ends = (low, high if dots else low)
         if not all(end.isascii() and end.isdigit() and int(end) <= MAX_MACHINES for end in ends):

@@ -22,6 +22,7 @@ from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Round
 from gradsum.deploy.torchrun.restarts import announce_restarts
 from gradsum.errors import ConfigError, GradsumError
+from gradsum.settings.stray_words import explain_switch_value
 from gradsum.system.native_sockets import keep_store_alive
 
 NOTE_AFTER: Final = 10.0  # seconds of a rendezvous after which the user is told what it waits for
@@ -71,6 +72,9 @@ def split_arguments(
                 f"neither gradsum run nor this torchrun has the option {flag}; other settings "
                 "are variables, such as GRADSUM_NAN_GUARD=1"
             )
+        if target is own and action is not None and action.nargs == 0:
+            if cause := explain_switch_value(rest[:1], rest[1:], known):
+                parser.error(cause)
         count = 1 if equals or action is None or action.nargs == 0 else 2
         target += rest[:count]
         del rest[:count]

@@ -97,8 +97,10 @@ class Authenticator:
     def record_rejection(self, host: str, outcome: str, remedy: str) -> None:
         """Count and log a connection that was not authenticated."""
         self.refused += 1
-        # A worker may leave while it connects, and one without keys never gets to a server.
-        is_harmless = outcome == ENDED and self.keys.role != "coordinator"
+        # Members leave while they connect, and probe. One without keys reports that itself.
+        is_harmless = outcome == ENDED
+        if is_harmless and self.keys.role == "coordinator":
+            remedy = "the peer may have exited, probed the port, or had no keys"
         self._limited.log(
             logging.INFO if is_harmless else logging.WARNING,
             f"refused {host} {remedy}",

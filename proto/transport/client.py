@@ -60,14 +60,14 @@ def request(
                 socket.send(CONTROL.encode(message), NOW)
             if wait_for(socket, zmq.POLLIN):
                 return CONTROL.decode(socket.recv())
-        raise _explain_silence(check, addresses, timeout)
+        raise _explain_silence(check, addresses, timeout, keys)
     finally:
         check.close()
         context.destroy(linger=0)
 
 
 def _explain_silence(
-    check: KeyCheck, addresses: tuple[Address, ...], timeout: float
+    check: KeyCheck, addresses: tuple[Address, ...], timeout: float, keys: Keys | None
 ) -> Unreachable:
     """Return the error for a missing answer, with what the handshakes say about it."""
     where = " or ".join(map(str, addresses))
@@ -79,13 +79,12 @@ def _explain_silence(
     if check.is_accepted is False:
         cause, hint = check.explain_failure(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
         return Unreachable(f"{text}: {cause}", peer=where, hint=hint)
-    hint = (
-        "is it running there? start it with: gradsum coordinator --bind HOST:PORT; "
-        "if it was started with keys, add --keys DIR"
-    )
+    hint = "is it running there? start it with: gradsum coordinator --bind HOST:PORT"
     if len(addresses) > 1:
         hint = (
             "is it running there? A job with --failover may have finished, or moved to the "
-            "addresses that its launchers print; if it was started with keys, add --keys DIR"
+            "addresses that its launchers print"
         )
+    if keys is None:
+        hint += "; if it was started with keys, add --keys DIR"
     return (NoReply if check.is_accepted else Unreachable)(text, peer=where, hint=hint)

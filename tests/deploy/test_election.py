@@ -204,7 +204,7 @@ ELASTIC = "--serve --min-workers 1"
 @pytest.mark.parametrize(
     ("words", "named"),
     [
-        ("--failover 127.0.0.1 --min-workers 1", "--failover needs --serve"),
+        ("--failover 127.0.0.1 --failover 127.0.0.2", "--failover is given twice"),
         ("--failover 127.0.0.1 --standalone", "cannot be combined with --standalone"),
         ("--failover 127.0.0.1 --serve", "with --min-workers"),
         ("--failover 127.0.0.1 --serve --min-workers 2", "--min-workers 2 exceeds"),

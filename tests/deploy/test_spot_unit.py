@@ -112,10 +112,11 @@ def test_the_units_job_outlives_its_first_machine(processes: Processes, tmp_path
 def test_the_pages_command_trains_the_pages_script(processes: Processes, tmp_path: Path) -> None:
     generate(tmp_path / "keys")
     (tmp_path / "train.py").write_text(read_block("train.py"))
-    command = move_to_loopback(read_block("start.sh"), find_lasting_port())
+    command = re.sub(r"10\.0\.0\.\d", r"\g<0>:7700", read_block("start.sh"))
+    command = move_to_loopback(command, find_lasting_port())
     words = ["bash", "-c", f"cd {shlex.quote(str(tmp_path))} && exec {command}"]
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
-    launchers = [processes.spawn(words, NODE=node, PATH=path) for node in "012"]
+    launchers = [processes.spawn(words, PATH=path) for _ in range(3)]
     results = [launcher.finish(LIMIT) for launcher in launchers]
     assert [result[0] for result in results] == [0, 0, 0], results
     assert_trained(torch.load(tmp_path / "model.pt")["weight"])

@@ -12,12 +12,13 @@ import difflib
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from gradsum import __version__
 from gradsum.proto.address import DEFAULT_PORT as DEFAULT_PORT
+from gradsum.settings.stray_words import explain_split_value, explain_switch_value, read_flag
 from gradsum.settings.table import options
-from gradsum.settings.values import Kind, automatic, count, seconds, size
+from gradsum.settings.values import Kind, automatic, count, seconds, size, split_list
 from gradsum.system.paths import typed
 
 DEVICE_DEADLINE = 240.0
@@ -87,6 +88,15 @@ WORKER = (
 )
 
 
+class _Switch(argparse.BooleanOptionalAction):
+    """``--name`` and ``--no-name``. The base class ignores their aliases with underscores."""
+
+    def __call__(
+        self, parser: Any, namespace: Any, values: Any, option_string: str | None = None
+    ) -> None:
+        super().__call__(parser, namespace, values, read_flag(option_string or ""))
+
+
 def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
     """Add a flag for each named setting. A flag that is omitted parses as None."""
     group = parser.add_argument_group(
@@ -102,7 +112,7 @@ def _add_flags(group: argparse._ActionsContainer, names: Sequence[str]) -> None:
             continue
         text = option.doc.replace("%", "%%")
         if option.kind.metavar == "BOOL" and option.default is not False:
-            group.add_argument(option.flag, action=argparse.BooleanOptionalAction, help=text)
+            group.add_argument(option.flag, action=_Switch, help=text)
         elif option.kind.metavar == "BOOL":
             group.add_argument(option.flag, action="store_const", const=True, help=text)
         else:
@@ -175,8 +185,11 @@ def add_json(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print JSON")
 
 
-def parse(words: Sequence[str]) -> argparse.Namespace:
-    """Parse the command line. If it is invalid, print the usage and exit with code 2."""
+def parse(words: Sequence[str], after_dashes: Sequence[str] = ()) -> argparse.Namespace:
+    """Parse the command line. If it is invalid, print the usage and exit with code 2.
+
+    ``after_dashes`` is what follows the first ``--`` of ``launch``.
+    """
     if words[:1] == ["help"]:
         words = [*words[1:2], "--help"]
     parser, parsers = _parsers(lambda name: name not in _LAZY_COMMANDS or [name] == list(words[:1]))
@@ -194,6 +207,18 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
         args.words = others
         return args
     args, unknown = parser.parse_known_args(words)
+    command = getattr(args, "words", [])
+    given = words[1 : len(words) - len(command)]
+    if command and after_dashes:
+        command = [*command, "--", *after_dashes]
+    known = parsers[args.command]._option_string_actions
+    switches = [flag for flag, action in known.items() if action.nargs == 0]
+    if args.command == "launch":
+        args.flags = [read_flag(word) for word in given if word.startswith("--")]
+    if unknown or command:
+        cause = explain_switch_value(given, command, switches)
+        if cause := cause or ("" if unknown else explain_split_value(given, command)):
+            parsers[args.command].error(cause)
     if args.command == "coordinator" and not (args.workers or args.jobs or unknown):
         parsers["coordinator"].error("the following arguments are required: --workers")
     if unknown:
@@ -345,7 +370,7 @@ def _table_server_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _parse_modules(text: str) -> tuple[str, ...]:
-    names = tuple(name.strip() for name in text.split(","))
+    names = tuple(split_list(text))
     if not all(part.isidentifier() for name in names for part in name.split(".")):
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a list of module names, such as peft,gradsum.torch"
@@ -410,8 +435,9 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--failover",
         metavar="HOSTS",
-        help="with --serve: comma-separated machines, as HOST or HOST:PORT, of which the first "
-        "living one runs the coordinator; the job restarts by itself when that one is lost",
+        help="comma-separated machines, as HOST or HOST:PORT, of which the first living one runs "
+        "the coordinator; the job restarts by itself when that one is lost. Without --serve, it "
+        "implies that flag, --nnodes, --node-rank, --min-workers and --max-restarts",
     )
     add(
         "--nproc-per-node",
@@ -597,7 +623,7 @@ def _jobs_options(parser: argparse.ArgumentParser) -> None:
     add_status(parser)
     parser.add_argument(
         "--finished",
-        action=argparse.BooleanOptionalAction,
+        action=_Switch,
         help="also list recently finished jobs (the default)",
     )
 

@@ -101,7 +101,7 @@ def _reader_gone() -> bool:
 
 def _run(words: list[str]) -> int:
     words, after_dashes = _split(words)
-    args = parse(words)
+    args = parse(words, after_dashes)
     if getattr(args, "outlive_job", False) and args.jobs:
         raise ConfigError("--outlive-job cannot be combined with --jobs", hint="remove one of them")
     if after_dashes:  # a second -- belongs to the script
@@ -251,8 +251,13 @@ def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.listed_machines import parse_list
     from gradsum.deploy.launch.options import Launch, validate_options
     from gradsum.deploy.launch.run import run
+    from gradsum.deploy.launch.spot_defaults import complete_options
     from gradsum.deploy.launch.worker_environment import choose_run_id, layout, without_ranks
 
+    notes = []
+    if args.failover is not None and not (args.serve or args.standalone):
+        given = load(vars(args), without_ranks(os.environ))
+        notes = complete_options(args, parse_list(args.failover, given.coordinator), given)
     validate_options(args)
     command = resolve(args.words, module=args.module, no_python=args.no_python)
     where = layout(args.nproc_per_node, args.nnodes, args.node_rank, os.environ)
@@ -299,13 +304,19 @@ def _launch(args: argparse.Namespace) -> int:
             finished_file=args.finished_file,
             serve=settings if args.serve else None,
             failover=failover,
-        )
+        ),
+        *notes,
     )
 
 
 def _list_unused_flags(args: argparse.Namespace, settings: Settings) -> list[str]:
-    """Return a warning for each flag of ``launch`` that cannot reach a running coordinator."""
-    return [
+    """Return a warning for each flag of ``launch`` that is overridden or reaches no daemon."""
+    repeated = [
+        f"only the last {flag} counts; to list several, separate them by commas"
+        for flag in ("--failover", "--preload")
+        if args.flags.count(flag) > 1
+    ]
+    return repeated + [
         f"{option.flag} has no effect without --standalone; pass it to gradsum coordinator"
         for option in options()
         if option.name in COORDINATOR_ONLY and getattr(args, option.name) is not None

@@ -15,12 +15,14 @@ from typing import Any, NamedTuple
 
 MAX_SITE_NAME = 64  # characters
 _LARGEST = (1 << 63) - 1
-_SIZE = re.compile(r"([0-9]+(?:\.[0-9]*)?(?:[eE]\+?[0-9]{1,2})?)\s*(|K|KiB|M|MiB|G|GiB)")
-_UNIT = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
+_SIZE = re.compile(
+    r"([0-9]+(?:\.[0-9]*)?(?:[eE]\+?[0-9]{1,2})?)\s*(B?|[KMGTkmgt]i?B?|[kmgt]i?b)"  # Gb is bits
+)
+_UNIT = {"": 1, "B": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 _TIME = re.compile(r"([0-9.]+(?:[eE][+-]?[0-9]+)?)\s*(ms|s|sec|m|min|h)")
 _SECONDS = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0}
-_YES = ("1", "true", "yes", "on")
-_NO = ("0", "false", "no", "off")
+YES = ("1", "true", "yes", "on")
+NO = ("0", "false", "no", "off")
 
 
 class Kind(NamedTuple):
@@ -32,14 +34,15 @@ class Kind(NamedTuple):
 
 
 def _integer(raw: Any) -> int:
-    """Parse an integer, which may be written as ``4e6`` or with a binary unit such as ``4MiB``."""
+    """Parse an integer such as ``4e6``. One with a binary unit, as ``1.2MiB``, is rounded down."""
     if isinstance(raw, bool) or not isinstance(raw, (str, int, float)):
         raise TypeError(raw)
     match = _SIZE.fullmatch(str(raw).strip())
     if match is None:
         raise ValueError(raw)
-    value = Fraction(match[1]) * _UNIT[match[2].removesuffix("iB")]
-    if value.denominator != 1:
+    unit = _UNIT[match[2][:1].upper()]
+    value = Fraction(match[1]) * unit
+    if value.denominator != 1 and unit == 1:
         raise ValueError(raw)
     return int(value)
 
@@ -122,8 +125,8 @@ def release(*versions: str) -> Kind:
 def _flag(raw: Any) -> bool:
     if isinstance(raw, bool):
         return raw
-    if str(raw).lower() in (*_YES, *_NO):
-        return str(raw).lower() in _YES
+    if str(raw).lower() in (*YES, *NO):
+        return str(raw).lower() in YES
     raise ValueError(raw)
 
 
@@ -147,8 +150,13 @@ def _address(raw: Any) -> str:
     return f"{host}:{port}"
 
 
+def split_list(text: str) -> list[str]:
+    """Split a list at commas, spaces or line breaks. Two commas enclose an empty entry."""
+    return re.split(r"\s*,\s*|\s+", str.strip(text))
+
+
 def _addresses(raw: Any) -> str:
-    return ",".join(_address(part.strip()) for part in _text(raw).split(","))
+    return ",".join(map(_address, split_list(raw)))
 
 
 def _listening(raw: Any) -> str | None:
