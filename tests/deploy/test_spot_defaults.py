@@ -1,10 +1,16 @@
 """What ``--failover`` implies without ``--serve``."""
 
+from pathlib import Path
+
 import pytest
 
 from gradsum.cli import entry_point
 from gradsum.deploy.launch import addresses, planning, run
+from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
+from tests.support.daemons import QUICK
+from tests.support.polling import until
+from tests.support.processes import LIMIT
 
 LISTED = "127.0.0.1,127.0.0.2,127.0.0.3"
 
@@ -63,3 +69,35 @@ def test_launchers_of_one_machine_take_different_ranks(launch):
 )
 def test_an_unlisted_coordinator_leaves_a_server_its_ports(ports, is_needed):
     assert planning.needs_port(ports, 1, 7700) == is_needed
+
+
+def test_one_command_starts_a_job_and_replaces_its_first_machine(processes, tmp_path):
+    def start(*flags):
+        return processes.gradsum(
+            "launch",
+            "--failover",
+            " ".join(listed),
+            "--keys",
+            str(tmp_path / "keys"),
+            *flags,
+            "--",
+            "python",
+            str(Path(__file__).with_name("barrier_worker.py")),
+            **QUICK,
+        )
+
+    def wait_for(launcher, text):
+        until(lambda: text in launcher.out + launcher.err, LIMIT, lambda: launcher.tail)
+
+    generate(tmp_path / "keys")
+    listed = [f"127.0.0.1:{find_lasting_port()}" for _ in range(2)]
+    first = start()
+    wait_for(first, "--node-rank 0")
+    second = start()
+    wait_for(second, f"running 0 with 2 of 2 at {listed[0]}")
+    first.kill()
+    unlisted = start("--bind", "127.0.0.9")
+    wait_for(unlisted, f"with 2 of 2 at {listed[1]}")
+    (tmp_path / "finish").touch()
+    assert (second.wait(), unlisted.wait()) == (0, 0), unlisted.tail
+    assert "implies --serve --join" in unlisted.err and "--keys" not in second.err + unlisted.err
