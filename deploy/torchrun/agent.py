@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from _gradsum_autoload import NODE_VARIABLE, STORE_PORT_VARIABLE
+from gradsum.deploy.torchrun.busy_workers import close_when_idle
 from gradsum.deploy.torchrun.early_end import EndWatch
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Round
@@ -103,7 +104,10 @@ def run_torchrun(words: Sequence[str], listener: Listener, note: Callable[[str],
     from gradsum.worker.compat import patches  # imports torch
 
     import_module("torch.distributed.elastic.rendezvous.registry")
-    rounds = _Rounds(listener, note, torchrun.parse_args(words).max_restarts)
+    restarts = torchrun.parse_args(words).max_restarts
+    if restarts:
+        patches.TORCHRUN_CLOSE.install(partial(close_when_idle, note))
+    rounds = _Rounds(listener, note, restarts)
     patches.TORCHRUN_RENDEZVOUS.install(rounds.create_handler)
     try:
         torchrun.main(list(words))

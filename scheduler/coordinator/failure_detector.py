@@ -20,7 +20,7 @@ from gradsum.proto.control import Pulse, Waiting
 from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
-from gradsum.scheduler.coordinator.job_phases import JobPhases
+from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.members.closed_machines import (
     ClosedServer,
     ClosedServerWatch,
@@ -183,6 +183,8 @@ class FailureDetector:
         """Warn once about a silent member, after its liveness probe has had time to return."""
         if member.is_relay and self._members.relays.stand_by:
             return
+        if member.is_worker and member.busy and self._phases.phase is JobPhase.FAILED:
+            return  # its heartbeats end with the job
         config = self._config
         found = "busy" if member.busy else "silent"
         grace = self._silence + (config.beat if member.hello.pulse else 0.0)

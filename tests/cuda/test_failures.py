@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.cuda import jobs
+from tests.support.polling import until
 
 pytestmark = pytest.mark.long
 
@@ -35,3 +36,19 @@ def test_the_job_ends_with_the_name_of_the_failed_rank(tmp_path, way, fault):
     elif not re.search("PeerLost: .*rank 3", own):  # a neighbor that raises may exit first
         cause = re.search(r"Root Cause.*?rank +: (\d+).*?exitcode +: (\S+)", own, re.DOTALL)
         assert cause.groups() == ("3", {"killed": "-9", "exits": "7"}[fault]), job.tail
+
+
+@pytest.mark.parametrize("ways", ["blocking batch", "async barrier", "receive host"])
+def test_with_restarts_only_the_ranks_that_wait_for_a_lost_machine_end(tmp_path, ways):
+    with jobs.prepare_job(tmp_path, gpus=3, variables={"GRADSUM_LEASE": "20"}) as job:
+        command = f"{jobs.LAUNCHERS['gradsum']} --max-restarts 1 --nnodes 2 --nproc-per-node 3"
+        command += f" --master-addr {job.machines[0].address}"
+        for node in range(2):
+            words = f"{command} --node-rank {node} -m tests.cuda.lost_machine {ways}"
+            job.launch(node, words.split())
+        until(lambda: len([*tmp_path.glob("ready-*")]) == 6, jobs.LIMIT, lambda: job.tail)
+        job.lose(1)
+        until((tmp_path / "saved").exists, 180, lambda: job.tail)
+        ended = re.findall(r"rank (\d) waits in \w+ for lost rank", job.logs[0])
+        assert sorted(ended) == ["1", "2"], job.tail
+        assert not (tmp_path / "continued").exists()

@@ -76,6 +76,14 @@ def test_a_member_busy_beyond_the_stall_timeout_is_lost_with_cause_and_setting()
     assert "interpreter lock" in driver.end()
 
 
+def test_a_worker_that_outlives_its_failed_job_is_not_called_busy(driver: PulseDriver) -> None:
+    driver.living.remove(b"pulse of w1")
+    driver.wait(10.5, beat=OTHERS)
+    assert driver.core.phase is JobPhase.FAILED
+    driver.wait(4.0, beat=(b"s0", b"s1"))
+    assert not [text for text in driver.logs("warning") if "interpreter lock" in text]
+
+
 def test_a_stopped_member_is_lost_after_the_lease(driver: PulseDriver) -> None:
     driver.living.clear()
     driver.wait_for(9.9)

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -34,6 +35,7 @@ from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.comparison import Comparison
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
+from gradsum.worker.data_parallel.backend.lost_ranks import LossWatch
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks, find_default_device
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
@@ -48,6 +50,7 @@ from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_
 from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.exchange.network import choose_gloo_interface, use_gloo_interface
 from gradsum.worker.features.conflicts import PROCESS_GROUPS, require_compatible
+from gradsum.worker.session.session import Session
 
 Join = Callable[[int, int, timedelta | None], tuple[Client, Callable[[], None] | None]]
 """Joins the job as (rank, size, timeout). Returns the client and, if it joined, a way to leave."""
@@ -133,6 +136,8 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         group.remote_ranks = {
             n for n in range(size) if start.spans_machines((ranks[rank], ranks[n]))
         }
+        if size > 1 and (losses := _find_loss_watch(client, store, start)):
+            group.watch_losses(losses, ranks, group.has_nccl)
     if nccl is not None:
         group.nccl_links = NcclLinks(client.session, nccl, asked, bound)
         if device is None and inherited is not None:
@@ -155,6 +160,18 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     if world is not None:
         group.bound_device_id = device
     return group
+
+
+def _find_loss_watch(client: Client, store: Store, start: JobStart) -> LossWatch | None:
+    """Return the default group's watch, or start it, under ``gradsum run --max-restarts``."""
+    if dist.is_initialized():
+        return getattr(dist.group.WORLD, "losses", None)
+    session, may_restart = client.session, os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+    if not (may_restart and session.settings.drop_in and isinstance(session, Session)):
+        return None
+    losses = LossWatch(session.job, session.settings, store, start.machines)
+    losses.start()
+    return losses
 
 
 def _find_start(client: Client, options: Any) -> JobStart | None:
