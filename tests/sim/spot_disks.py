@@ -1,4 +1,4 @@
-"""The disks and the training of simulated spot machines, under the rules of ``lineage``.
+"""The disks and the training of simulated spot machines, which run the real ``StageCore``.
 
 A model is the list of the jobs that have trained its steps, so the checks know where it comes from
 without the stamps that they test.
@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from os.path import commonprefix
 from typing import NamedTuple
 
-from gradsum.worker.data_parallel.elastic import lineage
-from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Record, Segment, Stamp
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Segment, Stamp, StartTimes
+from gradsum.worker.data_parallel.elastic.settling import Memory, StageCore
 
 EVERY, LIMIT = 5, 2  # save_steps and save_total_limit
 
@@ -47,6 +47,9 @@ class Disk:
     saves: list = field(default_factory=list)  # the oldest file first
     kept: list = field(default_factory=list)
 
+    def list_checkpoints(self):
+        return [each.checkpoint for each in self.saves]
+
 
 def make_stale_disk(rng, name):
     """Return a disk with the checkpoints of another experiment, with or without stamps."""
@@ -56,26 +59,26 @@ def make_stale_disk(rng, name):
     return Disk([Saved(Checkpoint("", (n, 0), stamp, name), (name,) * n) for n in steps])
 
 
+def create_stage(machine):
+    memory = Memory(machine.core.identity, True, machine.record)
+    return StageCore(0, memory, StartTimes(), has_failover=True)
+
+
 class Training:
     """What the workers of one job do, from its start on."""
 
     def __init__(self, name, starters, run):
         self.name, self.run = name, run
-        identities = [each.core.identity for each in starters]
-        identity = identities[0].run
-        assert {each.run for each in identities} == {identity}, "the starters disagree"
-        origins = tuple(key for each in identities for key in each.origins)
-        record = lineage.choose_record(identity, [each.record for each in starters if each.record])
-        offers, known = [], []
-        for machine, own in zip(starters, identities, strict=True):
-            own = own._replace(origins=origins)
-            saves = machine.disk.saves
-            offers += [each for each in saves if lineage.may_resume(each.checkpoint, own, record)]
-            known += [each.checkpoint.key for each in saves if own.is_founder]
-        source, self.model = max(offers, key=lambda each: len(each.model), default=(None, ()))
-        stamp = Stamp(identity, 0, lineage.extend_history(source, name, (len(self.model), 0)))
-        record = record or Record(stamp, source.key if source else "", tuple(known))
-        self.record = record._replace(stamp=stamp)
+        stages = {machine: create_stage(machine) for machine in starters}
+        assert len({each.run for each in stages.values()}) == 1, "the starters disagree"
+        models = {}
+        for machine, stage in stages.items():
+            stage.agree_on_run([each.memory for each in stages.values()], shares_disk=False)
+            saves = [each for each in machine.disk.saves if stage.may_resume(each.checkpoint)]
+            stage.loaded, models[stage] = max(saves, key=lambda s: len(s.model), default=(None, ()))
+        self.model = max(models.values(), key=len)
+        for stage, model in models.items():
+            stage.is_replaced = model != self.model
 
         present = [each for machine in starters for each in machine.disk.saves]
         if not any(each.run for each in starters):
@@ -89,15 +92,30 @@ class Training:
         if len(self.model) < max(own, default=0):
             raise Violation("newest", f"{name} starts at {len(self.model)}, not at {max(own)}")
         self.run.jobs.add(name)
-        for machine in starters:
-            self.admit(machine)
+        offers = [self.make_offer(*each, joins=False) for each in stages.items()]
+        for machine, stage in stages.items():
+            self.settle(machine, stage, offers)
+
+    @property
+    def position(self):
+        return len(self.model), 0
+
+    def make_offer(self, machine, stage, joins):
+        found = machine.disk.list_checkpoints()
+        return stage.make_offer(self.name, self.position, found, joins=joins)
 
     def admit(self, machine):
+        stage = create_stage(machine)
+        running = self.make_offer(*self.informed, joins=False)
+        self.settle(machine, stage, [running, self.make_offer(machine, stage, joins=True)])
+
+    def settle(self, machine, stage, offers):
         if machine.run not in (None, self.run):
             raise Violation("descent", f"{machine.name} has changed its run")
-        machine.run, machine.record, machine.model = self.run, self.record, self.model
-        disk = machine.disk
-        disk.kept += [s for s in disk.saves if lineage.must_set_aside(s.checkpoint, self.record)]
+        stage.adopt_offers(offers, self.position, absent=())
+        machine.run, machine.record, machine.model = self.run, stage.record, self.model
+        machine.stage, self.informed, disk = stage, (machine, stage), machine.disk
+        disk.kept += [each for each in disk.saves if stage.must_keep(each.checkpoint)]
         disk.saves = [each for each in disk.saves if each not in disk.kept]
 
     def take_step(self, members):

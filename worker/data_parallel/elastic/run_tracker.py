@@ -1,4 +1,4 @@
-"""Keeps a loop or a Trainer in its run, by the rules of ``lineage``.
+"""Keeps a loop or a Trainer in its run, by the decisions of ``settling``.
 
 1. ``begin_stage``, before anything is loaded: the starting ranks compare their launchers' notes.
 2. The front end loads a checkpoint that ``may_resume`` admits, and sets ``loaded``.
@@ -27,15 +27,15 @@ from gradsum.system.durability import sync_directory
 from gradsum.system.run_notes import Identity, RunNotes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic import lineage
-from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Position, Record, Stamp
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Position, Record
 from gradsum.worker.data_parallel.elastic.rescue import FAILURES
+from gradsum.worker.data_parallel.elastic.settling import Memory, Offer, StageCore
 from gradsum.worker.features.nodes import Node
 
 _LOG = logging.getLogger("gradsum.worker")
 
 KEPT: Final = "_kept-"  # and a number; push_to_hub skips names with an underscore
 _FIRST_START: Final = "first start"  # in the notes: when this machine's workers first started
-_MAX_MADE: Final = 100  # keys from each machine, so that all fit in a gather
 _MAX_SENDERS: Final = 8  # of a job without nodes, besides the first rank of each machine
 
 
@@ -51,101 +51,32 @@ class Disk(Protocol):
         """Move checkpoints into an empty folder, and return how to resume the newest there."""
 
 
-class RunTracker:
-    """One stage of a run on this rank: one ``autosave``, or one call of ``train()``.
-
-    Attributes:
-        loaded: The checkpoint that this rank has loaded before its first ``sync``.
-        is_replaced: Whether the rank has since received other weights than those.
-        passed_over: The keys of newer ones that the job has chosen not to resume. They are kept.
-        source: The one that the job has started from, if this rank was there.
-        is_restart: Whether the launchers have started this stage before.
-        is_inherited: Whether only replacements start the script's first stage.
-    """
+class RunTracker(StageCore):
+    """Connects the decisions of one stage to the job, the launcher's notes and the disk."""
 
     def __init__(self, client: Client, disk: Disk) -> None:
         self._session, self._disk = client.session, disk
         self._node = client.features.find(Node)
-        self.stage = client.turn("stage of a run")
-        self.loaded: Checkpoint | None = None
-        self.source: Checkpoint | None = None
-        self.passed_over: set[str] = set()
-        self.is_restart = self.is_inherited = self.is_replaced = False
+        stage = client.turn("stage of a run")
         self._notes = RunNotes.find(os.environ)
-        self._key = make_id(sys.argv[:1], self.stage, disk.directory.absolute())
+        self._key = make_id(sys.argv[:1], stage, disk.directory.absolute())
         settings = self._session.settings
         self._start = make_id(settings.node, settings.restart_count)
         self._noted = self._notes.read_identity()
-        self._identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
-        self._record = self._read_record()
-        self._is_settled = False
-        self._made: set[str] = set()  # keys of what the script has saved by itself, on any machine
+        identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
+        memory = Memory(identity, self._noted is not None, self._read_record())
         times = _note_start(self._notes, settings.node)
         if self._node is None and settings.restart_count:  # it may have kept its first directory
             times = times._replace(last=math.inf)
-        is_new_machine = self._record is None and not self.stage  # its disk may just be a copy
-        self._times = lineage.StartTimes() if is_new_machine else times
-
-    @property
-    def stamp(self) -> Stamp | None:
-        """The stamp for a checkpoint that is saved now, or None before the first ``sync``."""
-        return self._record.stamp if self._record and self._is_settled else None
-
-    @property
-    def run(self) -> str:
-        """The run's ID. A rank that joins may not know it before its first ``sync``."""
-        return self._identity.run
-
-    @property
-    def is_founder(self) -> bool:
-        """Whether this machine has taken part in the run's first start."""
-        return self._identity.is_founder
-
-    def _is_written_by_script(self, checkpoint: Checkpoint) -> bool:
-        return lineage.is_from_script(checkpoint, self.run, self._record, self._times)
-
-    def may_resume(self, checkpoint: Checkpoint) -> bool:
-        """Return whether this start of the job may load a checkpoint of this disk."""
-        if self._is_written_by_script(checkpoint):
-            return True
-        return lineage.may_resume(checkpoint, self._identity, self._record)
-
-    def precedes_origin(self, checkpoint: Checkpoint) -> bool:
-        """Return whether an unstamped checkpoint was present when the run resumed a later one."""
-        return lineage.precedes_origin(checkpoint, self._record)
-
-    def is_in_past(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the running job has passed through the state of a checkpoint."""
-        return self._record is not None and self._record.descends_from(checkpoint)
-
-    def must_keep(self, checkpoint: Checkpoint) -> bool:
-        """Return whether no save of the running job may replace or delete a checkpoint."""
-        if self.source is not None and checkpoint.key == self.source.key:
-            return False
-        if checkpoint.key in self.passed_over:
-            return True
-        if self._is_written_by_script(checkpoint) or checkpoint.key in self._made:
-            return False
-        return self._record is not None and lineage.must_set_aside(checkpoint, self._record)
+        super().__init__(stage, memory, times, has_failover=FAILOVER_VARIABLE in os.environ)
 
     def begin_stage(self) -> None:
         """Agree on the run. Collective for the ranks that start the job; others return at once."""
         if self._session.outside:
             return
-        own = tuple(self._identity), self._noted is not None, _encode_record(self._record)
+        own = _encode_memory(self.memory)
         seen = self._gather("run", own if self._is_sender() else None) or {0: own}
-        root = max(seen, key=lambda rank: (seen[rank][2] is not None, seen[rank][1], -rank))
-        (run, _, _), is_noted, _ = seen[root]
-        origins = {key for (other, _, keys), *_ in seen.values() if other == run for key in keys}
-        is_founder = self._identity.is_founder and (run == self.run or not is_noted)
-        if self._node is None:  # all ranks share one disk, so a replacement has a founder's
-            is_founder |= any(other == run and founds for (other, founds, _), *_ in seen.values())
-        self._identity = Identity(run, is_founder, tuple(sorted(origins)))
-        records = filter(None, (_decode_record(each[2]) for each in seen.values()))
-        self._record = lineage.choose_record(run, list(records))
-        self.is_restart = self._record is not None
-        has_founder = any(Identity(*each[0]).is_founder for each in seen.values())
-        self.is_inherited = not (self.stage or has_founder)
+        self.agree_on_run(list(map(_decode_memory, seen.values())), shares_disk=self._node is None)
 
     def settle_disks(self, position: Position, fence: int) -> bool:
         """Give new ranks the job's history, and protect what their disks hold. Collective.
@@ -159,11 +90,11 @@ class RunTracker:
         tag, is_new = f"run at fence {fence}", not self._is_settled
         has_disk = is_new and self._has_own_disk()
         found = self._disk.list_checkpoints() if has_disk else []
-        offer = self._describe_offer(position, found) | {"made": self._list_made(found)}
+        offer = self._describe_offer(position, found)
         try:
             offers = self._gather(tag, offer if self._is_sender() else None)
             self._adopt_offers(list(offers.values()) or [offer], position)
-            foreign = self._list_foreign(found)
+            foreign = self.list_foreign(found)
             self._check_late_machine(foreign, position)
             movers = self._gather(tag, bool(foreign) or None)
             for rank in movers:  # in turn, since they may share a disk
@@ -203,88 +134,23 @@ class RunTracker:
         return session.rank == min(session.ranks) and session.rank not in session.roster.joined
 
     def _describe_offer(self, position: Position, found: list[Checkpoint]) -> dict[str, Any]:
-        if self._is_settled:
-            return {"record": _encode_record(self._record)}
-        offer: dict[str, Any] = {"name": uuid.uuid4().hex[:12], "run": self.run, "known": []}
-        if self.loaded is not None:
-            offer["source"] = encode_checkpoint(self.loaded)
-            # None has the job's position if the script has set its counters after loading.
-            is_current = self.loaded.position == position
-            offer["fit"] = [is_current, not self.is_replaced, *self.loaded.position]
-            offer["is_equal"] = is_current and not self.is_replaced
-        if self._session.rank not in self._session.roster.joined:
-            keys = [each.key for each in found if self._may_rotate(each, position)]
-            offer["known"] = keys[: lineage.MAX_KNOWN]
-        return offer
-
-    def _list_made(self, found: list[Checkpoint]) -> list[str]:
-        """Return the keys of the script's own saves, which a new node may find on a shared disk."""
-        made = [each for each in found if self._is_written_by_script(each)]
         if self._is_settled and self._node is not None and self._has_own_disk():
-            with contextlib.suppress(OSError):  # it has set the foreign ones aside already
-                made = [each for each in self._disk.list_checkpoints() if each.stamp is None]
-        return [each.key for each in made][:_MAX_MADE]
+            with contextlib.suppress(OSError):
+                found = self._disk.list_checkpoints()
+        offer = self.make_offer(uuid.uuid4().hex[:12], position, found, joins=self._is_joining())
+        source = offer.source and encode_checkpoint(offer.source)
+        return offer._asdict() | {"record": _encode_record(offer.record), "source": source}
 
-    def _may_rotate(self, checkpoint: Checkpoint, position: Position) -> bool:
-        """Return whether a job that starts leaves a checkpoint in place, even outside its past.
-
-        A script may go back in its own run. With ``--failover``, a checkpoint that is behind the
-        job may instead be that of the other side of a split.
-        """
-        if checkpoint.key in self.passed_over:
-            return False
-        if self._record is None and self.is_founder:
-            return True
-        if checkpoint.stamp is None or checkpoint.stamp.run != self.run:
-            return False
-        return checkpoint.position > position or FAILOVER_VARIABLE not in os.environ
+    def _is_joining(self) -> bool:
+        return self._session.rank in self._session.roster.joined
 
     def _adopt_offers(self, offers: list[dict[str, Any]], position: Position) -> None:
-        """Take the record of the running job, or begin a segment if all ranks are new."""
-        self._made = {key for offer in offers for key in offer["made"]}
-        running = (_decode_record(offer.get("record")) for offer in offers)
-        self._record = next(filter(None, running), None) or self._begin_segment(offers, position)
-        if self._record.stamp.run != self.run:
-            self._identity = Identity(self._record.stamp.run, False)
-        self._is_settled = True
-
-    def _begin_segment(self, offers: list[dict[str, Any]], position: Position) -> Record:
-        if loaded := [offer for offer in offers if "source" in offer]:
-            self.source = decode_checkpoint(max(loaded, key=lambda offer: offer["fit"])["source"])
-        history = lineage.extend_history(self.source, offers[0]["name"], position)
-        stamp = Stamp(offers[0]["run"], self.stage, history)
-        keys = [key for offer in offers for key in offer["known"]]
-        equal = [decode_checkpoint(offer["source"]) for offer in loaded if offer["is_equal"]]
-        copies = tuple(dict.fromkeys(each.key for each in equal))
-        if (record := self._record) is not None:
-            if self.source is not None and lineage.is_new_origin(self.source, record):
-                record = record._replace(origin=self.source.key, copies=copies)
-            known = tuple(dict.fromkeys((*keys, *record.known)))
-            return record._replace(stamp=stamp, known=known[: lineage.MAX_KNOWN])
-        known = tuple(dict.fromkeys(keys))
-        missing: tuple[int, ...] = ()
-        if position == lineage.START and not self.stage:
-            missing = tuple(range(self._session.settings.world_size or 0))
-        origin = "" if self.source is None else self.source.key
-        return Record(stamp, origin, known[: lineage.MAX_KNOWN], self._list_absent(missing), copies)
-
-    def _list_absent(self, ranks: tuple[int, ...]) -> tuple[int, ...]:
-        return tuple(sorted(set(ranks).difference(self._session.ranks)))
-
-    def _list_foreign(self, found: list[Checkpoint]) -> list[Checkpoint]:
-        return list(filter(self.must_keep, found))
+        absent = set(range(self._session.settings.world_size or 0)).difference(self._session.ranks)
+        self.adopt_offers(list(map(_decode_offer, offers)), position, absent)
 
     def _check_late_machine(self, foreign: list[Checkpoint], position: Position) -> None:
-        record, session = self._record, self._session
-        if not foreign or record is None:
-            return
-        # A machine that was rebooted while the scripts loaded is back for the first choice.
-        is_first_choice = not (self.is_restart or self.is_inherited or self.stage or record.origin)
-        is_back = is_first_choice and not (self.is_founder or session.rank in session.roster.joined)
-        if not (is_back or session.rank in record.missing):
-            return
-        newest = max(foreign, key=lambda each: each.position)
-        if newest.position > position:
+        newest = self.find_missed(foreign, position, self._session.rank, joins=self._is_joining())
+        if newest is not None:
             fail_if_strict(
                 f"the job has begun at step 0 without {socket.gethostname()}, which was late or "
                 f"lost at the start. It is at step {position[0]}, but that machine has step "
@@ -294,7 +160,7 @@ class RunTracker:
 
     def _set_aside(self, position: Position) -> str | None:
         """Move this disk's foreign checkpoints, and return the warning that it has logged."""
-        foreign = self._list_foreign(self._disk.list_checkpoints())
+        foreign = self.list_foreign(self._disk.list_checkpoints())
         if not foreign:
             return None
         newest, host = max(foreign, key=lambda each: each.position), socket.gethostname()
@@ -331,12 +197,8 @@ class RunTracker:
                 _LOG.warning("%s", text)
 
     def _warn_of_unrelated(self, found: list[Checkpoint]) -> None:
-        source = self.source
-        if source is None or self.is_restart:
-            return
-        trained = [each for each in found if each.position != lineage.START]
-        if others := [each for each in trained if not lineage.is_related(each, source)]:
-            other = max(others, key=lambda each: each.position)
+        source, other = self.source, self.find_unrelated(found)
+        if source is not None and other is not None:
             _LOG.warning(
                 "the disks hold unrelated runs: the job resumes step %d from %s, but %s has step "
                 "%d of another run in %s, which later saves may delete. To resume or keep that "
@@ -351,10 +213,10 @@ class RunTracker:
         return None if start == self._start else _decode_record(value)
 
     def _write_record(self) -> None:
-        if self._record is None or not self._is_settled:
+        if self.record is None or not self._is_settled:
             return
-        record = self._record._replace(missing=self._list_absent(self._record.missing))
-        self._record, value = record, [self._start, _encode_record(record)]
+        self.note_present(self._session.ranks)
+        record, value = self.record, [self._start, _encode_record(self.record)]
         if not self._is_first_of_node() or self._notes.read_values().get(self._key) == value:
             return
         if self._noted is None or self._noted.run != self.run:
@@ -397,6 +259,19 @@ def decode_checkpoint(fields: dict[str, Any]) -> Checkpoint:
     (step, epoch), stamp = fields["position"], lineage.decode_stamp(fields["stamp"])
     path = os.fsdecode(fields["path"])
     return Checkpoint(**fields)._replace(path=path, position=(step, epoch), stamp=stamp)
+
+
+def _encode_memory(memory: Memory) -> list[Any]:
+    return [tuple(memory.identity), memory.is_noted, _encode_record(memory.record)]
+
+
+def _decode_memory(fields: Sequence[Any]) -> Memory:
+    return Memory(Identity(*fields[0]), fields[1], _decode_record(fields[2]))
+
+
+def _decode_offer(fields: dict[str, Any]) -> Offer:
+    source = fields["source"] and decode_checkpoint(fields["source"])
+    return Offer(**fields)._replace(record=_decode_record(fields["record"]), source=source)
 
 
 def _encode_record(record: Record | None) -> list[Any] | None:
