@@ -41,6 +41,21 @@ class NodeStore:
             time.sleep(_POLL_INTERVAL)
         return unpack(bytes.fromhex(self._store.get(key).decode()))
 
+    def mark(self, key: str) -> None:
+        """Note that this rank has reached a key that is used once, without waiting."""
+        if self.node.local_rank:
+            self._store.set(f"gradsum/{key}/{self.node.rank}", "1")
+
+    def wait_for_marks(self, key: str, timeout: float) -> bool:
+        """Return whether all ranks but the first call ``mark`` in time."""
+        keys = [f"gradsum/{key}/{rank}" for rank in self.node.ranks[1:]]
+        deadline = time.monotonic() + timeout
+        while keys and not self._store.check(keys):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(_POLL_INTERVAL)
+        return True
+
     def gather(self, tag: str, value: Any, timeout: float | None = None) -> dict[int, Any]:
         """Return the value of each rank of the node.
 

@@ -48,17 +48,21 @@ class CheckpointHooks(_Mixin):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self.around_save_checkpoint(functools.partial(super()._save_checkpoint, *args, **kwargs))
+        self._gradsum_around_save_checkpoint(
+            functools.partial(super()._save_checkpoint, *args, **kwargs)
+        )
 
     def _load_best_model(self) -> None:
-        self.around_load_best_model(super()._load_best_model)
+        self._gradsum_around_load_best_model(super()._load_best_model)
 
 
 class StockCheckpointHook(_Mixin):  # type: ignore[misc]
     """A mixin with a hook around the stock Trainer's part of a save, without that of subclasses."""
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self.around_stock_checkpoint(functools.partial(super()._save_checkpoint, *args, **kwargs))
+        self._gradsum_around_stock_checkpoint(
+            functools.partial(super()._save_checkpoint, *args, **kwargs)
+        )
 
 
 def evaluate_and_save(trainer: Any, ignored_keys: list[str] | None) -> None:

@@ -104,6 +104,11 @@ _WRAPPERS: Final = (
     "torch._dynamo.",
 )
 _C10D_AND_LOGGER: Final = (C10D, "torch.distributed.c10d_logger")
+_TRAINER_PHASES: Final = {
+    "_save_checkpoint": "save",
+    "_finalize_training": "end",
+    "_inner_training_loop": "end",
+}
 _AUTOGRAD: Final = ("torch.autograd", "torch.autograd.graph")
 _CALLERS: Final = ("torch.distributed.", "torch.autograd", "torch.nn.")
 
@@ -114,6 +119,13 @@ def _walk() -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+def find_trainer_phase() -> str:
+    """Return "save" or "end" if that part of a stock Trainer reads the calling property."""
+    reader = next(islice(_walk(), 1, None))
+    is_stock = reader.f_globals.get("__name__") == "transformers.trainer"
+    return _TRAINER_PHASES.get(reader.f_code.co_name, "") if is_stock else ""
 
 
 @functools.cache

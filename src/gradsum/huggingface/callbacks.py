@@ -96,7 +96,8 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
                     self._waiting.append(callback)
         self._leader = leader
         trainer.state.is_world_process_zero = leader == rank
-        if trainer.args.push_to_hub and trainer.hub_model_id is None:
+        is_rescue = trainer.elastic_run is not None and trainer.elastic_run.saver.is_announcing
+        if trainer.args.push_to_hub and trainer.hub_model_id is None and not is_rescue:
             if trainer.leadership.is_process_zero() is True:
                 trainer.init_hf_repo()
         if leader in self._node.ranks:

@@ -19,7 +19,9 @@ from typing import Any, Final
 
 from gradsum.errors import StallTimeout
 from gradsum.huggingface.accumulation import set_temporarily
+from gradsum.huggingface.checkpoints import list_candidates
 from gradsum.huggingface.hosts import Hosts
+from gradsum.system.durability import move_file
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import HashStore
@@ -36,26 +38,31 @@ _SAVED: Final = "the model is in %s"
 class SavingTrainer(CheckpointHooks):
     """The methods of an elastic Trainer that write files."""
 
-    has_finished_training = False
+    _gradsum_has_finished_training = False
     __has_turn = False  # this node has been chosen for the call that is running
     __stands_in: Turn | None = None  # and why
 
-    def prepare_saving(self, client: Client, node: Node) -> None:
+    def _gradsum_prepare_saving(self, client: Client, node: Node) -> None:
         """Note the job in which this Trainer saves."""
         self.__client, self.__node = client, node
-        self.elastic_hosts = Hosts(client, node)
+        self._gradsum_hosts = Hosts(client, node)
 
-    def finish_training(self) -> None:
+    def _gradsum_finish_training(self) -> None:
         """Say where the model will be, since the script may save on the leader alone."""
-        self.has_finished_training = True
+        self._gradsum_has_finished_training = True
+        if (leader := follow_leader(self.__client)) is not None:
+            found = list_candidates(self.args.output_dir, True, joins=False)
+            leader.end_training(str(found[0].absolute()) if found else "")
+            if leader.find_rank() == self.__node.rank:  # no fence follows a loss in the last step
+                leader.note_answer(True)
         writer = self.__node.rank if self.args.save_on_each_node else find_leader(self.__client)
         text = "training has finished; the job's output_dir is %s"
         self.__log_place(text, writer, Path(self.args.output_dir))
 
     def __log_place(self, text: str, rank: int | None, directory: Path) -> None:
         is_speaker = not (self.__node.local_rank or self.__client.session.alone)
-        if is_speaker and self.has_finished_training:
-            _LOG.info(text, self.elastic_hosts.describe_place(rank, directory))
+        if is_speaker and self._gradsum_has_finished_training:
+            _LOG.info(text, self._gradsum_hosts.describe_place(rank, directory))
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save on the leader's node. After training, the others stand by until that is done."""
@@ -66,8 +73,7 @@ class SavingTrainer(CheckpointHooks):
                 others = {name: value for name, value in kwargs.items() if name != "output_dir"}
                 super().save_model(scratch, *args[1:], **others)
         elif self.__has_turn and self.elastic_run is not None:
-            with set_temporarily(self.leadership, "may_delete", True):  # as a subclass expects
-                self.elastic_run.saver.save_weights(partial(super().save_model, *args, **kwargs))
+            self.elastic_run.saver.save_weights(partial(super().save_model, *args, **kwargs))
         elif self.__has_turn:
             super().save_model(*args, **kwargs)
         elif self.args.save_on_each_node:
@@ -99,13 +105,13 @@ class SavingTrainer(CheckpointHooks):
         if leader.find_rank() not in self.__node.ranks:
             with (
                 self.leadership.fix_answer(False),
-                set_temporarily(self, "has_finished_training", False),
+                set_temporarily(self, "_gradsum_has_finished_training", False),
             ):
                 push()  # which calls the callbacks, and saves with save_on_each_node
         push = partial(SavingTrainer.push_to_hub, self, *args, **kwargs)
         return self.__run_once(leader, "push_to_hub", Path(self.args.output_dir), push)
 
-    def around_save_checkpoint(self, save: Callable[[], None]) -> None:
+    def _gradsum_around_save_checkpoint(self, save: Callable[[], None]) -> None:
         if self.elastic_run is not None:
             with self.__hold_turn():
                 self.elastic_run.saver.save_checkpoint(save)
@@ -113,7 +119,7 @@ class SavingTrainer(CheckpointHooks):
             self.__take_turn(save)
 
     def __find_leader_to_await(self) -> Leader | None:
-        return follow_leader(self.__client) if self.has_finished_training else None
+        return follow_leader(self.__client) if self._gradsum_has_finished_training else None
 
     def __take_turn(self, call: Callable[[], Any]) -> Any:
         with self.__hold_turn(), self.leadership.write_on(self.__node.ranks[0]):
@@ -182,6 +188,6 @@ def _write_apart(directory: Path) -> Iterator[str]:
             target = directory / Path(parent).relative_to(scratch)
             target.mkdir(exist_ok=True)
             for name in names:
-                Path(parent, name).replace(target / name)
+                move_file(Path(parent, name), target / name)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)

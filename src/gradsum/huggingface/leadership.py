@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import copyreg
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.elastic.leader import find_leader
+from gradsum.worker.compat.stack import find_trainer_phase
+from gradsum.worker.data_parallel.elastic.leader import find_leader, follow_leader
 
 
 class Leadership:
@@ -17,20 +18,24 @@ class Leadership:
 
     Attributes:
         writer: The rank that writes the current checkpoint, if one is being written.
-        may_delete: Whether the arguments show their ``save_total_limit``. Pickles always have it.
+        gates: Can deny ``should_save`` to the stock methods that delete checkpoints, which have no
+            other hook. Their keys are those of ``find_trainer_phase``, so no user code meets them.
     """
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self.writer: int | None = None
-        self.may_delete = True
+        self.gates: dict[str, Callable[[], bool]] = {}
         self._answer: Any = None
 
     def is_process_zero(self) -> Any:
         """Return whether this rank leads, unless an enclosing block has fixed the answer."""
         if self._answer is not None:
             return self._answer
-        return find_leader(self._client) == self._client.session.rank
+        leads = find_leader(self._client) == self._client.session.rank
+        if (leader := follow_leader(self._client)) is not None:
+            leader.note_answer(leads)
+        return leads
 
     def fix_answer(self, answer: Any) -> AbstractContextManager[None]:
         """Have ``is_process_zero`` return ``answer`` inside the block."""
@@ -58,18 +63,12 @@ def _derive_arguments(stock: Any) -> type:
 
         @property
         def should_save(self) -> Any:
-            if self.save_on_each_node:
-                return super().should_save
-            return self.gradsum_leadership.is_process_zero() and super().should_save
-
-        @property
-        def save_total_limit(self) -> Any:
-            may_delete = self.gradsum_leadership.may_delete
-            return vars(self).get("save_total_limit") if may_delete else None
-
-        @save_total_limit.setter
-        def save_total_limit(self, limit: Any) -> None:
-            self.__dict__["save_total_limit"] = limit
+            leadership = self.gradsum_leadership
+            is_writer = self.save_on_each_node or leadership.is_process_zero()
+            answer = is_writer and super().should_save
+            if leadership.gates and (gate := leadership.gates.get(find_trainer_phase())):
+                return answer and gate()
+            return answer
 
         @property  # type: ignore[misc]
         def __class__(self) -> Any:  # which pickle checks, and dataclasses compare and construct

@@ -6,54 +6,80 @@ already saved in place.
 
 from __future__ import annotations
 
+import errno
 import shutil
-import time
-import zipfile
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
-
-from transformers.trainer_utils import rotate_checkpoints
 
 from gradsum.huggingface.accumulation import FullSizeLoss, set_temporarily
 from gradsum.huggingface.checkpoints import SPARE, parse_step
-from gradsum.huggingface.integrity import STATE_FILE
-from gradsum.system.durability import sync_tree
+from gradsum.huggingface.integrity import STATE_FILE, is_whole
+from gradsum.system.durability import move_file, sync_tree
 from gradsum.worker.compat.huggingface import StockCheckpointHook, get_run_directory
-
-_RANK_SPREAD: Final = 5.0  # seconds
 
 
 class LateRotation(StockCheckpointHook, FullSizeLoss):
-    """Stands behind the user's subclasses, and leaves the stock rotation to the Saver."""
+    """Stands behind the user's subclasses, and holds the rotation until the Saver allows it."""
 
-    def around_stock_checkpoint(self, save: Callable[[], None]) -> None:
+    def _gradsum_around_stock_checkpoint(self, save: Callable[[], None]) -> None:
         if self.elastic_run is None:
             save()
             return
-        with set_temporarily(self.leadership, "may_delete", False):
-            save()
-        if self.args.should_save:
-            directory, best = get_run_directory(self)(trial=None), self.state.best_model_checkpoint
-            limit = self.args.save_total_limit
-            rotation = partial(rotate_checkpoints, directory, limit, best, use_mtime=True)
-            if limit:
-                written = Path(directory, f"checkpoint-{self.state.global_step}")
-                self.elastic_run.saver.rotate_after(written, rotation)
+        saver, questions = self.elastic_run.saver, 0
+
+        def may_go_on() -> bool:
+            nonlocal questions
+            questions += 1
+            if questions % 2:  # whether to write the state; the next is whether to rotate
+                return True
+            directory = get_run_directory(self)(trial=None)
+            written = Path(directory, f"checkpoint-{self.state.global_step}")
+            return bool(saver.prepare_rotation(written))
+
+        try:
+            with set_temporarily(self.leadership, "gates", {"save": may_go_on}):
+                save()
+        except FileNotFoundError as error:
+            is_rotated = questions > 1 and Path(str(error.filename)).match("checkpoint-*")
+            if not is_rotated:  # by another node on this disk
+                raise
+        saver.mark_written()
 
 
-def wait_for_generators(checkpoint: Path, ranks: int) -> bool:
-    """Wait briefly for the file that each rank writes last, and return whether all are there."""
-    deadline = time.monotonic() + _RANK_SPREAD
-    files = [checkpoint / f"rng_state_{rank}.pth" for rank in range(ranks)]
-    if not files[0].exists():  # there is one rank, or none writes such a file
-        return True
-    while not all(map(zipfile.is_zipfile, files)):
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.01)
-    return True
+def move_checkpoint(written: Path, target: Path) -> None:
+    """Put a checkpoint in the place of ``target``, also if directories cannot be renamed."""
+    try:
+        with suppress(FileNotFoundError):
+            target.rename(written.with_name("replaced"))
+        written.rename(target)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY):  # another node was faster
+            raise
+        _move_files(written, target)
+    sync_tree(target)
+
+
+def _move_files(written: Path, target: Path) -> None:
+    """Move a checkpoint file by file. Its state goes last, since none is resumed without that."""
+    names = {path.relative_to(written) for path in written.rglob("*")}
+    state = (written / STATE_FILE).read_bytes()
+    if is_whole(target):
+        copy_spare(target)
+    target.mkdir(exist_ok=True)
+    (target / STATE_FILE).unlink(missing_ok=True)
+    for path in list(target.rglob("*")):  # the others stay, since another node may be moving in
+        if path.is_file() and path.relative_to(target) not in names:
+            path.unlink(missing_ok=True)
+    for name in sorted(names - {Path(STATE_FILE)}):
+        if (target / STATE_FILE).exists():  # that node has finished
+            return
+        if (written / name).is_dir() and not (written / name).is_symlink():
+            (target / name).mkdir(exist_ok=True)
+        else:
+            move_file(written / name, target / name)
+    sync_tree(target)
+    (target / STATE_FILE).write_bytes(state)
 
 
 def copy_spare(checkpoint: Path) -> None:

@@ -79,6 +79,7 @@ class Run(ExitStack):
         self._fence: int | None = None  # the last one before this rank's last step
         self._is_making_up = self._has_stopped = False
         self._until_first_step = self.enter_context(ExitStack())
+        self._until_next_event = self.enter_context(ExitStack())
         self._until_on_save = self.enter_context(ExitStack())
 
     def expect_on_save(self, writer: int | None = None) -> None:
@@ -95,10 +96,11 @@ class Run(ExitStack):
 
     def begin_event(self, event: str, values: dict[str, Any]) -> None:
         """Give the callbacks of an event the values of the whole job."""
+        self._until_next_event.close()
         if event == "on_train_begin":
             self._trainer.state.num_train_epochs = self.epochs
             self._client.features.get(Resumed).position = self._trainer.state.global_step, 0
-            self._trainer.attach_replica()
+            self._trainer._gradsum_attach_replica()
             self._is_sharded = any(map(is_fsdp_module, self._trainer.model.modules()))
         elif event == "on_step_end" and self.accumulation is not None:
             self._count_step(self.accumulation)
@@ -117,10 +119,12 @@ class Run(ExitStack):
             self._reshard()
         if event == "on_save" and self.phases.is_collective(event):
             self._until_on_save.close()
+        if event == "on_train_end":
+            self.tracker.end_stage()
         if event == "on_train_begin":
             self._join_job()
         elif event == "on_pre_optimizer_step":
-            self._trainer.backward_check.check_step(self._trainer.state.global_step + 1)
+            self._trainer._gradsum_backward_check.check_step(self._trainer.state.global_step + 1)
             self._ballot.hold_stops(control)
         elif event == "on_step_end":
             self.saver.record_boundary()
@@ -144,7 +148,7 @@ class Run(ExitStack):
 
     def _agree_on_leader(self) -> None:
         """Let all ranks of a node take over the reporting at the same event. Collective."""
-        hosts, output_dir = self._trainer.elastic_hosts, self._trainer.args.output_dir
+        hosts, output_dir = self._trainer._gradsum_hosts, self._trainer.args.output_dir
         self._leader = min(hosts.gather_ranks("Trainer's leader", output_dir))
         self._trainer.callback_handler.set_leader(self._leader)
         self._reshard()
@@ -190,31 +194,31 @@ class Run(ExitStack):
             "progress": self.progress,
             "source": self.batches.source,
         }
-        self.enter_context(trainer.backward_check.watch_model(trainer.model))
+        self.enter_context(trainer._gradsum_backward_check.watch_model(trainer.model))
         self._state = State(client, parts)
         self.enter_context(self.saver.protect_state(self._state))
         joins = session.outside
-        if joins:
-            self._until_first_step.enter_context(set_temporarily(args, "eval_on_start", False))
-        elif trainer.is_world_process_zero():
+        if not joins and trainer.is_world_process_zero():
             total = trainer.get_total_train_batch_size(args)
             _LOG.info("each step trains %d samples, as on %d workers", total, self.workers)
         self._state.sync()
         self._start.announce()
         stamp_state(trainer)
+        # Early stopping would count another evaluation.
+        is_counted = self.progress.due is not None and args.metric_for_best_model is not None
         if self.progress.due is not None:
             with set_temporarily(self, "_is_making_up", True):
                 self._make_up(self.progress.due)
         if joins:  # it runs on_epoch_begin alone
             restore = partial(Received(Parts(parts)).restore, Parts(parts), session.rank)
             self._until_first_step.callback(restore, "joined", "the other ranks")
+        if joins or is_counted:
+            self._until_next_event.enter_context(set_temporarily(args, "eval_on_start", False))
 
     def _make_up(self, due: list[str]) -> None:
         """Evaluate, save and stop as the job was about to when it saved its checkpoint."""
         trainer = self._trainer
         args, state, control = trainer.args, trainer.state, trainer.control
-        if args.metric_for_best_model is not None:  # early stopping would count that evaluation
-            self._until_first_step.enter_context(set_temporarily(args, "eval_on_start", False))
         for name in control.state()["args"]:
             setattr(control, name, name in due)
         self.saver.record_boundary()
@@ -298,5 +302,6 @@ class Run(ExitStack):
         """Let the Trainer delete all checkpoints but the best one only where that one exists."""
         trainer, best = self._trainer, self._trainer.state.best_model_checkpoint
         deletes = trainer.is_world_process_zero() or trainer.args.save_on_each_node
-        if not (deletes and best and Path(best).exists()):
-            self.enter_context(set_temporarily(trainer.args, "save_total_limit", None))
+        has_best = deletes and best and Path(best).exists()
+        gate = self.tracker.may_delete if has_best else lambda: False
+        self.enter_context(set_temporarily(trainer.leadership, "gates", {"end": gate}))

@@ -8,12 +8,13 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import torch
+import transformers.trainer
 from transformers.trainer_callback import ExportableState
-from transformers.trainer_utils import rotate_checkpoints
 
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
 from gradsum.huggingface import resuming
@@ -22,7 +23,7 @@ from gradsum.huggingface.candidates import has_failover
 from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
 from gradsum.huggingface.disk import describe_checkpoint
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
-from gradsum.huggingface.replacing import copy_spare, remove_spares, wait_for_generators
+from gradsum.huggingface.replacing import copy_spare, move_checkpoint, remove_spares
 from gradsum.system.durability import sync_tree
 from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
 from gradsum.worker.calls.client import Client
@@ -48,6 +49,7 @@ from gradsum.worker.steps.parts import Parts
 _LOG = logging.getLogger("gradsum.worker")
 
 _ARGUMENTS_FILE: Final = "training_args.bin"
+_RANK_SPREAD: Final = 5.0  # seconds
 
 
 class _Books(NamedTuple):
@@ -75,6 +77,7 @@ class Saver:
         self._attempt: str | None = None  # the name of the checkpoint that this node is writing
         self._rotation: Callable[[], None] | None = None  # that waits for the node's other ranks
         self._writer = 0  # of the last checkpoint
+        self.is_announcing = False  # a rescue, whose on_save must not depend on the Hub
         self._announced = -1  # the step of the last on_save
 
     @contextmanager
@@ -164,11 +167,13 @@ class Saver:
                     is_own = self._tracker.is_in_past(describe_checkpoint(directory))
                     if is_own and is_whole(directory):
                         copy_spare(directory)
-                    (directory / STATE_FILE).unlink(missing_ok=True)
+                    if self._tracker.may_delete():
+                        (directory / STATE_FILE).unlink(missing_ok=True)
                 with set_temporarily(
                     self, "_attempt", trainer.state.stateful_callbacks[ENTRY]["save"]
                 ):
                     save()
+            self.mark_written()  # a subclass may run the stock part on the first rank only
         except GradsumError:
             raise
         except Exception as caught:
@@ -184,27 +189,50 @@ class Saver:
             error = self._replace_older(directory)
         if error is not None:
             _LOG.warning("node %d cannot save %s: %r", node.number, directory, error)
-        if not node.local_rank:
+        if not node.local_rank and self._tracker.may_delete():
             remove_claims(directory.parent, trainer.state.global_step)
             if has_failed and not trainer.args.save_on_each_node and not is_whole(directory):
                 shutil.rmtree(directory, ignore_errors=True)
         return error
 
-    def rotate_after(self, written: Path, rotation: Callable[[], None]) -> None:
-        """Sync a checkpoint, and delete older ones before a subclass's part of the save goes on."""
+    def _name_save(self) -> str:
+        state = self._trainer.state
+        return f"{state.stateful_callbacks.get(ENTRY, {}).get('save')}/{state.global_step}"
+
+    def mark_written(self) -> None:
+        """Tell the node's first rank that this one has written its files of the checkpoint."""
+        self._store.mark(self._name_save())
+
+    def prepare_rotation(self, written: Path) -> bool:
+        """Sync a checkpoint, and return whether the Trainer may now delete older ones."""
+        trainer = self._trainer
         if self._is_alone:  # a rescue rotates when it has moved in
-            return
-        if not wait_for_generators(written, self._node.size):
-            self._rotation = rotation
-            return
+            return False
+        if trainer.args.save_total_limit and (written / "rng_state_0.pth").exists():
+            if not self._store.wait_for_marks(self._name_save(), _RANK_SPREAD):
+                self._rotation = self._bind_rotation(
+                    written.parent, trainer.state.best_model_checkpoint
+                )
+                return False
         sync_tree(written)
-        with suppress(FileNotFoundError):  # another node rotates on this disk
-            rotation()
+        return self._tracker.may_delete()
+
+    def _bind_rotation(self, directory: Path, best: str | None) -> Callable[[], None]:
+        """Return the stock Trainer's call of the rotation, which a script may have replaced."""
+        return partial(
+            transformers.trainer.rotate_checkpoints,
+            output_dir=str(directory),
+            save_total_limit=self._trainer.args.save_total_limit,
+            best_model_checkpoint=best,
+            use_mtime=True,
+        )
 
     def _replace_older(self, written: Path) -> OSError | None:
         """Sync a checkpoint that all ranks of the node have written, and only then rotate."""
         try:
             sync_tree(written)
+            if not self._tracker.may_delete():
+                return None
             remove_spares(written.parent, self._trainer.state.global_step)
             if self._rotation is not None:
                 with suppress(FileNotFoundError):  # another node rotates on this disk
@@ -296,10 +324,7 @@ class Saver:
         trainer.state.stateful_callbacks[ENTRY] = entry | self._describe_end()
         trainer.elastic_run.expect_nothing()
         name = f"checkpoint-{position[0]}"
-        with (
-            trainer.leadership.write_on(self._node.ranks[0]),
-            set_temporarily(trainer.args, "push_to_hub", False),
-        ):
+        with trainer.leadership.write_on(self._node.ranks[0]):
             best = trainer.state.best_model_checkpoint
             run_on_all(siblings, "rescue", lambda: self._write_alone(scratch))
             trainer.state.best_model_checkpoint = best
@@ -307,35 +332,41 @@ class Saver:
                 trainer.state.best_model_checkpoint = str(self.directory / name)
             run_on_all(siblings, "rescue", lambda: self._move_in(scratch / name, position))
             if self._announced != position[0]:
-                self._announce_rescue()
+                with set_temporarily(self, "is_announcing", True):
+                    self._announce_rescue()
 
     def _write_alone(self, scratch: Path) -> None:
         trainer = self._trainer
         reshard(trainer.model)
         with (
             set_temporarily(self, "_is_alone", True),
+            set_temporarily(trainer.args, "push_to_hub", False),
             set_temporarily(trainer.args, "output_dir", str(scratch)),
             set_temporarily(trainer.args, "save_only_model", False),
         ):
             get_checkpoint_writer(trainer)(trainer.model_wrapped, None)
 
     def _move_in(self, written: Path, position: Position) -> None:
-        """Correct the paths in a checkpoint, and rename it unless another node was faster."""
+        """Correct the paths in a checkpoint, and move it in unless another node was faster."""
         trainer, target = self._trainer, self.directory / written.name
         if self._node.local_rank or position <= (self.find_newest() or (0, 0)):
             return
+        (written / STATE_FILE).unlink(missing_ok=True)  # some buckets cannot overwrite a file
         trainer.state.save_to_json(str(written / STATE_FILE))
         if (written / _ARGUMENTS_FILE).exists():
+            (written / _ARGUMENTS_FILE).unlink()
             with set_temporarily(trainer.args, "save_only_model", False):
                 torch.save(trainer.args, written / _ARGUMENTS_FILE)
         if target.exists():  # otherwise a kill during the sync would cost the save
             sync_tree(written)
-        with suppress(FileNotFoundError):
-            target.rename(written.with_name("replaced"))
-        written.rename(target)
-        sync_tree(target)
-        limit = trainer.args.save_total_limit
-        rotate_checkpoints(str(self.directory), limit, locate_best(trainer), use_mtime=True)
+            if position <= (self.find_newest() or (0, 0)):
+                return
+            if not self._tracker.may_delete():
+                raise FileExistsError(f"{target} exists, and the job has gone on without this node")
+        move_checkpoint(written, target)
+        if self._tracker.may_delete():
+            remove_spares(self.directory, position[0])
+            self._bind_rotation(self.directory, locate_best(trainer))()
 
     def _announce_rescue(self) -> None:
         trainer = self._trainer

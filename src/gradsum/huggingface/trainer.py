@@ -28,7 +28,10 @@ from gradsum.worker.session.global_session import default
 
 
 class ElasticTrainer(SavingTrainer):
-    """A mixin for a Trainer whose process group is one node of the job."""
+    """A mixin for a Trainer whose process group is one node of the job.
+
+    Its names hide those of the user's class, so a new one must begin with ``_gradsum_`` or ``__``.
+    """
 
     elastic_workers: int | None = None
     elastic_run: Run | None = None
@@ -47,9 +50,9 @@ class ElasticTrainer(SavingTrainer):
                 hint="call gradsum.torch.init_node_group() before creating the TrainingArguments",
             )
         self.__client, self.__node = default.client, node
-        self.prepare_saving(default.client, node)
+        self._gradsum_prepare_saving(default.client, node)
         self.leadership = Leadership(self.__client)
-        self.backward_check = BackwardCheck(self.__client)
+        self._gradsum_backward_check = BackwardCheck(self.__client)
         for arguments in given:  # for on_init_end
             self.leadership.bind_arguments(arguments)
             if not node.local_rank:  # the Trainer now creates it on the leader only
@@ -61,7 +64,9 @@ class ElasticTrainer(SavingTrainer):
 
     def create_accelerator_and_postprocess(self) -> None:
         super().create_accelerator_and_postprocess()
-        self.accelerator.backward = self.backward_check.wrap_backward(self.accelerator.backward)
+        self.accelerator.backward = self._gradsum_backward_check.wrap_backward(
+            self.accelerator.backward
+        )
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train as the base class does. Resuming with True starts afresh if nothing is saved."""
@@ -81,9 +86,9 @@ class ElasticTrainer(SavingTrainer):
         if any(parameter.requires_grad for parameter in self.__frozen):  # since the last call
             self.model_wrapped, self.__replica = self.model, None
         if not self.__client.session.outside:
-            self.elastic_hosts.gather_ranks("Trainer's hosts", self.args.output_dir)
+            self._gradsum_hosts.gather_ranks("Trainer's hosts", self.args.output_dir)
         start = Start(self.__client, self.__node, self, resume_from_checkpoint)
-        self.has_finished_training = False
+        self._gradsum_has_finished_training = False
         with Run(self.__client, self.__node, self, start) as run:
             run.ignored_keys = args[1] if len(args) > 1 else kwargs.get("ignore_keys_for_eval")
             run.batches = Batches(self.__client, self, super().get_train_dataloader(), run.workers)
@@ -93,10 +98,10 @@ class ElasticTrainer(SavingTrainer):
                 except Exception as error:
                     run.saver.rescue_state(error)
                     raise
-        self.finish_training()
+        self._gradsum_finish_training()
         return output and output._replace(training_loss=output.metrics["train_loss"])
 
-    def attach_replica(self) -> None:
+    def _gradsum_attach_replica(self) -> None:
         """Have the prepared model's gradients summed between the nodes."""
         modules, known = list(self.model_wrapped.modules()), self.__replica
         if self.__client.session.alone or getattr(known, "module", known) in modules:
@@ -142,7 +147,7 @@ class ElasticTrainer(SavingTrainer):
             hint = "freeze them in on_train_begin, so that DistributedDataParallel knows them"
             refusals.refuse("unfreezing parameters that were frozen before train()", hint)
         step = partial(super().training_step, self.__replica if self.__wraps else model)
-        with self.backward_check.watch_batches():
+        with self._gradsum_backward_check.watch_batches():
             return self.elastic_run.accumulation.run_batches(step, self.__replica)
 
     def floating_point_ops(self, inputs: Any) -> Any:
@@ -158,7 +163,7 @@ class ElasticTrainer(SavingTrainer):
     def is_world_process_zero(self) -> Any:
         return self.leadership.is_process_zero()
 
-    def around_load_best_model(self, load: Callable[[], None]) -> None:
+    def _gradsum_around_load_best_model(self, load: Callable[[], None]) -> None:
         if self.elastic_run is None:
             load()
         else:

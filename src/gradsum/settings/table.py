@@ -346,7 +346,7 @@ class Settings:
         True,
         FLAG,
         "the nodes that survive a failed job save its last step; off: only regular checkpoints "
-        "are saved and resumed",
+        "are saved, and autosave resumes only those, but a Trainer resumes any",
     )
     divide_last: bool = _option(
         False,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -39,6 +40,15 @@ def replace_file(path: Path, *, durable: bool = False) -> Iterator[BinaryIO]:
         temporary.unlink(missing_ok=True)
     if durable:
         sync_directory(path.parent)
+
+
+def move_file(source: Path, target: Path) -> None:
+    """Rename a file, or copy it on a file system that cannot rename. Raises OSError."""
+    try:
+        source.replace(target)
+    except OSError:
+        shutil.copyfile(source, target)
+        source.unlink()
 
 
 def sync_directory(directory: Path) -> None:

@@ -260,3 +260,20 @@ def test_a_rank_that_comes_too_late_does_not_wait():
     for rank in 0, 1:
         with pytest.raises(StallTimeout, match="rank 1 of this node has not reached 'save'"):
             NodeStore(store, Node(rank, 2, 2), 60).gather("save", None, 0.05)
+
+
+def test_the_first_rank_finds_the_marks_of_all_others():
+    store = HashStore()
+    first, *others = (NodeStore(store, Node(rank, 3, 6), 60) for rank in (3, 4, 5))
+    for other in others:
+        assert not first.wait_for_marks("save", 0)
+        other.mark("save")
+    assert first.wait_for_marks("save", 0) and not first.wait_for_marks("next save", 0)
+
+
+@pytest.mark.parametrize("may_delete", [False, True])
+def test_an_evicted_node_leaves_the_claims_of_others(tmp_path, may_delete):
+    (claim := tmp_path / "_saving-4-0").mkdir()
+    siblings = NodeStore(HashStore(), Node(0, 1, 1), 60)
+    assert rescue.rescue_state(default.get(), siblings, Disk(tmp_path, 5), None, lambda: may_delete)
+    assert claim.exists() != may_delete

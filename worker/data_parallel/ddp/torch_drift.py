@@ -128,6 +128,8 @@ def _is_capturing(ddp: Any) -> bool:
 def _before_forward(original: Callable[..., Any], ddp: Any) -> Any:
     if torch.is_grad_enabled():
         for owner in find_hook_group(ddp), ddp:
+            if owner is None:  # the default group has been destroyed
+                continue
             for listener in _listeners.get(owner, ()):
                 listener(ddp)
         checks = _followed.get(ddp) or _followed.get(ddp.process_group)

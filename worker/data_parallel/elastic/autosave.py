@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import socket
 import uuid
 from collections.abc import Iterator
@@ -15,8 +16,10 @@ from pathlib import Path
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.ranges import format_ranges
+from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.worker.calls.agreement import run_on_all
 from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.leader import Leader
 from gradsum.worker.data_parallel.elastic.lineage import Stamp
 from gradsum.worker.data_parallel.elastic.rescue import (
     FAILURES,
@@ -76,6 +79,7 @@ class Autosave(Resource):
             )
         self._directory, self._every, self._checkpoints = checkpoints.directory, every, checkpoints
         self._client.features.add(self)
+        LeaderNotes(os.environ).write_checkpoint(str(self._directory.absolute()))
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
@@ -116,7 +120,8 @@ class Autosave(Resource):
         """Save the last boundary on this node's disk, without the job; see ``rescue_state``."""
         checkpoints, can_rescue, self._can_rescue = self._checkpoints, self._can_rescue, False
         if can_rescue and checkpoints is not None and checkpoints.siblings is not None:
-            rescue_state(self._client, checkpoints.siblings, checkpoints, saved)
+            may_delete = self.tracker.may_delete if self.tracker else lambda: True
+            rescue_state(self._client, checkpoints.siblings, checkpoints, saved, may_delete)
 
     def rescue_if_failed(self) -> None:
         """Save if the job has failed. A coordinator that is only silent may return."""
@@ -174,8 +179,10 @@ class Autosave(Resource):
         if is_new_fence:
             self.record_boundary()  # the handover may have replaced the state
         has_new_ranks = before is None or (is_new_fence and bool(roster.joined))
-        if has_new_ranks and self.tracker is not None:
-            has_lost |= self.tracker.settle_disks(position, roster.fence)
+        if self.tracker is not None:
+            self.tracker.note_position(position)
+            if has_new_ranks:
+                has_lost |= self.tracker.settle_disks(position, roster.fence)
         if self._checkpoints is None:
             return
         is_starting = False
@@ -210,6 +217,11 @@ class Autosave(Resource):
                 self._save(position)
             if self._session.elastic:  # the leader may yet be lost while it exports the model
                 self.rescue(self._saved)
+        if (leader := self._client.features.find(Leader)) is not None:
+            place = f"{self._directory.absolute()} (step {position[0]})"
+            leader.end_training(place if self.is_enabled else "")
+        if self.tracker is not None:
+            self.tracker.end_stage()
         host = self._hosts.get(min(self._session.ranks))
         if host and self._session.elastic and not self._session.local_rank:
             _LOG.info("the loop has finished; its state is in %s on %s", self._directory, host)

@@ -77,7 +77,11 @@ def is_job_lost(client: Client) -> bool:
 
 
 def rescue_state(
-    client: Client, siblings: NodeStore, checkpoints: Checkpoints, saved: Position | None = None
+    client: Client,
+    siblings: NodeStore,
+    checkpoints: Checkpoints,
+    saved: Position | None = None,
+    may_delete: Callable[[], bool] = lambda: True,
 ) -> bool:
     """Save the last step boundary on this node's disk, and return whether this node has written.
 
@@ -85,6 +89,7 @@ def rescue_state(
 
     Args:
         saved: The boundary's position, if the job has just saved it on one node.
+        may_delete: Tells whether this node may delete what other writers have left.
     """
     node, settings = siblings.node, client.session.settings
     try:
@@ -97,7 +102,10 @@ def rescue_state(
                 siblings, "rescue", lambda: stack.enter_context(checkpoints.show_boundary())
             )
             position = _require_same_step(shown)
-            return _write_once(siblings, checkpoints, position, settings.lease)
+            has_written = _write_once(siblings, checkpoints, position, settings.lease)
+            if has_written and not node.local_rank and may_delete():
+                remove_claims(checkpoints.directory, position[0])
+            return has_written
     except Exception as error:
         if not node.local_rank:
             text = "node %d cannot save its state in %s: %s"
@@ -130,7 +138,6 @@ def _write_once(
         # No rank may exit before all is in place, since its launcher would kill the others.
         run_on_all(siblings, "rescue", lambda: checkpoints.write_apart(siblings, scratch, position))
     if not node.local_rank:
-        remove_claims(directory, position[0])
         _LOG.info("saved step %d in %s", position[0], directory)
     return True
 
