@@ -89,6 +89,7 @@ def test_one_command_starts_a_job_and_replaces_its_first_machine(processes, tmp_
     def wait_for(launcher, text):
         until(lambda: text in launcher.out + launcher.err, LIMIT, lambda: launcher.tail)
 
+    processes.logs_to_files = True
     generate(tmp_path / "keys")
     listed = [f"127.0.0.1:{find_lasting_port()}" for _ in range(2)]
     first = start()
