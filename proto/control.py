@@ -345,6 +345,7 @@ class Leave(NamedTuple):
     """Member to coordinator: this member exits cleanly, and nothing depends on it (E6)."""
 
     reason: str
+    leads: bool = False  # it is the worker that had to save the final model
 
 
 class Left(NamedTuple):
@@ -354,6 +355,7 @@ class Left(NamedTuple):
     """
 
     rank: int
+    has_successor: bool = False  # to a late worker: a leader has outlasted those of its launcher
 
 
 class Abort(NamedTuple):
@@ -520,6 +522,7 @@ class LauncherReport(NamedTuple):
     has_rival: bool = False  # it hosts, and hears another host
     failover: str = ""  # where the job ran last, while it waits for its restart
     token: str = ""  # random, and in no reply, so that nobody else can report in its name
+    leads: bool = False  # one of its workers has to save the final model, and has not failed
 
     @property
     def first_run(self) -> str:
@@ -563,6 +566,7 @@ class LauncherReply(NamedTuple):
     is_founder: bool = False  # the asking launcher has taken part in its first start, here
     progress: tuple[int, int, int] = (0, 0, 0)  # the most of the launchers that follow this one
     was_reached: bool = False  # a launcher other than its own has reported to it
+    has_other_leader: bool = False  # another launcher of the run ``leads``, or has finished so
 
 
 class Moved(NamedTuple):

@@ -10,6 +10,7 @@ from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.election import Host
 from gradsum.deploy.launch.failover_core import Action, FailoverCore, Machine, Phase
 from gradsum.deploy.launch.failover_text import describe_options
+from gradsum.deploy.launch.founder_record import FounderRecord
 from gradsum.deploy.launch.launcher import Launcher
 from gradsum.deploy.launch.listed_machines import Listing
 from gradsum.deploy.launch.options import Launch
@@ -17,8 +18,9 @@ from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.service import COORDINATOR, ServicePlan
 from gradsum.deploy.launch.standby import UNKNOWN_SIZES, Standby
 from gradsum.proto.control import LauncherState
+from gradsum.settings.runs import make_id
 from gradsum.settings.table import Settings
-from gradsum.system.run_notes import Identity
+from gradsum.system.run_notes import RETURNED, Identity
 
 
 class FailoverLauncher(Launcher):
@@ -46,6 +48,9 @@ class FailoverLauncher(Launcher):
         self._retired: list[Child] = []  # killed by this launcher
         self._identity: Identity | None = None  # as last written to the notes
         self._notes_due = 0.0
+        command = make_id(launch.job, self._reporter.report.command)
+        self._founder_record = FounderRecord([Path(), folder.parent], command)
+        self._returned = "", ""  # as last written to the notes
 
     def run(self) -> int:
         """Run the job to its end, and return the exit code."""
@@ -54,6 +59,10 @@ class FailoverLauncher(Launcher):
             return super().run()
         finally:
             self._standby.close()
+            self._read_notes()
+            self._write_identity()
+            if self._state in (LauncherState.FINISHED, LauncherState.STOPPED):
+                self._founder_record.remove()
 
     def _supervise(self) -> None:
         report, is_listed = self._reporter.report, bool(self._listing.own)
@@ -91,11 +100,12 @@ class FailoverLauncher(Launcher):
             has_joined=self._node.has_joined,
             failures=self._restarts,
             may_restart=self._restarts < self._launch.max_restarts,
+            leads=self._final_save.leads,
         )
 
     def _poll(self) -> None:
         """Exchange news with the other machines and with the workers. Runs at every tick."""
-        now = time.monotonic()
+        now, run = time.monotonic(), self._core.identity.run
         self._standby.receive_replies(now)
         self._core.observe(self._describe_machine(), now)
         self._write_identity()
@@ -103,11 +113,18 @@ class FailoverLauncher(Launcher):
             self._notes_due = now + self._settings.heartbeat
             self._read_notes()
         is_waiting = self._core.phase not in (Phase.TRAINING, Phase.SAVING)
-        self._standby.send_report(now, is_waiting=is_waiting)
+        if run == self._core.identity.run:  # else workers with the old name have to go first
+            self._standby.send_report(now, is_waiting=is_waiting)
 
     def _write_identity(self) -> None:
         identity = self._core.identity
-        if identity.run and identity != self._identity:
+        if not identity.run:
+            return
+        scope = self._founder_record.update(identity, has_chosen=self._core.has_chosen)
+        if (identity.run, scope) != self._returned:
+            self._returned = identity.run, scope
+            self._node.run_notes.write_value(RETURNED, self._returned)
+        if identity != self._identity:
             self._identity = identity
             self._node.run_notes.write_identity(identity)
 
@@ -117,6 +134,9 @@ class FailoverLauncher(Launcher):
         identity = notes.read_identity()
         if identity is not None and identity.run == reporter.report.run:
             reporter.add_origins(identity.origins)
+
+    def _name_run(self) -> str:
+        return make_id(self._core.identity.run)[:12]
 
     def _is_host(self) -> bool:
         return self._reporter.election.hosts
@@ -191,6 +211,15 @@ class FailoverLauncher(Launcher):
         else:
             self._state = LauncherState.LEFT
         return super()._report_outcome()
+
+    def _find_failed_save(self) -> Child | None:
+        if self._core.has_other_leader:
+            return None
+        failure = self._final_save.find_failure()
+        is_own_fault = failure is not None and not failure.record.reasons
+        if self._core.is_job_finished and is_own_fault:  # its code 4 looks like a lost job
+            return failure
+        return super()._find_failed_save()
 
     def _terminate_all(self) -> None:
         if self._state == LauncherState.ACTIVE:  # an error of the launcher itself

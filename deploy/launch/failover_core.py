@@ -2,11 +2,13 @@
 
 - The workers run under the host that ``election`` chooses, with the ranks that this host assigns.
 - Workers that have been in a running job may hold its only state, so they exit by themselves, after
-  saving. Others are killed and started again when the host or their ranks change.
+  saving. Others are killed and started again when the host, the run or their ranks change.
 - A restart is free if the job was lost around the workers. If a worker has failed by itself,
   ``--max-restarts`` applies, as it does if restarts repeat while no machine has any trouble.
 - A job that has finished or was stopped is not started again. A launcher that never saw it run
   may belong to the command's next run, so it waits for all other ranks, and fails without them.
+- The others may finish although the leader has failed. Its final model is then unsaved, unless
+  another machine leads.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from gradsum.settings.table import Settings
 from gradsum.system.run_notes import NO_PROGRESS, Identity
 
 MAX_UNEXPLAINED: Final = 3  # free restarts in a row while no machine has failed or left
+TAKEOVER_HEARTBEATS: Final = 4  # in which a failed leader's launcher hears of the next leader
 NODE_EXIT_TIMEOUT: Final = 3.0  # seconds for a node's workers to follow the first that has exited
 
 
@@ -107,6 +110,7 @@ class Machine(NamedTuple):
         has_joined: Whether those that run have said that they are such a node of a job.
         failures: The restarts that ``--max-restarts`` has counted.
         may_restart: Whether that limit allows another.
+        leads: Whether one of its workers has to save the final model, and has not failed.
     """
 
     state: LauncherState
@@ -115,6 +119,7 @@ class Machine(NamedTuple):
     has_joined: bool
     failures: int
     may_restart: bool
+    leads: bool = False
 
 
 class Worker(Protocol):
@@ -147,6 +152,7 @@ class _Start(Generic[W]):
     restart: int = 0  # the count with which they began
     time: float = 0.0
     host: str = ""  # its address in messages
+    run: str = ""  # whose name they were given
     has_joined: bool = False  # they have been in a running job
     was_running: bool = False  # the job, at their host's last reply
     has_changed_host: bool = False
@@ -164,6 +170,7 @@ class FailoverCore(Generic[W]):
 
     Attributes:
         is_next_run: Whether others have reported the end of a run that it has not seen.
+        has_other_leader: Whether another machine saves the final model, or has saved it.
     """
 
     def __init__(
@@ -176,6 +183,7 @@ class FailoverCore(Generic[W]):
         joins: bool,
     ) -> None:
         self.phase, self.is_next_run = Phase.SEEKING, False
+        self.has_other_leader = False
         self._reporter, self._election = reporter, reporter.election
         self._settings, self._note, self._joins = settings, note, joins
         self._start: _Start[W] = _Start()
@@ -186,6 +194,7 @@ class FailoverCore(Generic[W]):
         self._last_host = ""  # the address at which it has last seen the job run
         self._saving_elsewhere_since = math.inf
         self._losses = self._unexplained = 0
+        self._takeover_due = -math.inf
 
     def _process(self, event: Event) -> None:
         following = TRANSITIONS[self.phase].get(event, self.phase)
@@ -200,14 +209,28 @@ class FailoverCore(Generic[W]):
             return Identity(report.run, self._reporter.is_founder, report.origins)
         return Identity(self._start.first_run, True)
 
+    @property
+    def is_job_finished(self) -> bool:
+        """Whether some machine has run the script to its end."""
+        return self._end == LauncherState.FINISHED
+
+    @property
+    def has_chosen(self) -> bool:
+        """Whether the run is known to have chosen the checkpoint from which it begins."""
+        report = self._reporter.report
+        others = [each.progress for each in self._election.replies if each.run == report.run]
+        return bool(report.origins) or max([report.progress, *others]) != NO_PROGRESS
+
     # what the other machines report
 
     def observe(self, machine: Machine, now: float) -> None:
         """Follow the election, and put this machine's state into the report."""
         self._now, reporter, start = now, self._reporter, self._start
-        reporter.report = reporter.report._replace(state=machine.state.value)
+        reporter.report = reporter.report._replace(state=machine.state.value, leads=machine.leads)
         reporter.update(now)
         self._read_end()
+        if machine.leads:
+            self._takeover_due = now + TAKEOVER_HEARTBEATS * self._settings.heartbeat
         host = self._follow_own_host()
         is_running = host is not None and host.is_running
         if is_running and not start.has_joined:
@@ -283,6 +306,8 @@ class FailoverCore(Generic[W]):
         host = self._election.host
         self._has_seen_job |= self._start.has_joined or bool(host and host.is_running)
         end = next((reply.end for reply in self._election.replies if reply.end), "")
+        if end or not self._end:  # the coordinators that know it may have exited
+            self.has_other_leader = any(each.has_other_leader for each in self._election.replies)
         if end != LauncherState.FINISHED or (self._has_seen_job and not self.is_next_run):
             self._end = end or self._end
             self.is_next_run &= bool(end) or not self._has_seen_job
@@ -311,6 +336,7 @@ class FailoverCore(Generic[W]):
         """Note that all workers are started now, with this restart count."""
         name = self._reporter.name_host(host)
         self._start = _Start(seat, host.reply.owner.first_run, restart, self._now, name)
+        self._start.run = self.identity.run
         self._process(Event.WORKERS_STARTED)
 
     def repeat_start(self, restart: int) -> None:
@@ -353,6 +379,9 @@ class FailoverCore(Generic[W]):
             GradsumError: If the job was stopped, or this machine finds no place in it.
         """
         waited = self._now - self._entered
+        awaits_leader = self._now < self._takeover_due and not self.has_other_leader
+        if awaits_leader and self.is_job_finished and self.phase is Phase.CLEARING:
+            return Action.WAIT
         if self.phase is Phase.SEEKING:
             return self._seek_seat(waited)
         if self.phase is Phase.CLEARING:
@@ -419,7 +448,8 @@ class FailoverCore(Generic[W]):
         seat = self.find_seat()
         if seat is None or start.seat is None:
             return False
-        return start.has_changed_host or seat.rank != start.seat.rank
+        has_other_name = start.run != self.identity.run
+        return has_other_name or start.has_changed_host or seat.rank != start.seat.rank
 
     def _await_clearing(self, machine: Machine, waited: float) -> Action:
         if machine.has_workers:

@@ -8,6 +8,7 @@ Rules for failures:
 - The workers of an elastic node (``init_node_group``) are killed as soon as one of them fails, and
   restarted together, which counts as one restart. This does not apply to a worker that fails in
   the node's collective because another one has left on request.
+- If the job finishes without its leader, that one's failure stands; see ``final_save``.
 - Table servers, relays and the daemons of --serve follow the rules of ``service`` instead.
 - Some children fail only because another one has. The launcher waits ROOT_CAUSE_TIMEOUT seconds for
   the root cause, and reports that.
@@ -46,6 +47,7 @@ from gradsum.deploy.launch.child_processes import (
     tree_roots,
 )
 from gradsum.deploy.launch.events import ChildMonitor
+from gradsum.deploy.launch.final_save import FinalSave
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
@@ -62,6 +64,7 @@ from gradsum.deploy.launch.service import (
 from gradsum.errors import ConfigError, StrictError
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings import exit_record
+from gradsum.settings.runs import NAME_VARIABLE, make_id
 from gradsum.system.service_notify import VARIABLE
 
 ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
@@ -97,6 +100,7 @@ class Launcher:
         self._service = Service(plan, _daemon_environment(launch), folder, self._monitor)
         self._id = uuid.uuid4().hex
         self._node = NodeDirectory(folder)
+        self._final_save = FinalSave(self._monitor, self._node)
         self._workers: list[Child] = []  # of the last start that was no restart
         self._starters: dict[str, preloaded.Starter] = {}  # by the worker's local rank
         self._node_killed_at: float | None = None  # while the workers exit for a restart
@@ -162,6 +166,13 @@ class Launcher:
             self._spawn(self._launch.command, env, label, name, has_stdin=local == 0)
         self._workers = self._monitor.children[before:]
 
+    def _name_run(self) -> str:
+        """Return the run's ID, or the job's name if other launchers could not know that ID."""
+        launch = self._launch
+        if not launch.run or launch.max_workers > launch.layout.world:
+            return launch.job
+        return make_id(launch.run)[:12]
+
     def _common(self, address: str | None) -> dict[str, str]:
         """Return the environment variables to add for every worker."""
         launch, port = self._launch, self._launch.master_port
@@ -173,6 +184,7 @@ class Launcher:
         # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
         common["TORCHELASTIC_RUN_ID"] = launch.job
         common |= launch.job_variables | self._service.plan.variables
+        common[NAME_VARIABLE] = launch.env.get(NAME_VARIABLE) or self._name_run()
         common["GRADSUM_LAUNCHER"] = self._id
         common["GRADSUM_NODE"] = self._node.renew()
         common |= self._node.open_notes()
@@ -233,6 +245,7 @@ class Launcher:
     def _tick(self) -> None:
         """Poll the child processes, and restart, tolerate or record each one that has failed."""
         for child in self._monitor.tick():
+            self._final_save.record_exit(child)
             self._handle_exit(child)
         self._service.tick()
         self._watch_workers(self._monitor.running(daemons=False))
@@ -398,6 +411,8 @@ class Launcher:
         if not self._failed and self._node.has_wrong_result:  # a wrapper has hidden the exit code
             self._console.note(f"{StrictError.PREFIX}see the output of the workers")
             return 1
+        if (failure := self._find_failed_save()) is not None:
+            return self._report_failed_save(failure)
         if not self._failed:
             envs = [child.env for child in self._monitor.children]
             override = self._launch.override_backend
@@ -407,6 +422,8 @@ class Launcher:
                 return self._launch.leave_exit_code
             if self._launch.finished_file is not None:
                 self._launch.finished_file.touch()
+            if self._launch.saved_file is not None and self._final_save.is_done_here:
+                self._launch.saved_file.touch()
             return 0
         root_cause = min(self._failed, key=lambda child: (child.victim, child.label != COORDINATOR))
         if "MASTER_ADDR" in (root_cause.cause or "") and "MASTER_ADDR" not in root_cause.env:
@@ -420,8 +437,25 @@ class Launcher:
             )
         self._print_withheld(root_cause)
         self._explain_resuming(root_cause)
+        if self._final_save.find_failure() and (text := self._final_save.describe_checkpoint()):
+            self._console.note(text)
         self._console.note(root_cause.describe_failure())
         return root_cause.launcher_code
+
+    def _find_failed_save(self) -> Child | None:
+        """Return the worker because of which the job has finished without a leader, if any."""
+        is_finished = self._done and not (self._failed or self._is_node_leaving())
+        return self._final_save.find_failure() if is_finished else None
+
+    def _report_failed_save(self, worker: Child) -> int:
+        checkpoint = self._final_save.describe_checkpoint() or "the job has no known checkpoint"
+        self._console.note(
+            "the leader has failed after training, and no other machine has taken over, so the "
+            f"final model may be missing; {checkpoint}. Correct the cause, and run the commands of "
+            "all machines again"
+        )
+        self._console.note(worker.describe_failure())
+        return self._launch.unsaved_exit_code or worker.launcher_code
 
     def _explain_resuming(self, worker: Child) -> None:
         """Say once how to resume an elastic job that has ended under this worker."""

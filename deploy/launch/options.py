@@ -50,6 +50,8 @@ class Launch:
     preload: tuple[str, ...] = ()  # modules that a restarted worker need not import again
     leave_exit_code: int = 0  # if the workers have left the job on request
     finished_file: Path | None = None  # created if they have finished instead
+    saved_file: Path | None = None  # and if the leader was among them
+    unsaved_exit_code: int | None = None  # if the leader has failed after the last step
     serve: Settings | None = (
         None  # with --serve, the settings of this machine's part of the service
     )
@@ -117,11 +119,10 @@ def validate_options(args: argparse.Namespace) -> None:
             "--join cannot be combined with --standalone or --nnodes",
             hint="use it with --coordinator HOST:PORT only",
         )
-    if args.finished_file and not os.access(args.finished_file.parent, os.W_OK):
-        raise ConfigError(
-            f"--finished-file {args.finished_file} cannot be created",
-            hint="choose a file in a directory that exists and is writable",
-        )
+    for flag, file in ("--finished-file", args.finished_file), ("--saved-file", args.saved_file):
+        if file and not os.access(file.parent, os.W_OK):
+            hint = "choose a file in a directory that exists and is writable"
+            raise ConfigError(f"{flag} {file} cannot be created", hint=hint)
     if args.failover is not None:
         _validate_failover(args)
     elif args.preload and not args.max_restarts:

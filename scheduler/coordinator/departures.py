@@ -112,6 +112,8 @@ class Departures:
         self._outbox.log("info", f"{member.title} leaves: {reason}")
         took_part = member.state in PARTICIPATING
         is_drained = took_part and member.is_worker and member.report.leaves
+        if message.leads and took_part:
+            self._members.outlasted = {w.hello.launcher for w in self._members.workers.values()}
         leaving = list_node(self._members, member) if is_drained else [member]
         for other in leaving[1:]:
             self._outbox.peer(other.peer, Left(other.rank))

@@ -54,6 +54,7 @@ class LauncherDirectory:
         self._ranks: dict[str, int] = {}  # the first one of each launcher
         self._joined: dict[str, int] = {}  # the latest restart of each that was in a running job
         self._ends: dict[str, str] = {}  # by command
+        self._saved_runs: set[str] = set()  # whose leader has finished
         self._peers: tuple[tuple[str, str], ...] = ()
         self._founders: set[str] = set()  # of a run that has begun here
         self._hosted_run = self.run = ""  # the former of the last job that has started here
@@ -154,6 +155,8 @@ class LauncherDirectory:
             return
         if before and (before.state, before.failures) != (report.state, report.failures):
             self._losses += 1
+        if report.leads and report.state == LauncherState.FINISHED:
+            self._saved_runs.add(report.run)
         if report.state in _ENDS and report.has_trained and not self._is_of_other_run(report):
             self._ends.setdefault(report.command, report.state)
         elif before and report.has_trained > before.has_trained:  # the next run has begun
@@ -202,6 +205,7 @@ class LauncherDirectory:
         if is_running:  # those that have yet to join may come from another job
             followers = [each for each in followers if each.trained_under == self._owner]
         origins = (each.origins for each in active if each.run == self.run)
+        is_led = not report.leads and any(e.leads and e.run == report.run for e in active)
         return LauncherReply(
             self.owner._replace(token=""),
             stage.value,
@@ -220,6 +224,7 @@ class LauncherDirectory:
             self.run == self.owner.first_run and report.launcher in self._founders,
             max((each.progress for each in followers), default=NO_PROGRESS),
             self._was_reached,
+            is_led or report.run in self._saved_runs,
         )
 
     def _list_active(self) -> list[LauncherReport]:

@@ -327,7 +327,8 @@ class JobPhases:
                 text += outcome.failure or "its workers were lost"
                 hint = "start the job again from its last checkpoint"
                 self._outbox.worker(rank, Failed(0, "PeerLost", text, "", "", hint))
-            self._outbox.worker(rank, Left(rank))  # it was never part of the job
+            has_successor = self._members.workers[rank].hello.launcher in self._members.outlasted
+            self._outbox.worker(rank, Left(rank, has_successor))  # it was never part of the job
         for worker in self._members.workers.values():
             if worker.eviction is not None and worker.closed is None:
                 self._outbox.peer(worker.peer, worker.eviction)  # no heartbeat may be answered now

@@ -202,7 +202,8 @@ def _admit_worker(members: Membership, hello: Hello) -> Decision:
     if is_late_restart(members, hello):
         hint = "start it again"
         text = f"job {hello.job!r} has failed, and some of its workers have ended"
-        return Refusal(text, hint) if members.over[hello.launcher] else Left(hello.rank or 0)
+        left = Left(hello.rank or 0, hello.launcher in members.outlasted)
+        return Refusal(text, hint) if members.over[hello.launcher] else left
     wrong = _refuse_mismatch(members, hello)
     if wrong is not None:
         return wrong

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.member import ROLES, WORKER, Member, MemberState
+from gradsum.scheduler.members.member import PARTICIPATING, ROLES, WORKER, Member, MemberState
 from gradsum.scheduler.members.relays import Relays
 from gradsum.scheduler.monitoring.network_traffic import add_shards, add_traffic, read_traffic
 
@@ -58,6 +58,7 @@ class Membership:
         self.relays = Relays(lambda: self.servers.values())
         self.departed: dict[bytes, Member] = {}  # by routing ID: the previous job's workers
         self.evicted = dict.fromkeys(ROLES, 0)  # lost members of all jobs
+        self.outlasted: set[str] = set()  # launchers after whose workers a leader has left
         self.over: dict[str, bool] = {}  # launchers of the last job, and whether it failed
         self._make_token = make_token
         self._incarnation = 0
@@ -240,6 +241,8 @@ class Membership:
         """Mark a member as left or lost. Workers of a running job stay in the member list."""
         if member.is_worker and state is MemberState.LEFT:
             member.is_drained |= member.state is MemberState.JOINING or self._is_interrupted(member)
+        if member.is_worker and member.state in PARTICIPATING:
+            self.outlasted.discard(member.hello.launcher)
         member.state = state
         self._tokens.pop(member.token, None)
         if member.is_worker and self.sealed:

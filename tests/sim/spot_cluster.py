@@ -34,7 +34,7 @@ class Rendezvous(FailoverRendezvous):
 
 
 class Worker:
-    """A process, which is importing, waiting, training or saving."""
+    """A process, which is importing, waiting, training, saving or exporting."""
 
     def __init__(self, machine, seat, restart, due):
         self.machine, self.seat, self.rank, self.due = machine, seat, seat.rank, due
@@ -130,10 +130,23 @@ class Coordinator:
             self.training.run.require_descent(self.training.model)
             cluster.finished.append(self.training.run)
             self.end_job()
-            for machine in machines:
-                machine.worker = None
+            self.export_model(machines)
         elif self.stage is JobStage.RUNNING and cluster.rng.random() < self.machine.speed:
             self.training.take_step(machines)
+
+    def export_model(self, machines):
+        """End the scripts. The leader's may fail, and then the next machine may take over."""
+        cluster, is_due = self.cluster, True
+        for machine in machines:
+            machine.leads = is_due
+            if not is_due:
+                machine.worker = None
+                continue
+            fails = cluster.rng.random() < cluster.export_failures
+            is_due = fails and cluster.rng.random() < 0.5
+            machine.worker.doing, machine.worker.fails = "exporting", fails
+            machine.worker.due = cluster.now + (0 if is_due else cluster.rng.choice((0, 1, 5)))
+            cluster.exporters.append(machine)
 
 
 class Machine:
@@ -156,6 +169,7 @@ class Machine:
         self.state, self.model, self.replies = LauncherState.ACTIVE, (), []
         self.restarts = self.failures = 0
         self.has_joined = self.is_closed = False
+        self.leads = self.has_failed_export = self.reports_failure = False
 
     def __repr__(self):
         return self.name
@@ -169,7 +183,7 @@ class Machine:
     def describe(self):
         has_workers = self.worker is not None
         return failover_core.Machine(
-            self.state, has_workers, True, self.has_joined, self.failures, True
+            self.state, has_workers, True, self.has_joined, self.failures, True, self.leads
         )
 
     def tick(self, now):
@@ -221,6 +235,7 @@ class Machine:
             self.restarts += 1
             self.failures += action is Action.COUNT_RESTART
         elif action is not Action.WAIT:
+            self.reports_failure = self.has_failed_export and not self.core.has_other_leader
             self.shut_down(LauncherState.LEFT if action is Action.FAIL else LauncherState.FINISHED)
         return action is not Action.WAIT
 
@@ -230,6 +245,9 @@ class Machine:
             host = self.cluster.machines.get(worker.seat.address)
             if now >= worker.due and host and host.coordinator and self.reaches(host):
                 host.coordinator.register(worker, now)
+        elif worker.doing == "exporting":
+            if now >= worker.due:
+                self.end_export(worker, now)
         elif worker.doing != "saving":
             is_reached = self.reaches(coordinator.machine)
             if is_reached and coordinator.workers.get(worker.rank) is worker:
@@ -241,6 +259,14 @@ class Machine:
                 save(self)
             self.worker = None
             assert self.core.accept_exit(LOST, [LOST])
+
+    def end_export(self, worker, now):
+        self.worker, self.leads, self.has_failed_export = None, not worker.fails, worker.fails
+        if worker.fails:
+            self.note("fails in its export")
+            self.restarts, self.failures = self.restarts + 1, self.failures + 1
+            self.worker, self.has_joined = Worker(self, worker.seat, self.restarts, now + 5), False
+            self.core.repeat_start(self.restarts)
 
     def shut_down(self, state):
         self.note(f"shuts down as {state}")
@@ -260,6 +286,7 @@ class Cluster:
         self.now, self.numbers, self.lines, self.events = 100, count(), [], Counter()
         self.machines, self.stopped, self.runs, self.finished = {}, [], {}, []
         self.may_finish = False
+        self.export_failures, self.exporters = 0, []  # their probability, and who has tried
 
     def log(self, text):
         self.lines.append(f"{self.now} {text}")

@@ -142,11 +142,25 @@ class Scenario:
                     cluster.remove(machine)
             for _ in range(cluster.sizes[1] - 1):
                 self.add(survivor)
-        cluster.may_finish = True
+        cluster.may_finish, cluster.export_failures = True, 0.4
         if not self.run(15 * LEASE, lambda: cluster.finished):
             raise Violation("finishes", "the job does not end")
         if survivor is not None and survivor.run not in cluster.finished:
             raise Violation("descent", "another run has finished")
+
+    def require_true_exits(self):
+        """A launcher must report its failed export, unless another machine has made up for it."""
+        cluster, exporters = self.cluster, self.cluster.exporters
+        if not self.run(15 * LEASE, lambda: not set(exporters) & set(self.list_active())):
+            raise Violation("finishes", "a launcher does not exit after its export")
+        is_saved = any(each.leads for each in exporters)
+        is_reported = any(each.reports_failure for each in exporters)
+        if not (is_saved or is_reported):
+            raise Violation("unsaved", "no machine has the model, and none reports a failure")
+        if is_saved and is_reported and len(cluster.finished) == 1:
+            raise Violation("taken over", "a launcher fails although the model is saved")
+        cluster.events["failed export"] += is_reported
+        cluster.events["takeover"] += is_saved and any(m.has_failed_export for m in exporters)
 
     def play(self):
         rng, faults = self.rng, [self.lose, self.add, self.heal, self.relaunch]
@@ -159,6 +173,7 @@ class Scenario:
         self.cluster.settings.start_timeout = math.inf
         self.require_one_job()
         self.require_end()
+        self.require_true_exits()
         disks = (each.disk for each in (*self.cluster.machines.values(), *self.cluster.stopped))
         self.cluster.events["kept"] += any(disk.kept for disk in disks)
         return self.cluster.events

@@ -9,6 +9,7 @@ from gradsum.deploy.launch.election import Election
 from gradsum.deploy.launch.reporter import Reporter
 from gradsum.proto.control import LauncherState
 from gradsum.proto.limits import NO_PLACE
+from gradsum.scheduler.coordinator.failover import LauncherDirectory
 from gradsum.worker.data_parallel.elastic import lineage
 from tests.sim.spot_cluster import LEASE, Cluster
 from tests.sim.spot_disks import Disk, Violation, save
@@ -16,6 +17,7 @@ from tests.sim.spot_faults import Scenario
 
 SEEDS, BATCH = 2000, 100
 EVENTS = {"start", "stale disk", "returned disk", "kept", "unlisted host", "merge"}
+EVENTS |= {"failed export", "takeover"}
 find_place, set_run, must_set_aside = Reporter._find_place, Reporter.set_run, lineage.must_set_aside
 
 
@@ -23,7 +25,23 @@ def is_of_run(checkpoint, record):
     return checkpoint.stamp is not None and checkpoint.stamp.run == record.stamp.run
 
 
+def record_as_leader(is_leader, record=LauncherDirectory.record):
+    return lambda self, report, now: record(self, report._replace(leads=is_leader(report)), now)
+
+
 BUGS = {
+    "any machine that finishes has saved": (
+        "unsaved",
+        LauncherDirectory,
+        "record",
+        record_as_leader(lambda report: report.state == LauncherState.FINISHED),
+    ),
+    "a takeover goes unnoticed": (
+        "taken over",
+        LauncherDirectory,
+        "record",
+        record_as_leader(lambda report: False),
+    ),
     "a restart takes the highest step": ("descent", lineage, "may_resume", lambda *_: True),
     "a replacement chooses like a founder": (
         "descent",

@@ -55,6 +55,7 @@ class WorkerProtocol(MemberProtocol):
         self.epoch = 0
         self.left: frozenset[int] = frozenset()  # ranks that have left the job
         self.gone = False  # this rank has left the job
+        self.leads = self.has_successor = False  # as in Leave and Left
         self.unreachable = False
         self.ended = False  # the job has failed on this worker
         self._request_timeout = request_timeout
@@ -81,7 +82,7 @@ class WorkerProtocol(MemberProtocol):
         look like a crash.
         """
         self._leaving = True
-        self.outbox.append(LEAVE)
+        self.outbox.append(LEAVE._replace(leads=self.leads))
 
     def enter(self, now: float) -> None:
         """Request admission to a running job with every heartbeat, until a plan has this rank."""
@@ -119,7 +120,7 @@ class WorkerProtocol(MemberProtocol):
             self.fetch(table, now)
         welcome = self.welcome if now >= self._heartbeat_due else None
         if welcome is not None and self._leaving and not self.gone:
-            self.outbox.append(LEAVE)
+            self.outbox.append(LEAVE._replace(leads=self.leads))
         self._send_heartbeat(
             now,
             epoch=self.epoch,
@@ -239,6 +240,7 @@ class WorkerProtocol(MemberProtocol):
             case control.HeartbeatReply():
                 self._catch_up(message, table, fence, now)
             case control.Left():
+                self.has_successor |= message.has_successor
                 self._record_departures(frozenset({message.rank}))
             case control.Failed() if message.req == 0:
                 self._fail(error_of(message), message.tensor)

@@ -29,6 +29,7 @@ from gradsum.scheduler.members.admission import AWAITS_LEASE
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
+from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
@@ -212,6 +213,9 @@ class Session:
             if self.job.step_gate.is_asked:
                 self.drain.exit()
             log.info("the job is over for this rank")
+            if not self.job.roster.ranks:
+                notes = LeaderNotes(os.environ)
+                notes.write_late_arrival(has_successor=self.protocol.has_successor)
             raise SystemExit(0)
         if os.getpid() != self._pid:
             raise UsageError(

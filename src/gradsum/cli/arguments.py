@@ -505,6 +505,18 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="create FILE if the workers have run the script to its end",
     )
+    add(
+        "--saved-file",
+        type=typed,
+        metavar="FILE",
+        help="the same, but in an elastic job only on the machine that leads at the end",
+    )
+    add(
+        "--unsaved-exit-code",
+        type=checked(count(1, 255)),
+        metavar="N",
+        help="exit code if the leader fails here after the last step (default: the script's)",
+    )
     add("-v", "--verbose", action="store_true", help="also show the log of coordinator and servers")
     add("words", nargs=argparse.REMAINDER, metavar="command", help="command to run")
     names = ("job", "bind", "advertise", "insecure", "port_range", "site")

@@ -302,6 +302,8 @@ def _launch(args: argparse.Namespace) -> int:
             preload=args.preload,
             leave_exit_code=args.leave_exit_code,
             finished_file=args.finished_file,
+            saved_file=args.saved_file,
+            unsaved_exit_code=args.unsaved_exit_code,
             serve=settings if args.serve else None,
             failover=failover,
         ),

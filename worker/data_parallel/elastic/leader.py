@@ -3,6 +3,8 @@
 - It is the lowest rank of the plan. Within a step, a rank keeps its first answer.
 - A plan does not say whether a missing rank was lost or has finished the script. So a leader that
   finishes registers an empty tensor, and stays the leader for ranks that take no further step.
+- The leader at the loop's last fence has to save the final model, and its launcher fails if it does
+  not finish. Another rank takes over if it finds itself leading before it has skipped any work.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from gradsum.errors import Evicted, GradsumError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.rescue import is_job_lost
@@ -64,17 +67,42 @@ class Leader(Component):
         self._calls: Counter[str] = Counter()
         self._records: set[str] = set()
         self._finished: dict[int, int] = {}  # the last step by rank
+        self._notes = LeaderNotes(os.environ)
+        self._skipped_at = -1  # the last step at which this rank was told that it does not lead
 
     def follow_loop(self, loop: Loop, ranks: tuple[int, ...]) -> None:
         """Note the loop that has just passed a fence, and log which ranks have."""
         self._loop, self._answer = loop, (-1, False)
         before, self._ranks = self._ranks, ranks
+        self._note_leader(min(ranks))
         if before != ranks and self._session.rank == min({*before} & {*ranks}, default=None):
             _LOG.info(
                 "training continues on rank %s (was %s)", *map(format_ranges, (ranks, before))
             )
         if self._session.rank == min(ranks):
             self._warn_unless_first()
+
+    def _note_leader(self, rank: int) -> None:
+        self._session.protocol.leads = is_own = rank == self._session.rank
+        self._notes.write_leader(rank, is_own=is_own)
+
+    def end_training(self, checkpoint: str) -> None:
+        """Note that the last step is over, and where its checkpoint is, if there is one."""
+        self._skipped_at = -1
+        self._notes.write_checkpoint(checkpoint)
+
+    def note_answer(self, leads: bool) -> None:
+        """Note whether the script is about to do some of the leader's work, or to skip it."""
+        step = self._session.job.step_gate.step
+        if not leads:
+            self._skipped_at = step
+        elif self._skipped_at != step:
+            self._take_over()
+
+    def _take_over(self) -> None:
+        """Make this rank the one that has to save the final model of a loop."""
+        if self._loop is not None and not self._session.protocol.leads:
+            self._note_leader(self._session.rank)
 
     def is_own(self) -> bool:
         """Return whether this rank leads."""
@@ -110,6 +138,12 @@ class Leader(Component):
 
         The leader waits for nobody, so a script may also make the call on the leader alone.
         """
+        turn = self._await_turn(name, node)
+        if turn is not Turn.DONE and self._session.rank == node[0]:
+            self._take_over()
+        return turn
+
+    def _await_turn(self, name: str, node: Sequence[int]) -> Turn:
         session = self._session
         deadline = time.monotonic() + session.settings.stall_timeout
         while (leader := self.find_rank()) not in node:
@@ -190,4 +224,8 @@ def find_leader(client: Client) -> int | None:
 def is_leading(client: Client) -> bool:
     """Return whether this rank is the lowest live one."""
     leader = follow_leader(client)
-    return client.session.rank == 0 if leader is None else leader.is_own()
+    if leader is None:
+        return client.session.rank == 0
+    leads = leader.is_own()
+    leader.note_answer(leads)
+    return leads

@@ -1,0 +1,63 @@
+"""The notes by which a launcher knows whether one of its workers has to save the final model.
+
+They are written in advance, since a worker that is killed writes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from gradsum.settings import exit_record
+from gradsum.system.run_notes import RunNotes
+
+NOBODY: Final = -1
+"""In place of the rank of a leader that is known to be on another machine."""
+
+_LEADER: Final = "leader"
+_CHECKPOINT: Final = "last checkpoint"
+
+
+class LeaderNotes:
+    """The notes of a machine, for the one start of one worker that has the environment ``env``."""
+
+    def __init__(self, env: Mapping[str, str], notes: RunNotes | None = None) -> None:
+        self._notes = notes or RunNotes.find(env)
+        self._worker = env.get(exit_record.VARIABLE, "")
+
+    def write_leader(self, rank: int, *, is_own: bool) -> None:
+        """Note the rank that leads from now on, and whether it is that of this worker."""
+        if is_own:
+            self._notes.write_value(f"{_LEADER} {rank}", self._worker)
+        self._notes.write_value(_LEADER, rank)
+
+    def write_late_arrival(self, *, has_successor: bool) -> None:
+        """Note that the job has finished before this worker could join it."""
+        self._notes.write_value(f"late {self._worker}", True)
+        if has_successor:
+            self.write_leader(NOBODY, is_own=False)
+
+    def write_checkpoint(self, place: str) -> None:
+        """Note where the last checkpoint is."""
+        self._notes.write_value(_CHECKPOINT, place)
+
+    @property
+    def checkpoint(self) -> str:
+        """Where the last checkpoint is, or ""."""
+        return str(self._notes.read_values().get(_CHECKPOINT, ""))
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether the job is known to have a leader, on any machine."""
+        return _LEADER in self._notes.read_values()
+
+    @property
+    def leads(self) -> bool:
+        """Whether this worker is the last leader that its machine knows of."""
+        values = self._notes.read_values()
+        return values.get(f"{_LEADER} {values.get(_LEADER)}") == self._worker
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the job has finished before this worker could join it."""
+        return f"late {self._worker}" in self._notes.read_values()

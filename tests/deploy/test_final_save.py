@@ -1,0 +1,56 @@
+"""The exit codes and files of real launchers whose job finishes without its first leader."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from gradsum.proto.transport.ports import find_lasting_port
+from tests.support.daemons import Daemons
+
+WORKER = "--", sys.executable, str(Path(__file__).with_name("export_worker.py"))
+LIMIT = 180
+CASES = [
+    ("--failover", "raise", 1),
+    ("--failover", "4", 4),
+    ("--failover", "takeover", 0),
+    ("--failover", "early", 0),
+    ("--coordinator", "kill", 137),
+    ("--coordinator", "143", 143),
+    ("--coordinator", "skipped", 1),
+    ("--coordinator", "takeover", 0),
+    ("--coordinator", "early", 0),
+]
+
+
+@pytest.fixture
+def job(tmp_path):
+    job = Daemons(tmp_path, PYTHONPATH=str(Path(__file__).parents[2]))
+    yield job
+    job.kill()
+
+
+def list_files(job):
+    return sorted(path.stem for path in job.folder.glob("*.mark"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("flag", "how", "code"), CASES)
+def test_the_leaders_failure_stands_unless_another_machine_takes_over(job, flag, how, code):
+    listed = [f"127.0.0.1:{find_lasting_port()}" for _ in range(2 if flag == "--failover" else 1)]
+    words = f"launch --serve --job=j {flag} {','.join(listed)} --nnodes=2 --min-workers=1"
+    words += (
+        " --max-restarts=2 --node-rank=N --finished-file=finishedN.mark --saved-file=savedN.mark"
+    )
+    first, second = (job.gradsum(*words.replace("N", n).split(), *WORKER, how) for n in "01")
+    assert (first.wait(LIMIT), second.wait(LIMIT)) == (code, 0), first.tail + second.tail
+    assert list_files(job) == (["finished1"] if code else ["finished0", "finished1", "saved1"])
+    assert (f"checkpoint is in {job.folder}/checkpoint (step 20)" in first.err) == bool(code)
+
+
+def test_another_worker_of_the_machine_does_not_hide_the_leaders_failure(job):
+    words = "launch --standalone --nproc-per-node=2 --min-workers=1 --unsaved-exit-code=73"
+    words += " --finished-file=finished.mark --saved-file=saved.mark"
+    launcher = job.gradsum(*words.split(), *WORKER, "skipped", "single")
+    assert launcher.wait(LIMIT) == 73 and not list_files(job), launcher.tail
+    assert f"checkpoint is in {job.folder}/checkpoint (step 20)" in launcher.err
