@@ -152,5 +152,6 @@ def _release(calls: dict[object, ForwardedCall], call: ForwardedCall) -> None:
     del calls[call]
     with suppress(RuntimeError):  # a forked child cannot use the GPU
         if call.device is not None and not is_capturing(call.device):
-            call.end = torch.cuda.current_stream(call.device).record_event()
-            calls[call.peers] = call
+            stream = torch.cuda.current_stream(call.device)
+            call.end = stream.record_event()
+            calls[call.peers, stream.cuda_stream] = call
