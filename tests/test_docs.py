@@ -30,6 +30,7 @@ from torch.distributed.run import get_args_parser
 from gradsum import config
 from gradsum.cli.arguments import _COMMANDS, parse
 from gradsum.proto.transport.ports import find_lasting_port
+from gradsum.settings.runs import NAME_VARIABLE
 from gradsum.settings.table import options
 from tests.device.budgets import format_table
 from tests.support import warm
@@ -234,7 +235,7 @@ def test_commands_flags_and_variables_that_pages_name_exist(
         helped += capsys.readouterr().out
     flags = set(re.findall(r"--[a-z][a-z-]+", helped))
     torchrun = set(re.findall(r"--[a-z][a-z-]+", get_args_parser().format_help()))
-    variables = {option.variable for option in options()} | {config.CONFIG_VARIABLE}
+    variables = {option.variable for option in options()} | {config.CONFIG_VARIABLE, NAME_VARIABLE}
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
         assert set(re.findall(r"GRADSUM_[A-Z]\w+", text)) <= variables, title(page)

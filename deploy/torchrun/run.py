@@ -56,7 +56,7 @@ from gradsum.proto.transport.interfaces import CHOSEN
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.own_ports import MAPPING
 from gradsum.proto.transport.ports import can_listen
-from gradsum.settings.runs import FALLBACK_VARIABLE, RUN_VARIABLE, make_id
+from gradsum.settings.runs import FALLBACK_VARIABLE, NAME_VARIABLE, RUN_VARIABLE, make_id
 from gradsum.settings.table import Settings
 from gradsum.system.service_notify import VARIABLE
 
@@ -269,7 +269,10 @@ class _LocalMachine:
 
     def _name_job(self, meeting: Round) -> None:
         """Give the workers and relays of all machines the same job."""
-        names = [job_name.JobName(*each) for each in meeting.gather("job", self._job)]
+        seen = meeting.gather("job", (self._job, os.environ.get(NAME_VARIABLE)))
+        names = [job_name.JobName(*job) for job, _ in seen]
+        new_name = make_id(meeting.machines[0].launcher)[:12]
+        os.environ[NAME_VARIABLE] = next((name for _, name in seen if name), new_name)
         variables = job_name.unify(names, run=meeting.machines[0].launcher)
         chosen = variables.get(job_name.JOB_VARIABLE)
         if self._job.origin == job_name.JOB_VARIABLE and chosen != self._job.name:

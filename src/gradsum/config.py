@@ -51,7 +51,7 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
             if option.kind in PATHS:
                 values[option.name] = str(absolute(values[option.name], folder))
     chosen = flags.get("world_size") or env.get("GRADSUM_WORLD_SIZE")
-    known = [*known_variables(), runs.RUN_VARIABLE, runs.FALLBACK_VARIABLE]
+    known = [*known_variables(), runs.RUN_VARIABLE, runs.NAME_VARIABLE, runs.FALLBACK_VARIABLE]
     job = values.get("job", runs.DEFAULT_JOB)
     settings = Settings(
         **values,

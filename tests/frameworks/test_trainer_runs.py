@@ -409,3 +409,30 @@ def test_a_resume_from_a_survivors_save_names_the_regular_checkpoint(caplog):
     train("run/checkpoint-10")
     assert "run/checkpoint-10 is a survivor's save, which GRADSUM_SURVIVOR_SAVES=0" in caplog.text
     assert "the last regular checkpoint is run/checkpoint-8 of node 0" in caplog.text
+
+
+@pytest.mark.parametrize(("wanted", "failover"), [(True, False), (None, True), (None, False)])
+def test_a_restart_that_resumes_names_both_directories_unless_it_skips_a_stage(
+    monkeypatch, tmp_path, wanted, failover
+):
+    launcher, strict_errors = Launcher(monkeypatch, tmp_path, failover), []
+    monkeypatch.setattr(gradsum.strict, "fail_if_strict", strict_errors.append)
+    train(wanted, output_dir="ended")
+    launcher.restart()
+    train_until(10, wanted, output_dir="old")
+    launcher.restart()
+    train_until(1, wanted, output_dir="new")
+    text = (
+        f"{Path('new').absolute()}, although this run has saved step 8 in {Path('old').absolute()}"
+    )
+    assert [text in each for each in strict_errors] == [True] * bool(wanted or failover)
+
+
+def test_a_loop_leaves_the_directory_to_a_run_that_has_gone_on_without_it(monkeypatch):
+    state = gradsum.State(model=torch.nn.Linear(1, 1))
+    state.autosave("loop", every=1)
+    for step in state.steps(4):
+        if step == 2:
+            before = read_files("loop")
+            monkeypatch.setattr(RunTracker, "is_left_behind", lambda _: True)
+    assert before and read_files("loop") == before

@@ -46,6 +46,7 @@ class Run:
 class Disk:
     saves: list = field(default_factory=list)  # the oldest file first
     kept: list = field(default_factory=list)
+    has_returned: bool = False  # its launcher has found the record of the first start
 
     def list_checkpoints(self):
         return [each.checkpoint for each in self.saves]
@@ -60,7 +61,7 @@ def make_stale_disk(rng, name):
 
 
 def create_stage(machine):
-    memory = Memory(machine.core.identity, True, machine.record)
+    memory = Memory(machine.core.identity, True, machine.record, machine.disk.has_returned)
     return StageCore(0, memory, StartTimes(), has_failover=True)
 
 
@@ -133,6 +134,10 @@ def save(machine):
         return
     before = disk.saves
     new = Saved(Checkpoint("", (len(model), 0), machine.record.stamp), model)
+    machine.stage.note_position(new.checkpoint.position)
+    if machine.stage.is_superseded(disk.list_checkpoints(), is_evicted=False):
+        disk.saves = [*before, new]
+        return
     disk.saves = [*(each for each in before if len(each.model) != len(model)), new][-LIMIT:]
     for old in before:
         if old in disk.saves or old.model == model[: len(old.model)]:

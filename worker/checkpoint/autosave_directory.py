@@ -97,7 +97,9 @@ class AutosaveDirectory:
             UsageError: If a checkpoint is damaged, and no node has another.
         """
         session = self._client.session
-        self.tracker.begin_stage()
+        self.tracker.begin_stage(
+            lambda path: [each.checkpoint for each in autosave_files.list_saves(path)]
+        )
         viewers: Ranks = self.siblings or session
         lists = run_on_all(viewers, "autosave", self._list_offers)
         listed_in, offers = lists[min(lists)]  # machines may mount one disk at different paths
@@ -196,7 +198,8 @@ class AutosaveDirectory:
         if self._client.session.rank != min(self._client.session.ranks):
             return
         resume_choice.explain_choice(saves, chosen, policy)
-        if (self.tracker.is_restart or self.tracker.is_inherited) and not saves:
+        was_begun = self.tracker.is_restart or self.tracker.is_inherited
+        if was_begun and not saves and self.tracker.elsewhere is None:
             _LOG.warning(
                 "the job has restarted, but no machine has a whole checkpoint of its run in %s, so "
                 "it begins at the first step again",
@@ -221,17 +224,28 @@ class AutosaveDirectory:
         return f"run the script with state.autosave({str(folder)!r}){setting}"
 
     def save(self) -> None:
-        if self._is_whole and not self._client.session.local_rank:  # so that two need room
-            storage.remove_previous(self.directory)
         position = int(self._state.step), int(self._state.epoch)
-        if save_checkpoint(self._client, self.directory, self.name_parts(), is_autosave=True):
+        self.tracker.note_position(position)
+        if self._is_whole and not self._client.session.local_rank and self.tracker.may_delete():
+            storage.remove_previous(self.directory)  # so that two need room
+        if save_checkpoint(self._client, self.directory, self.name_parts(), True, self._may_commit):
             self._is_whole = True
             self._remove_rescued(position)
         self._last = position, Kind.REGULAR
 
+    def _may_commit(self) -> bool:
+        if not self.tracker.is_left_behind():
+            return True
+        _LOG.warning("the run has gone on without this node, which leaves %s alone", self.directory)
+        return False
+
     def _remove_rescued(self, position: Position, kept: int = 0) -> None:
         """Delete the survivors' saves up to one that is durable, except for the last ``kept``."""
         saves = [s for s in autosave_files.list_rescued(self.directory) if s.position <= position]
+        if not self.tracker.may_delete():
+            return
+        for path in autosave_files.list_arriving(self.directory, position):
+            shutil.rmtree(path, ignore_errors=True)
         spared = saves[:kept]
         if kept:  # a restart may prefer these to the last
             spared += [s for s in saves if s.is_readable and s.kind != Kind.UNFINISHED][:1]
@@ -286,12 +300,13 @@ class AutosaveDirectory:
         for save in autosave_files.list_rescued(self.directory):
             if save.path != target or not save.is_readable:
                 continue
-            if self._is_of_job(save):  # another node was faster
+            if self._is_of_job(save) or not self.tracker.may_delete():  # another node was faster
                 return
             remedy = self.move_checkpoints([save.checkpoint], create_kept_folder(self.directory))
             _LOG.warning("%s is of another run, and was moved. To resume it, %s", target, remedy)
-        shutil.rmtree(target, ignore_errors=True)
-        scratch.rename(target)
+        if not autosave_files.is_arriving(target):  # else another node may be filling it
+            shutil.rmtree(target, ignore_errors=True)
+        autosave_files.move_folder(scratch, target)
 
 
 def _encode_save(save: Save) -> list[Any]:

@@ -11,7 +11,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +24,7 @@ from gradsum.worker.tensors.saved_state import KEY, SHARED, rank_key, unpack_ent
 
 PREVIOUS_INDEX: Final = storage.METADATA + storage.PREVIOUS
 _RESCUED: Final = re.compile(r"gradsum-step-(\d+)-epoch-(\d+)")
+_ARRIVING: Final = ".arriving"  # marks a save whose files are moved in one by one
 _STATE_NAMES: Final = ("_state", "state")
 
 
@@ -51,12 +52,45 @@ def list_previous(directory: Path) -> list[Save]:
 
 def list_rescued(directory: Path) -> list[Save]:
     """Return the saves in subdirectories, newest first."""
-    saves = []
+    folders = [each for each in _list_folders(directory) if not is_arriving(each[0])]
+    saves = [_read_save(path, position, Kind.SURVIVOR) for path, position in folders]
+    return sorted(saves, key=lambda each: each.position, reverse=True)
+
+
+def _list_folders(directory: Path) -> Iterator[tuple[Path, Position]]:
     for path in directory.glob("gradsum-step-*-epoch-*"):
         if match := _RESCUED.fullmatch(path.name):
-            position = int(match[1]), int(match[2])
-            saves.append(_read_save(path, position, Kind.SURVIVOR))
-    return sorted(saves, key=lambda each: each.position, reverse=True)
+            yield path, (int(match[1]), int(match[2]))
+
+
+def is_arriving(path: Path) -> bool:
+    """Return whether ``move_folder`` has begun to fill a folder, and has not finished."""
+    try:
+        names = {each.name for each in path.iterdir()}
+    except OSError:
+        return False
+    return storage.METADATA not in names and (not names or _ARRIVING in names)
+
+
+def list_arriving(directory: Path, position: Position) -> list[Path]:
+    """Return the half-written saves before a position."""
+    return [path for path, at in _list_folders(directory) if at < position and is_arriving(path)]
+
+
+def move_folder(source: Path, target: Path) -> None:
+    """Move a save. Where directories cannot be renamed, copy its files, and its index last."""
+    with contextlib.suppress(OSError):
+        source.rename(target)
+        return
+    source.stat()  # it is gone if a later save has removed its claim
+    target.mkdir(exist_ok=True)
+    (target / _ARRIVING).touch()
+    _copy_save(source, "", target, "")
+    (target / _ARRIVING).unlink(missing_ok=True)
+    for file in (source / storage.METADATA, *_list_data(source, "")):
+        file.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # a user's own files stay
+        source.rmdir()
 
 
 def _read_save(path: Path, position: Position = START, kind: Kind = Kind.REGULAR) -> Save:
@@ -90,7 +124,7 @@ def move_saves(directory: Path, paths: Sequence[Path], folder: Path) -> None:
     """
     previous = directory / PREVIOUS_INDEX
     for path in set(paths) - {directory, previous}:
-        path.rename(folder / path.name)
+        move_folder(path, folder / path.name)
     if directory in paths:
         _copy_save(directory, "", folder, "")
     if previous in paths:

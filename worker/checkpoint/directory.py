@@ -64,13 +64,18 @@ _Run = Callable[[Callable[[], Any]], dict[int, Any]]
 
 
 def save_checkpoint(
-    client: Client | None, directory: Path, parts: dict[str, Any], is_autosave: bool = False
+    client: Client | None,
+    directory: Path,
+    parts: dict[str, Any],
+    is_autosave: bool = False,
+    may_commit: Callable[[], bool] = lambda: True,
 ) -> bool:
     """Write ``parts`` to ``directory`` atomically; see ``gradsum.save_checkpoint``.
 
     Args:
         is_autosave: If True, the checkpoint before is kept, and a node that cannot write is
             replaced by the next.
+        may_commit: Asked by a node that has written its files. If False, it discards them.
 
     Returns:
         Whether this rank has committed the checkpoint together with the job.
@@ -82,7 +87,7 @@ def save_checkpoint(
     try:
         if client is not None and checkpointer.node is not None:
             return _save_on_one_node(
-                client, checkpointer.node, checkpointer, directory, is_autosave
+                client, checkpointer.node, checkpointer, directory, is_autosave, may_commit
             )
         return _save_on_all(client, checkpointer, directory, is_autosave)
     except PeerLost as error:
@@ -165,7 +170,12 @@ def _save_on_all(
 
 
 def _save_on_one_node(
-    client: Client, node: Node, checkpointer: _Checkpointer, directory: Path, is_autosave: bool
+    client: Client,
+    node: Node,
+    checkpointer: _Checkpointer,
+    directory: Path,
+    is_autosave: bool,
+    may_commit: Callable[[], bool],
 ) -> bool:
     """Have the lowest node write and commit a checkpoint, until one survives that."""
     if client.session.outside:  # its initial state must not replace the job's checkpoint
@@ -187,7 +197,14 @@ def _save_on_one_node(
             with contextlib.suppress(OSError):
                 path.unlink()
             raise
-        commit = functools.partial(storage.commit, directory, save_id, offsets, is_autosave)
+
+        def commit() -> None:
+            if may_commit():
+                storage.commit(directory, save_id, offsets, is_autosave)
+                return
+            for rank in ranks:
+                storage.get_data_path(directory, save_id, rank).unlink(missing_ok=True)
+
         commits = node.rank == ranks[0]
         return len(offsets) == node.size and ranks[0] in run(commit if commits else lambda: None)
 

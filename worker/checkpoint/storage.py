@@ -141,8 +141,7 @@ def commit(
         keeps_previous: Whether the files of the checkpoint so far stay, with the suffix PREVIOUS.
     """
     files = {get_data_path(directory, save_id, rank): offsets[rank] for rank in sorted(offsets)}
-    metadata = _build_metadata(files)
-    # Listed first: if this process is suspended after its commit, a newer one may follow.
+    # Listed first: while this process is suspended, a newer commit may delete its files.
     tables = directory.glob(f"gradsum-{'[0-9a-f]' * len(save_id)}-*.npz")
     outdated = [
         *directory.glob(f".{METADATA}.*.tmp"),  # of a process that was killed
@@ -150,9 +149,14 @@ def commit(
         *(path for path in tables if not path.name.startswith(f"gradsum-{save_id}-")),
     ]
     replaced = _open_whole(directory) if keeps_previous else None
+    index = encode_index(_build_metadata(files))
     sync_directory(directory)  # the names of the data files, before the old index goes
     with replace_file(directory / METADATA, durable=True) as file:
-        file.write(encode_index(metadata))
+        file.write(index)
+        for path in files:
+            path.stat()  # raises after such a commit; a later one deletes the temporary file
+    if not all(path.exists() for path in files):
+        return
     if replaced is not None:
         with contextlib.suppress(OSError):  # the new checkpoint does not need it
             _keep_checkpoint(replaced, outdated)

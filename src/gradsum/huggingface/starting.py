@@ -31,6 +31,7 @@ from gradsum.huggingface.resuming import describe_batch, restore_progress
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint
 from gradsum.worker.features.nodes import Node
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -85,7 +86,7 @@ class Start:
         self._trainer, self._wanted, joins = trainer, wanted, client.session.outside
         self._speaks = not (joins or node.local_rank)
         self.tracker = TrainerDisk(client, trainer).tracker
-        self.tracker.begin_stage()
+        self.tracker.begin_stage(_list_saves if wanted or has_failover() else None)
         self._candidates = Candidates(self.tracker, trainer.args.output_dir)
         if self._speaks:
             self._wanted = self._candidates.correct_request(wanted)
@@ -212,6 +213,7 @@ class Start:
             _LOG.warning("%s: starting from %s%s", reason, where, remedy)
         was_begun = self.tracker.is_restart or (self._is_restart and not self.tracker.stage)
         was_begun |= self.tracker.is_inherited
+        was_begun &= self.tracker.elsewhere is None  # else the tracker has named the cause
         if not best and was_begun and (self._wanted or has_failover()):
             _LOG.warning(
                 "the job restarts at step 0, since no node has a checkpoint of this run in %s. "
@@ -281,6 +283,10 @@ class Start:
             yield
         finally:
             logger.removeFilter(is_true)
+
+
+def _list_saves(directory: Path) -> list[Checkpoint]:
+    return [describe_checkpoint(path) for path in directory.glob("checkpoint-*")]
 
 
 def _find_regular(candidates: list[Path], family: str | None) -> tuple[int, str] | None:

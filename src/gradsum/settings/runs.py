@@ -15,6 +15,8 @@ from gradsum.settings import launchers
 DEFAULT_JOB: Final = "default"
 RUN_VARIABLE: Final = "GRADSUM_LAUNCHER_RUN"
 """Set by gradsum's launchers to the run ID, if they have one."""
+NAME_VARIABLE: Final = "GRADSUM_RUN_NAME"
+"""For scripts: a name that is equal on all machines of a run, and after its restarts."""
 FALLBACK_VARIABLE: Final = launchers.FALLBACK_VARIABLE
 
 

@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote
 from gradsum.system.paths import is_memfd
 
 VARIABLE: Final = "_GRADSUM_RUN_NOTES"
+RETURNED: Final = "returned"  # a run, and the directory that this machine had at its first start
 _HEADER: Final = struct.Struct("<qqq")
 _IDENTITY: Final = "identity"
 _ORIGIN: Final = "origin "

@@ -1,5 +1,6 @@
 """Which checkpoint ``State.autosave`` resumes, and which it keeps, in a process that is alone."""
 
+import contextlib
 import errno
 import itertools
 import logging
@@ -11,9 +12,11 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import gradsum
+import gradsum.strict
 from gradsum.settings.node_files import CREATED
-from gradsum.system.run_notes import VARIABLE, Identity, RunNotes
-from gradsum.worker.checkpoint import autosave_files
+from gradsum.system import durability
+from gradsum.system.run_notes import RETURNED, VARIABLE, Identity, RunNotes
+from gradsum.worker.checkpoint import autosave_files, storage
 from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 from tests.promises.models import flatten, make_mlp
 from tests.samples.v0_6_0 import make_loop
@@ -291,3 +294,68 @@ def test_a_variable_that_an_old_behavior_leaves_empty_is_named(tmp_path, caplog,
         gradsum.shutdown()
     assert history == ([2, 3] if behavior == "0.3" else [0, 1, 2, 3])
     assert caplog.text.count("set GRADSUM_BEHAVIOR=0.4") == (behavior == "0.3")
+
+
+@pytest.mark.parametrize(("scope", "first"), [("", 6), ("elsewhere", 0)])
+def test_a_machine_that_has_returned_offers_the_disk_of_its_record(
+    sample, start, tmp_path, scope, first
+):
+    notes = RunNotes([str(tmp_path / "notes")])
+    notes.write_identity(Identity("ours", is_founder=False))
+    notes.write_value(RETURNED, ["ours", str(tmp_path / scope)])
+    assert start(sample)[0] == first
+
+
+def interrupt(*_):
+    raise InterruptedError
+
+
+def test_a_restart_names_both_directories_unless_it_skips_a_stage(
+    start, tmp_path, monkeypatch, caplog
+):
+    strict_errors = []
+    monkeypatch.setattr(gradsum.strict, "fail_if_strict", strict_errors.append)
+    start(tmp_path / "ended")
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(make_loop, "lose_service", interrupt)
+        start(tmp_path / "old")
+    assert not strict_errors and start(tmp_path / "new")[0] == 0
+    (text,) = strict_errors
+    assert f"in {tmp_path}/new, although this run has saved step 6 in {tmp_path}/old." in text
+    assert text in caplog.text
+
+
+def test_a_save_arrives_without_renaming_a_directory_and_counts_only_when_whole(
+    sample, tmp_path, monkeypatch
+):
+    (bucket := tmp_path / "bucket").mkdir()
+    monkeypatch.setattr(type(bucket), "rename", interrupt)
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(autosave_files, "_copy_file", interrupt)
+        autosave_files.move_folder(sample / UNFINISHED, bucket / UNFINISHED)
+    assert autosave_files.list_saves(bucket) == [] and list_steps(sample) == [8, 6, 3]
+    half = shutil.copytree(bucket, tmp_path / "half")
+    assert train(half)[0] == 0 and not (half / UNFINISHED).exists()
+    autosave_files.move_folder(sample / UNFINISHED, bucket / UNFINISHED)
+    assert train(bucket)[0] == 8 and not (sample / UNFINISHED).exists()
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_process_that_wakes_within_a_commit_leaves_the_later_saves(
+    tmp_path, monkeypatch, is_committed
+):
+    def save(step):
+        path = storage.get_data_path(tmp_path, str(step), 0)
+        offset = storage.write_items(path, [storage.Item([("step",)], step)], [])
+        storage.commit(tmp_path, str(step), {0: offset}, True)
+
+    def sleep(_):
+        patch.undo()
+        save(3)
+        save(4)
+
+    save(1)
+    with monkeypatch.context() as patch, contextlib.suppress(FileNotFoundError):
+        patch.setattr(durability if is_committed else storage, "sync_directory", sleep)
+        save(2)
+    assert [storage.Reader(tmp_path, s).read(("step",)) for s in ("", storage.PREVIOUS)] == [4, 3]

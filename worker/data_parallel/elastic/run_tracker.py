@@ -15,27 +15,31 @@ import math
 import os
 import socket
 import sys
+import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from gradsum.errors import Evicted
 from gradsum.settings.node_files import CREATED, FAILOVER_VARIABLE
-from gradsum.settings.runs import make_id
-from gradsum.strict import fail_if_strict
+from gradsum.settings.runs import NAME_VARIABLE, make_id
+from gradsum.strict import fail_if_strict, warn_of_result
 from gradsum.system.durability import sync_directory
-from gradsum.system.run_notes import Identity, RunNotes
+from gradsum.system.run_notes import RETURNED, Identity, RunNotes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic import lineage
 from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Position, Record
 from gradsum.worker.data_parallel.elastic.rescue import FAILURES
-from gradsum.worker.data_parallel.elastic.settling import Memory, Offer, StageCore
+from gradsum.worker.data_parallel.elastic.settling import Memory, Offer, StageCore, Visit
 from gradsum.worker.features.nodes import Node
 
 _LOG = logging.getLogger("gradsum.worker")
 
 KEPT: Final = "_kept-"  # and a number; push_to_hub skips names with an underscore
 _FIRST_START: Final = "first start"  # in the notes: when this machine's workers first started
+_FOUNDED: Final = "founded"  # in the notes: the run for whose first choice it has returned
+_MAX_VISITS: Final = 16  # directories of one script that a machine remembers
 _MAX_SENDERS: Final = 8  # of a job without nodes, besides the first rank of each machine
 
 
@@ -52,7 +56,11 @@ class Disk(Protocol):
 
 
 class RunTracker(StageCore):
-    """Connects the decisions of one stage to the job, the launcher's notes and the disk."""
+    """Connects the decisions of one stage to the job, the launcher's notes and the disk.
+
+    Attributes:
+        elsewhere: The run's checkpoint in the directory that this stage had before a restart.
+    """
 
     def __init__(self, client: Client, disk: Disk) -> None:
         self._session, self._disk = client.session, disk
@@ -64,19 +72,78 @@ class RunTracker(StageCore):
         self._start = make_id(settings.node, settings.restart_count)
         self._noted = self._notes.read_identity()
         identity = self._noted or Identity(uuid.uuid4().hex, not self._session.outside)
-        memory = Memory(identity, self._noted is not None, self._read_record())
+        values, directory = self._notes.read_values(), disk.directory.absolute()
+        if values.get(_FOUNDED) == identity.run:
+            identity = identity._replace(is_founder=True)
+        run, scope = values.get(RETURNED, ("", ""))
+        has_returned = run == identity.run and bool(scope) and _is_within(directory, scope)
+        memory = Memory(identity, self._noted is not None, self._read_record(), has_returned)
+        self.elsewhere: Checkpoint | None = None
+        self._visits_key = make_id("visits", sys.argv[:1])
+        self._visits = self._read_visits()
+        self._visit = Visit(str(directory), stage, self._start, False)
         times = _note_start(self._notes, settings.node)
         if self._node is None and settings.restart_count:  # it may have kept its first directory
             times = times._replace(last=math.inf)
         super().__init__(stage, memory, times, has_failover=FAILOVER_VARIABLE in os.environ)
+        self._write_visit(has_ended=False)
 
-    def begin_stage(self) -> None:
-        """Agree on the run. Collective for the ranks that start the job; others return at once."""
+    def begin_stage(self, list_in: Callable[[Path], Iterable[Checkpoint]] | None = None) -> None:
+        """Agree on the run. Collective for the ranks that start the job; others return at once.
+
+        Args:
+            list_in: Lists the checkpoints of any directory. None if the script does not resume.
+        """
         if self._session.outside:
             return
-        own = _encode_memory(self.memory)
-        seen = self._gather("run", own if self._is_sender() else None) or {0: own}
-        self.agree_on_run(list(map(_decode_memory, seen.values())), shares_disk=self._node is None)
+        found: list[Checkpoint] = []
+        if list_in is not None and self._is_sender():
+            for directory in self.list_abandoned(self._visits, self._visit.directory):
+                with contextlib.suppress(OSError):
+                    saves = list_in(Path(directory))
+                    found += [each._replace(path=directory) for each in saves]
+        left = self.find_own(found)
+        ended = [
+            make_id(v.directory) for v in self._visits if v.has_ended and v.stage == self.stage
+        ]
+        own = _encode_memory(self.memory), left and encode_checkpoint(left), ended
+        seen = (self._gather("run", own if self._is_sender() else None) or {0: own}).values()
+        memories = [_decode_memory(each[0]) for each in seen]
+        self.agree_on_run(memories, shares_disk=self._node is None)
+        if self.memory.has_returned and self.is_founder:
+            self._notes.write_value(_FOUNDED, self.run)
+        ended = [key for each in seen for key in each[2]]  # a machine may have missed an end
+        found = [decode_checkpoint(each[1]) for each in seen if each[1]]
+        self.elsewhere = self.find_own([each for each in found if make_id(each.path) not in ended])
+
+    def end_stage(self) -> None:
+        """Note that training has ended, so that a restarted script may skip this stage."""
+        self._write_visit(has_ended=True)
+
+    def note_position(self, position: Position) -> None:
+        if self._visit.has_ended and position[0] > self._reached:  # in the State's next loop
+            self._write_visit(has_ended=False)
+        super().note_position(position)
+
+    def is_left_behind(self) -> bool:
+        """Return whether the job has evicted this node, or has saved later steps without it."""
+        session: Any = self._session
+        if not (hasattr(session, "job") and session.elastic):
+            return False
+        found: list[Checkpoint] = []
+        if self._is_settled and self._node is not None and self._has_own_disk():
+            with contextlib.suppress(OSError):
+                found = self._disk.list_checkpoints()
+        return self.is_superseded(found, is_evicted=isinstance(session.job.failure, Evicted))
+
+    def may_delete(self) -> bool:
+        """Return whether this rank may delete or replace a checkpoint now. Not collective."""
+        session: Any = self._session
+        if hasattr(session, "job") and session.elastic and session.job.failure is None:
+            lateness = time.monotonic() - session.protocol.next_deadline()
+            if lateness > session.settings.lease:  # it has just woken, and has yet to read the news
+                return False
+        return not self.is_left_behind()
 
     def settle_disks(self, position: Position, fence: int) -> bool:
         """Give new ranks the job's history, and protect what their disks hold. Collective.
@@ -85,7 +152,8 @@ class RunTracker(StageCore):
             Whether any machine has moved checkpoints.
 
         Raises:
-            StrictError: If the job has begun anew without a machine that now brings its work.
+            StrictError: If the job has begun anew without a machine that now brings its work,
+                or because its directory has changed.
         """
         tag, is_new = f"run at fence {fence}", not self._is_settled
         has_disk = is_new and self._has_own_disk()
@@ -109,7 +177,20 @@ class RunTracker(StageCore):
         finally:
             self._write_record()
         self._warn_of_unrelated([each for each in found if each not in foreign])
+        if is_new and position == lineage.START:
+            self._warn_of_other_directory()
         return bool(movers)
+
+    def _warn_of_other_directory(self) -> None:
+        if self.elsewhere is None or self.source is not None or self._session.local_rank:
+            return
+        warn_of_result(
+            _LOG,
+            "the job restarts at step 0 in %s, although this run has saved step %d in %s. Use the "
+            "same directory at every start: name it after the variable %s instead of the time",
+            *(self._visit.directory, self.elsewhere.position[0], self.elsewhere.path),
+            NAME_VARIABLE,
+        )
 
     def _gather(self, tag: str, value: Any) -> dict[int, Any]:
         values = self._session.gather(tag, value)
@@ -207,6 +288,17 @@ class RunTracker(StageCore):
                 *(socket.gethostname(), other.position[0], other.path),
             )
 
+    def _read_visits(self) -> list[Visit]:
+        """Return the script's directories. Earlier stages of this start count as ended."""
+        visits = [Visit(*each) for each in self._notes.read_values().get(self._visits_key, ())]
+        return [v._replace(has_ended=v.has_ended or v.start == self._start) for v in visits]
+
+    def _write_visit(self, *, has_ended: bool) -> None:
+        self._visit = visit = self._visit._replace(has_ended=has_ended)
+        if not (self._node or self._session).local_rank:
+            others = [each for each in self._read_visits() if each.directory != visit.directory]
+            self._notes.write_value(self._visits_key, [*others, visit][-_MAX_VISITS:])
+
     def _read_record(self) -> Record | None:
         """Return the record of an earlier start. One of this start is that of another script."""
         start, value = self._notes.read_values().get(self._key, (self._start, None))
@@ -224,6 +316,10 @@ class RunTracker(StageCore):
         if record.origin:
             self._notes.add_origin(self.run, record.origin)
         self._notes.write_value(self._key, value)
+
+
+def _is_within(path: Path, parent: str) -> bool:
+    return Path(os.path.realpath(path)).is_relative_to(parent)
 
 
 def _note_start(notes: RunNotes, node_directory: str | None) -> lineage.StartTimes:

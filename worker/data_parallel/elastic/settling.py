@@ -18,11 +18,26 @@ _MAX_MADE: Final = 100  # keys from each machine, so that all fit in a gather
 
 
 class Memory(NamedTuple):
-    """What a machine knows when a stage starts. An identity that is not noted is a proposal."""
+    """What a machine knows when a stage starts.
+
+    Attributes:
+        is_noted: False if the identity is only a proposal.
+        has_returned: Whether its disk was present at the first start, under an earlier launcher.
+    """
 
     identity: Identity
     is_noted: bool
     record: Record | None
+    has_returned: bool = False
+
+
+class Visit(NamedTuple):
+    """The last use of a directory: by which stage of which start, and whether that has ended."""
+
+    directory: str
+    stage: int
+    start: str
+    has_ended: bool
 
 
 class Offer(NamedTuple):
@@ -71,6 +86,8 @@ class StageCore:
         self.is_restart = self.is_inherited = self.is_replaced = False
         self._is_settled = False
         self._made: set[str] = set()  # keys of what the script has saved by itself, on any machine
+        self._present: set[str] = set()  # keys of what its disk had when this rank was new
+        self._reached = 0  # the highest step of this rank
         is_new_machine = self.record is None and not self.stage  # its disk may just be a copy
         self._times = lineage.StartTimes() if is_new_machine else times
 
@@ -126,14 +143,43 @@ class StageCore:
         run = root.identity.run
         members = [each.identity for each in memories if each.identity.run == run]
         origins = {key for each in members for key in each.origins}
-        is_founder = self.is_founder and (run == self.run or not root.is_noted)
-        if shares_disk:  # so a replacement has a founder's
-            is_founder |= any(each.is_founder for each in members)
-        self._identity = Identity(run, is_founder, tuple(sorted(origins)))
         self.record = lineage.choose_record(run, [each.record for each in memories if each.record])
+        may_choose = self.record is None and not origins
+        founders = [m for m in memories if m.identity.is_founder or (m.has_returned and may_choose)]
+        is_founder = self.is_founder or (self.memory.has_returned and may_choose)
+        is_founder &= run == self.run or not root.is_noted
+        if shares_disk:  # so a replacement has a founder's
+            is_founder |= any(each.identity.run == run for each in founders)
+        self._identity = Identity(run, is_founder, tuple(sorted(origins)))
         self.is_restart = self.record is not None
-        has_founder = any(each.identity.is_founder for each in memories)
-        self.is_inherited = not (self.stage or has_founder)
+        self.is_inherited = not (self.stage or founders)
+
+    def list_abandoned(self, visits: Sequence[Visit], directory: str) -> list[str]:
+        """Return where earlier starts were interrupted in this stage, if its directory is new.
+
+        A script that skips the stages that have ended gives their numbers to others.
+        """
+        if any(each.directory == directory for each in visits):
+            return []
+        return [e.directory for e in visits if e.stage == self.stage and not e.has_ended]
+
+    def find_own(self, found: Sequence[Checkpoint]) -> Checkpoint | None:
+        """Return the furthest checkpoint that this run has saved."""
+        return find_furthest([each for each in found if each.stamp and each.stamp.run == self.run])
+
+    def note_position(self, position: Position) -> None:
+        """Note a step boundary of this rank."""
+        self._reached = max(self._reached, position[0])
+
+    def is_superseded(self, found: Sequence[Checkpoint], *, is_evicted: bool) -> bool:
+        """Return whether the run has gone on without this node, which must then delete nothing.
+
+        A node that wakes may never hear of its eviction. But on a shared disk, it finds a new save
+        beyond the step that it is taking.
+        """
+        of_stage = [each for each in found if each.stamp and each.stamp.stage == self.stage]
+        newest = self.find_own([each for each in of_stage if each.key not in self._present])
+        return is_evicted or (newest is not None and newest.position[0] > self._reached + 1)
 
     def make_offer(
         self, name: str, position: Position, found: Sequence[Checkpoint], *, joins: bool
@@ -141,6 +187,7 @@ class StageCore:
         """Return this rank's offer, given the checkpoints on the disk that it looks after."""
         if self._is_settled:  # it has set the foreign ones aside already
             return Offer([each.key for each in found if not each.stamp][:_MAX_MADE], self.record)
+        self._present = {each.key for each in found}
         made = [each.key for each in found if self._is_written_by_script(each)]
         known = [each.key for each in found if not joins and self._may_rotate(each, position)]
         offer = Offer(made[:_MAX_MADE], None, name, self.run, known[: lineage.MAX_KNOWN])
