@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from _gradsum_autoload import NODE_VARIABLE, STORE_PORT_VARIABLE
-from gradsum.deploy.torchrun.busy_workers import close_when_idle
+from gradsum.deploy.torchrun.busy_workers import wait_for_busy_workers
 from gradsum.deploy.torchrun.early_end import EndWatch
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Round
@@ -104,10 +104,7 @@ def run_torchrun(words: Sequence[str], listener: Listener, note: Callable[[str],
     from gradsum.worker.compat import patches  # imports torch
 
     import_module("torch.distributed.elastic.rendezvous.registry")
-    restarts = torchrun.parse_args(words).max_restarts
-    if restarts:
-        patches.TORCHRUN_CLOSE.install(partial(close_when_idle, note))
-    rounds = _Rounds(listener, note, restarts)
+    rounds = _Rounds(listener, note, torchrun.parse_args(words).max_restarts)
     patches.TORCHRUN_RENDEZVOUS.install(rounds.create_handler)
     try:
         torchrun.main(list(words))
@@ -141,6 +138,8 @@ class _Rounds:
             handler = create(parameters)
         handler.next_rendezvous = partial(self._meet, handler.next_rendezvous, parameters)
         handler.num_nodes_waiting = announce_restarts(handler.num_nodes_waiting)
+        if self._restarts:
+            handler.num_nodes_waiting = wait_for_busy_workers(handler.num_nodes_waiting, self._note)
         return handler
 
     def _meet(self, next_rendezvous: Callable[[], Any], parameters: Any) -> Any:

@@ -9,33 +9,39 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import psutil
 
 from _gradsum_autoload import NODE_VARIABLE
-from gradsum.settings.node_files import IDLE, STRANDED
+from gradsum.settings.node_files import BUSY, STRANDED
 
 LIMIT: Final = 300.0  # seconds; the other machines wait twice as long for the next rendezvous
 POLL: Final = 0.1
 
 
-def close_when_idle(
-    note: Callable[[str], None], close: Callable[..., None], context: Any, *args: Any, **kwargs: Any
-) -> None:
-    """Wrap the method that stops the workers. It has no arguments if one of them has failed."""
-    folder = Path(os.environ[NODE_VARIABLE])
+def wait_for_busy_workers(
+    count_waiting: Callable[[], int], note: Callable[[str], None]
+) -> Callable[[], int]:
+    """Wrap a handler's ``num_nodes_waiting``. torchrun sees no worker's exit while that blocks."""
+    deadlines: dict[Path, float] = {}  # by the directory of each start
 
-    def is_any_busy() -> bool:
-        running = (rank for rank, pid in context.pids().items() if _is_running(pid))
-        return any(not os.path.exists(folder / f"{IDLE}{rank}") for rank in running)
-
-    if not args and not kwargs and os.path.exists(folder / STRANDED) and is_any_busy():
-        note(f"the job has failed; waiting up to {LIMIT:g} s for workers that may be saving")
-        deadline = time.monotonic() + LIMIT
-        while is_any_busy() and time.monotonic() < deadline:
+    def wait_and_count() -> int:
+        folder = Path(os.environ[NODE_VARIABLE])
+        while os.path.exists(folder / STRANDED) and _is_any_busy(folder):
+            if folder not in deadlines:
+                deadlines[folder] = time.monotonic() + LIMIT
+                note(f"the job has failed; workers that may be saving get up to {LIMIT:g} s")
+            if time.monotonic() > deadlines[folder]:
+                break
             time.sleep(POLL)
-    close(context, *args, **kwargs)
+        return count_waiting()
+
+    return wait_and_count
+
+
+def _is_any_busy(folder: Path) -> bool:
+    return any(_is_running(int(each.name.removeprefix(BUSY))) for each in folder.glob(f"{BUSY}*"))
 
 
 def _is_running(pid: int) -> bool:

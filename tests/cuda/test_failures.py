@@ -47,8 +47,9 @@ def test_with_restarts_only_the_ranks_that_wait_for_a_lost_machine_end(tmp_path,
             words = f"{command} --node-rank {node} -m tests.cuda.lost_machine {ways}"
             job.launch(node, words.split())
         until(lambda: len([*tmp_path.glob("ready-*")]) == 6, jobs.LIMIT, lambda: job.tail)
-        job.lose(1)
+        job.machines[1].disconnect()  # the fake NCCL would notice a kill, even without a link
         until((tmp_path / "saved").exists, 180, lambda: job.tail)
+        job.lose(1)
         ended = re.findall(r"rank (\d) waits in \w+ for lost rank", job.logs[0])
         assert sorted(ended) == ["1", "2"], job.tail
         assert not (tmp_path / "continued").exists()

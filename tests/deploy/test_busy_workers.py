@@ -1,8 +1,6 @@
 """When ``gradsum run`` delays torchrun's stop of the workers."""
 
 import os
-import signal
-from types import SimpleNamespace
 
 import pytest
 
@@ -10,21 +8,14 @@ from gradsum.deploy.torchrun import busy_workers
 
 
 @pytest.mark.parametrize(
-    ("markers", "args", "waits"),
-    [
-        ("stranded idle-1", (), True),
-        ("stranded idle-0", (), False),
-        ("stranded", (signal.SIGTERM,), False),
-        ("", (), False),
-    ],
+    ("markers", "waits"),
+    [("stranded busy-{}", 1), ("stranded busy-99999999", 0), ("stranded", 0), ("busy-{}", 0)],
 )
-def test_only_a_busy_worker_beside_a_stranded_one_is_awaited(
-    tmp_path, monkeypatch, markers, args, waits
-):
+def test_only_a_busy_worker_beside_a_stranded_one_is_awaited(tmp_path, monkeypatch, markers, waits):
     monkeypatch.setenv("GRADSUM_NODE", str(tmp_path))
     monkeypatch.setattr(busy_workers, "LIMIT", 0.01)
-    for name in markers.split():
+    for name in markers.format(os.getpid()).split():
         (tmp_path / name).touch()
-    context, notes, closed = SimpleNamespace(pids=lambda: {0: os.getpid()}), [], []
-    busy_workers.close_when_idle(notes.append, lambda *given: closed.append(given), context, *args)
-    assert bool(notes) == waits and closed == [(context, *args)]
+    notes = []
+    count = busy_workers.wait_for_busy_workers(lambda: 3, notes.append)
+    assert [count(), count()] == [3, 3] and len(notes) == waits

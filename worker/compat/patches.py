@@ -80,11 +80,6 @@ TORCHRUN_RENDEZVOUS = Patch(
     On.RUN,
     "torchrun has no hook between a rendezvous and the start of the workers",
 )
-TORCHRUN_CLOSE = Patch(
-    "torch.distributed.elastic.multiprocessing.api:PContext.close",
-    On.RUN,
-    "a worker that stops waiting for a lost rank must not end those that are saving",
-)
 
 # -- optimizers and their checkpoints --------------------------------------------------------------
 
@@ -332,5 +327,4 @@ Need("gradsum's entry in optimizer state dicts").add_patches(OPTIMIZER_SAVE, OPT
 Need("the check for split tensors in torch.save").add_patches(TORCH_SAVE)
 Need("loading a stage's file before Pipeline").add_patches(STAGE_LOAD)
 Need("loading meta tensors onto the GPU of an NCCL group").add_patches(GROUP_DEFAULT_DEVICE)
-Need("the wait for workers that save after a failure").add_patches(TORCHRUN_CLOSE)
 Need("the wait for sums in torch.cuda.synchronize()").add_patches(SYNCHRONIZE)

@@ -15,7 +15,7 @@ EVICTED: Final = "evicted"  # the job continues without them
 INTACT: Final = "intact"  # a named pipe, which the launcher closes when a worker has failed
 TERMINATING: Final = "terminating"  # the grace period, written before the launcher sends SIGTERM
 STRANDED: Final = "stranded"  # a worker's call of Gloo or NCCL has outlasted the job's failure
-IDLE: Final = "idle-"  # and the local rank of a failed job's worker that is blocked or exits
+BUSY: Final = "busy-"  # and the pid of a failed job's worker that is not blocked, so it may save
 WRONG_RESULT: Final = "wrong-result"  # a worker has had a StrictError, which no restart may hide
 
 NOTES_VARIABLE: Final = "_GRADSUM_NODE_NOTES"

@@ -25,7 +25,7 @@ LIMIT = timedelta(seconds=20)
 def make_watch(rank=0, folder=None, store=None):
     job = SimpleNamespace(rank=rank, failure=PeerLost("it has ended", peer="worker 2"))
     machines = dict(enumerate([b"a", b"b", b"c", b"c", b"d"]))
-    return LossWatch(job, SimpleNamespace(node=folder, local_rank=0), store, machines)
+    return LossWatch(job, folder, store, machines)
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_a_collective_of_survivors_completes(job, tmp_path):
     values = [torch.tensor([rank + 5.0]) for rank in RANKS]
     works = [job.own.broadcast(values[0], 1)]
     assert not job.check({3}, is_blocked=True)
-    assert not (tmp_path / "idle-0").exists()
+    assert (tmp_path / f"busy-{os.getpid()}").exists()
     works += [job.groups[rank].broadcast(values[rank], 1) for rank in (1, 2)]
     assert all(work.wait() for work in works) and values[0].item() == 6
 

@@ -169,7 +169,7 @@ def _find_loss_watch(client: Client, store: Store, start: JobStart) -> LossWatch
     session, may_restart = client.session, os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     if not (may_restart and session.settings.drop_in and isinstance(session, Session)):
         return None
-    losses = LossWatch(session.job, session.settings, store, start.machines)
+    losses = LossWatch(session.job, session.settings.node, store, start.machines)
     losses.start()
     return losses
 

@@ -22,8 +22,7 @@ from typing import Any, Final
 
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
-from gradsum.settings.node_files import IDLE, STRANDED
-from gradsum.settings.table import Settings
+from gradsum.settings.node_files import BUSY, STRANDED
 from gradsum.system import process_work
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.stack import C10D, find_current_frame
@@ -47,10 +46,10 @@ class LossWatch:
     """Watches a default group and its subgroups, on a thread that acts once the job has failed."""
 
     def __init__(
-        self, job: JobState, settings: Settings, store: Store, machines: dict[int, bytes]
+        self, job: JobState, folder: str | None, store: Store, machines: dict[int, bytes]
     ) -> None:
         self._job, self._store, self._machines = job, store, machines
-        self._folder, self._idle = settings.node, f"{IDLE}{settings.local_rank}"
+        self._folder, self._busy = folder, f"{BUSY}{os.getpid()}"
         self._groups: weakref.WeakSet[WatchedGroup] = weakref.WeakSet()
         self._heard: dict[int, float] = {}
         self._position: object = None
@@ -90,7 +89,7 @@ class LossWatch:
             self._disconnect_if_incomplete(group)
         if self._roll is not None:  # a call of the store that returns later aborts the process
             self._roll.join(INTERVAL)
-            self._mark(self._idle)
+            self._mark(self._busy, is_set=False)
 
     def _mark(self, name: str, is_set: bool = True) -> None:
         with suppress(OSError):
@@ -140,7 +139,7 @@ class LossWatch:
         self._position = position, stuck
         self._blocked_checks = self._blocked_checks + 1 if is_blocked else 0
         is_idle = self._blocked_checks >= BLOCKED_CHECKS and not _awaits_survivor(list(calls), lost)
-        self._mark(self._idle, is_idle)
+        self._mark(self._busy, is_set=not is_idle)
         if not is_idle:
             return
         if not calls:  # the script may have kept only a call's future
