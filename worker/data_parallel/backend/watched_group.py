@@ -130,7 +130,8 @@ class WatchedGroup:
             raise
         if isinstance(work, dist.Work):
             call.work = weakref.ref(work)
-            weakref.finalize(work, _release, self._calls, call).atexit = False
+            finalizer = weakref.finalize(work, _release, self._calls, call)
+            finalizer.atexit = False
         else:
             _release(self._calls, call)
         return work
