@@ -33,8 +33,12 @@ class FinalSave:
         leader = next((each for each in workers if self._open_notes(each).leads), None)
         if leader is None:
             return None
-        last = next(each for each in workers if each.env["LOCAL_RANK"] == leader.env["LOCAL_RANK"])
+        last = self._find_last_start(leader)
         return last if self._has_finished(last) else leader
+
+    def _find_last_start(self, worker: Child) -> Child:
+        workers = (child for child in reversed(self._monitor.children) if not child.daemon)
+        return next(each for each in workers if each.env["LOCAL_RANK"] == worker.env["LOCAL_RANK"])
 
     def _has_finished(self, worker: Child) -> bool:
         is_late = self._open_notes(worker).is_late
@@ -59,6 +63,14 @@ class FinalSave:
         if leader is None or not leader.code or leader.is_leaving:
             return None
         return self._causes.get(leader.env["GRADSUM_NODE"], leader)
+
+    def may_be_repeated(self) -> bool:
+        """Return whether a wrapper may have failed after the script, and has since succeeded."""
+        leader = self._find_leader()
+        if leader is None or not self._open_notes(leader).has_exited_within(leader.process.pid):
+            return False
+        last = self._find_last_start(leader)
+        return not (last.running or last.code or last.left)
 
     def describe_checkpoint(self) -> str:
         """Return a clause that names the last checkpoint, or "" if none is known."""

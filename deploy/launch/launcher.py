@@ -412,7 +412,14 @@ class Launcher:
             self._console.note(f"{StrictError.PREFIX}see the output of the workers")
             return 1
         if (failure := self._find_failed_save()) is not None:
-            return self._report_failed_save(failure)
+            is_final = self._launch.preload or self._launch.unsaved_exit_code
+            if is_final or not self._final_save.may_be_repeated():
+                return self._report_failed_save(failure)
+            self._console.note(
+                "warning: the leader's command has failed after training, and its restart has "
+                "repeated only what follows the script; check the final model, or pass "
+                "--unsaved-exit-code to count this as a failure"
+            )
         if not self._failed:
             envs = [child.env for child in self._monitor.children]
             override = self._launch.override_backend

@@ -39,6 +39,8 @@ if is_first:
 Path("ended-loop").touch()
 if HOW in ("kill", "skipped"):
     until(gradsum.is_leader, 120, "the leader is lost")
+if HOW in ("kill", "skipped") or "outlasts" in sys.argv:
+    until(lambda: Path("pid").exists() and Path("pid").read_text(), 120, "the leader is known")
     until(lambda: not psutil.pid_exists(int(Path("pid").read_text())), 120, "it has exited")
 assert leads == (HOW == "takeover")
 Path("ended").touch()

@@ -54,3 +54,18 @@ def test_another_worker_of_the_machine_does_not_hide_the_leaders_failure(job):
     launcher = job.gradsum(*words.split(), *WORKER, "skipped", "single")
     assert launcher.wait(LIMIT) == 73 and not list_files(job), launcher.tail
     assert f"checkpoint is in {job.folder}/checkpoint (step 20)" in launcher.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("how", "code"), [("0", 0), ("raise", 1)])
+def test_a_wrapper_repeats_its_own_export_but_not_the_scripts(job, how, code):
+    Path(job.folder / "both.sh").write_text(
+        '"$@" || exit\n'
+        'if [ "$RANK" = 0 ]; then [ -n "$GRADSUM_RESTART_COUNT" ] && touch exported.mark; fi'
+    )
+    words = f"launch --serve --job=j --coordinator=127.0.0.1:{find_lasting_port()} --nnodes=2"
+    words += " --min-workers=1 --max-restarts=2 --node-rank=N -- sh both.sh"
+    script = *WORKER[1:], how, "outlasts"
+    first, second = (job.gradsum(*words.replace("N", n).split(), *script) for n in "01")
+    assert (first.wait(LIMIT), second.wait(LIMIT)) == (code, 0), first.tail + second.tail
+    assert list_files(job) == ["exported"] and ("check the final model" in first.err) == (not code)

@@ -25,6 +25,7 @@ from gradsum.errors import ConfigError, Evicted, GradsumError, PeerLost, StallTi
 from gradsum.long_text import shorten
 from gradsum.settings import exit_record
 from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, RecordWriter
+from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 
 # The coordinator's protocol has no kinds for these errors.
@@ -152,7 +153,8 @@ class ExitReport:
         if self._uncaught is None and error is not None:  # the script has replaced the hook
             self._uncaught = self._describe_uncaught(error)
         self._written = None  # a child process may have written since
-        self._write()
+        if self._write() and self._uncaught is None:
+            LeaderNotes(os.environ).write_exit(os.getpid())
 
     def _write(self) -> bool:
         """Bring the launcher's record up to date, and return whether it is."""

@@ -37,6 +37,15 @@ class LeaderNotes:
         if has_successor:
             self.write_leader(NOBODY, is_own=False)
 
+    def write_exit(self, pid: int) -> None:
+        """Note that a leader's script exits without an exception."""
+        if self.leads:
+            self._notes.write_value(f"exit {self._worker}", pid)
+
+    def has_exited_within(self, pid: int) -> bool:
+        """Return whether it has done so, and the worker's process ``pid`` is a wrapper of it."""
+        return bool(self._notes.read_values().get(f"exit {self._worker}", pid) != pid)
+
     def write_checkpoint(self, place: str) -> None:
         """Note where the last checkpoint is."""
         self._notes.write_value(_CHECKPOINT, place)
