@@ -1,6 +1,7 @@
-"""A file by which a machine of a run's first start is recognized if its command is run again.
+"""A record by which a machine of a run's first start is recognized if its command is run again.
 
 It is in the working directory, or else in the temporary one, until the run has chosen a checkpoint.
+It is an empty directory, so that a script which requires a clean git tree does not notice it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class FounderRecord:
         self._scope = ""
 
     def update(self, identity: Identity, *, has_chosen: bool) -> str:
-        """Write or remove the file, and look for that of an earlier launcher.
+        """Write or remove the record, and look for that of an earlier launcher.
 
         Returns:
             The directory whose checkpoints were present at the first start, or "". Machines may
@@ -43,7 +44,7 @@ class FounderRecord:
         if has_chosen:
             for path in (*self._find(f"*-{run}-*"), *self._find(f"{self._command}-*-{self._host}")):
                 with suppress(OSError):
-                    path.unlink()
+                    path.rmdir()
         elif identity.is_founder:
             self._write(f"{self._command}-{run}-{self._host}")
         elif self._find(f"*-{run}-{self._host}"):
@@ -53,10 +54,10 @@ class FounderRecord:
         return self._scope
 
     def remove(self) -> None:
-        """Delete the file that this launcher has written."""
+        """Delete the record that this launcher has written."""
         if self._own is not None:
             with suppress(OSError):
-                self._own.unlink()
+                self._own.rmdir()
         self._own = None
 
     def _find(self, pattern: str) -> list[Path]:
@@ -72,7 +73,7 @@ class FounderRecord:
                 return
             path = folder / f"{PREFIX}-{name}"
             with suppress(OSError):
-                path.touch(exist_ok=False)
+                path.mkdir()
                 self._own = path
                 sync_directory(folder)
 

@@ -18,6 +18,7 @@ def test_a_record_counts_for_its_run_and_its_disk_until_the_choice(tmp_path, mon
         return record.update(Identity(run, is_founder), has_chosen=has_chosen)
 
     launch("ours", is_founder=True)
+    assert [path.is_dir() for path in tmp_path.rglob("*")] == [True]  # which git does not show
     assert [launch("ours"), launch("other"), launch("ours")] == ["/", "", "/"]
     monkeypatch.setattr(socket, "gethostname", lambda: "another machine")
     assert launch("ours") == str(tmp_path)

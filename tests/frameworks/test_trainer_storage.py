@@ -128,3 +128,18 @@ def test_a_survivors_save_on_a_bucket_is_resumed_only_if_whole(monkeypatch, is_r
     (trainer := build(False, **SHORT)).train(True)
     assert [step for step, _ in trainer.steps.rates] == ([7, 8] if is_cut else [8])
     assert trainer.model.weight.item() == whole.model.weight.item()
+
+
+def test_a_subclass_with_its_own_ending_keeps_a_disk_that_lacks_the_best_checkpoint():
+    class Ending(Trainer):
+        def _finalize_training(self, *args, **kwargs):
+            self.state.best_model_checkpoint = "on another disk"
+            output = super()._finalize_training(*args, **kwargs)
+            would_delete.append(self.args.should_save and self.args.save_total_limit == 1)
+            return output
+
+    would_delete, like = [], build(True, **SHORT | {"save_total_limit": 1})
+    elastic(Ending, workers=1)(
+        like.model, like.args, like.data_collator, like.train_dataset, like.eval_dataset
+    ).train()
+    assert would_delete == [False] and list_steps() == [8] and like.args.save_total_limit == 1

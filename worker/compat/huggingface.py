@@ -65,6 +65,13 @@ class StockCheckpointHook(_Mixin):  # type: ignore[misc]
         )
 
 
+def has_own_ending(trainer: Any) -> bool:
+    """Return whether a subclass or a patch may delete checkpoints in place of the stock Trainer."""
+    names = "_finalize_training", "_inner_training_loop"
+    methods = [getattr(trainer, name) for name in names if hasattr(trainer, name)]
+    return any(getattr(it, "__module__", "") != "transformers.trainer" for it in methods)
+
+
 def evaluate_and_save(trainer: Any, ignored_keys: list[str] | None) -> None:
     """Do what ``trainer.control`` asks for after a step. It must not ask for a log."""
     finish_step = make_getter("_maybe_log_save_evaluate", library="transformers")(trainer)

@@ -28,7 +28,7 @@ from gradsum.huggingface.versions import compare_versions
 from gradsum.huggingface.voting import Ballot
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_fsdp_module
-from gradsum.worker.compat.huggingface import evaluate_and_save
+from gradsum.worker.compat.huggingface import evaluate_and_save, has_own_ending
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
@@ -305,3 +305,6 @@ class Run(ExitStack):
         has_best = deletes and best and Path(best).exists()
         gate = self.tracker.may_delete if has_best else lambda: False
         self.enter_context(set_temporarily(trainer.leadership, "gates", {"end": gate}))
+        if deletes and best and trainer.args.save_total_limit == 1 and not gate():
+            if has_own_ending(trainer):  # which passes no gate, and would leave no checkpoint here
+                self.enter_context(set_temporarily(trainer.args, "save_total_limit", None))

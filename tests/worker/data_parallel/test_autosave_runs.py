@@ -325,6 +325,22 @@ def test_a_restart_names_both_directories_unless_it_skips_a_stage(
     assert text in caplog.text
 
 
+def test_a_restart_may_skip_a_stage_that_has_stopped_early(start, tmp_path, monkeypatch, caplog):
+    def stop_early(directory, seed, steps):
+        state = make_loop.build_state(seed)
+        state.autosave(directory, every=1)
+        for step in state.steps(steps):
+            if step == 3:
+                break
+            state.optimizer.step()
+        return 0, state
+
+    monkeypatch.setattr(make_loop, "train_loop", stop_early)
+    monkeypatch.delattr("sys.last_value", raising=False)  # of an earlier test
+    start(tmp_path / "first"), start(tmp_path / "second")
+    assert list_steps(tmp_path / "first")[0] == 3 and "restarts at step 0" not in caplog.text
+
+
 def test_a_save_arrives_without_renaming_a_directory_and_counts_only_when_whole(
     sample, tmp_path, monkeypatch
 ):

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import socket
+import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,7 +53,7 @@ class Autosave(Resource):
         self._fence: int | None = None
         self._ranks: tuple[int, ...] = ()  # at that fence
         self._hosts: dict[int, str] = {}  # by rank
-        self._has_postponed = False
+        self._has_postponed = self._has_left_loop = False
         self._is_save_lost = False  # no node that remains has the last checkpoint
         self._can_rescue = False  # a boundary has been recorded since the last rescue
 
@@ -79,7 +80,7 @@ class Autosave(Resource):
             )
         self._directory, self._every, self._checkpoints = checkpoints.directory, every, checkpoints
         self._client.features.add(self)
-        LeaderNotes(os.environ).write_checkpoint(str(self._directory.absolute()))
+        LeaderNotes(os.environ).write_checkpoint(f"{self._directory.absolute()}, if one was saved")
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
@@ -130,6 +131,9 @@ class Autosave(Resource):
 
     def close(self) -> None:
         """Save if the script ends after it has lost the job."""
+        error = sys.exception() or getattr(sys, "last_value", None)
+        if self._has_left_loop and error is not None and self.tracker is not None:
+            self.tracker.reopen_stage()
         if is_job_lost(self._client):
             self.rescue()
 
@@ -211,13 +215,16 @@ class Autosave(Resource):
         """Save after the last iteration, so that the same command repeats none."""
         if self._session.solo is not None:  # the other ranks are in a later loop
             return
-        self.is_accumulating = False
+        self.is_accumulating = self._has_left_loop = False
+        leader = self._client.features.find(Leader)
+        if leader is not None and leader.find_rank() == self._session.rank:
+            leader.note_answer(True)  # no fence follows a loss in the last step
         with self.enclose_sync() if self.is_enabled else contextlib.nullcontext():
             if position != self._saved:
                 self._save(position)
             if self._session.elastic:  # the leader may yet be lost while it exports the model
                 self.rescue(self._saved)
-        if (leader := self._client.features.find(Leader)) is not None:
+        if leader is not None:
             place = f"{self._directory.absolute()} (step {position[0]})"
             leader.end_training(place if self.is_enabled else "")
         if self.tracker is not None:
@@ -246,6 +253,9 @@ class Autosave(Resource):
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""
         if self._checkpoints is None:
             return
+        if self.tracker is not None and not is_job_lost(self._client):
+            self._has_left_loop = True
+            self.tracker.end_stage()  # by a break, unless ``close`` finds an exception
         if is_job_lost(self._client) and self._checkpoints.siblings is not None:
             self.rescue()
         elif step != self._saved[0] and self._session.rank == min(self._session.ranks):

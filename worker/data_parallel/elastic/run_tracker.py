@@ -120,6 +120,11 @@ class RunTracker(StageCore):
         """Note that training has ended, so that a restarted script may skip this stage."""
         self._write_visit(has_ended=True)
 
+    def reopen_stage(self) -> None:
+        """Note that this stage was interrupted after all, unless another has begun."""
+        if self._read_visits()[-1:] == [self._visit]:
+            self._write_visit(has_ended=False)
+
     def note_position(self, position: Position) -> None:
         if self._visit.has_ended and position[0] > self._reached:  # in the State's next loop
             self._write_visit(has_ended=False)
