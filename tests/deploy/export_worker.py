@@ -21,13 +21,15 @@ is_first = gradsum.rank() == 0
 state = gradsum.State()
 state.autosave("checkpoint")
 for step in state.steps(20):
+    if HOW == "last" and is_first and step == 19:
+        os._exit(7)
     gradsum.barrier()
     if HOW == "early" and is_first and step == 1:
         raise OSError("on purpose")
 if HOW == "takeover" and not is_first:
     Path("ended-loop").touch()
     until(lambda: gradsum.size() == 1, 120, "the leader is lost")
-leads = HOW != "early" and gradsum.is_leader()
+leads = HOW not in ("early", "last") and gradsum.is_leader()
 if is_first:
     Path("pid").write_text(str(os.getpid()))
     until(Path("ended-loop").exists, 120, "the other worker ends its loop")

@@ -20,6 +20,7 @@ CASES = [
     ("--coordinator", "skipped", 1),
     ("--coordinator", "takeover", 0),
     ("--coordinator", "early", 0),
+    ("--coordinator", "last", 0),
 ]
 
 

@@ -62,6 +62,7 @@ class JobState:
         self.quiet = self.still = 0.0  # seconds without progress; see session/activity.py
         self.awaits: int | None = None  # the rank that this one stands by for
         self._blocked: dict[object, float] = {}  # since when each wait for other ranks has lasted
+        self.gathered: tuple[int, ...] = ()  # the ranks that took part in the last gather
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
         self.waited = WaitTimer(time.monotonic)
         self.step_gate = StepGate()

@@ -508,6 +508,7 @@ class Session:
 
         def answer(limit: float) -> dict[int, Any]:
             values = self._wait_for_reply(future, limit)
+            self.job.gathered = tuple(values)
             return {rank: unpack(raw, tuple_keys=True) for rank, raw in values.items()}
 
         return answer

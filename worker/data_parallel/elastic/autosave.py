@@ -217,8 +217,8 @@ class Autosave(Resource):
             return
         self.is_accumulating = self._has_left_loop = False
         leader = self._client.features.find(Leader)
-        if leader is not None and leader.find_rank() == self._session.rank:
-            leader.note_answer(True)  # no fence follows a loss in the last step
+        if leader is not None:
+            leader.end_last_step()
         with self.enclose_sync() if self.is_enabled else contextlib.nullcontext():
             if position != self._saved:
                 self._save(position)

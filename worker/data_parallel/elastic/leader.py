@@ -33,6 +33,7 @@ from gradsum.worker.features.components import Component
 _LOG = logging.getLogger("gradsum.worker")
 
 _FINISHED: Final = re.compile(r"leader (\d+) finished at step (\d+)")
+_PLAN_DELAY: Final = 2.0  # seconds by which a barrier may report a loss before the plan does
 _RECORD_TIMEOUT: Final = 2.0
 _POLL_INTERVAL: Final = 0.02
 
@@ -85,6 +86,15 @@ class Leader(Component):
     def _note_leader(self, rank: int) -> None:
         self._session.protocol.leads = is_own = rank == self._session.rank
         self._notes.write_leader(rank, is_own=is_own)
+
+    def end_last_step(self) -> None:
+        """Take over from a leader that was lost in the last step, which no fence follows."""
+        session, deadline = self._session, time.monotonic() + _PLAN_DELAY
+        lowest = min(session.job.gathered, default=0)
+        while min(session.ranks, default=lowest) < lowest and time.monotonic() < deadline:
+            time.sleep(0.01)
+        if self.find_rank() == session.rank:
+            self.note_answer(True)
 
     def end_training(self, checkpoint: str) -> None:
         """Note that the last step is over, and where its checkpoint is, if there is one."""
