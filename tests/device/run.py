@@ -12,6 +12,7 @@ import sys
 import torch
 import torch.distributed as dist
 
+from gradsum.worker.tensors import host_buffers
 from tests.device.budgets import BUDGETS
 from tests.device.habits import HABITS
 from tests.e2e.stage import Scenario
@@ -97,6 +98,14 @@ def _get_simulator():
     return sys.modules["tests.device.simulator"]  # play.py has imported it before torch
 
 
+def _forget_earlier_buffers():
+    """Keep the rare release of other scenarios' pinned memory out of this one's budgets."""
+    pool = host_buffers.shared_staging()
+    pool.begin_period()
+    pool.drop_unused()
+    host_buffers._cache._dropped.clear()
+
+
 def _compare(function, tolerance, stage):
     simulator, habit = _get_simulator(), HABITS[os.environ["SIM_HABIT"]]
     device = torch.device(habit.device_type, stage.rank % 2)
@@ -107,6 +116,7 @@ def _compare(function, tolerance, stage):
         if habit.uses_side_stream:
             # Unlike ``stream()``, this leaves the current device alone.
             stack.enter_context(simulator.use_side_stream(device))
+        _forget_earlier_buffers()
         actual = _run(function, Run(stage, device, habit))
     assert not simulator.faults, dict(simulator.faults)
     assert expected, "the scenario has returned nothing to compare"
