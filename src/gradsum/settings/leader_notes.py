@@ -11,7 +11,7 @@ from typing import Final
 from gradsum.settings import exit_record
 from gradsum.system.run_notes import RunNotes
 
-NOBODY: Final = -1
+_REMOTE_RANK: Final = -1
 """In place of the rank of a leader that is known to be on another machine."""
 
 _LEADER: Final = "leader"
@@ -35,7 +35,7 @@ class LeaderNotes:
         """Note that the job has finished before this worker could join it."""
         self._notes.write_value(f"late {self._worker}", True)
         if has_successor:
-            self.write_leader(NOBODY, is_own=False)
+            self.write_leader(_REMOTE_RANK, is_own=False)
 
     def write_exit(self, pid: int) -> None:
         """Note that a leader's script exits without an exception."""

@@ -195,7 +195,7 @@ class ShardedCalls(Resource):
         if origin.shards is None or lanes is None or output.is_complex():
             return False
         conversion = find_fsdp_conversion()
-        if origin.is_wrapped or conversion is not None and conversion.is_custom:
+        if origin.is_wrapped or (conversion is not None and conversion.is_custom):
             self._explain("the script wraps or replaces FSDP2's reduce-scatter, and may read it")
         elif group.has_post_hooks:
             self._explain("FSDP2's process group has a hook that may read each reduce-scatter")

@@ -50,7 +50,9 @@ def has_aliases(gradients: list[torch.Tensor]) -> bool:
     """Return whether anything but these DTensors refers to their shards, or to that memory."""
     own: defaultdict[int, set[int]] = defaultdict(set)  # the IDs of tensors by storage
     shards = [get_local_shard(gradient) for gradient in gradients]
-    owner = [torch.empty(1, device="meta")[:]]  # as a DTensor, of a view that nothing else holds
+    # The counts depend on the versions of Python and torch, so they are compared with those of a
+    # new view. This list holds it once, as a DTensor holds its shard.
+    owner = [torch.empty(1, device="meta")[:]]
     shards.append(owner[0])
     *counts, unshared = [(sys.getrefcount(it), count_tensor_users(it)) for it in shards]
     if any(count != unshared for count in counts):
