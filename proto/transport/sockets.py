@@ -36,6 +36,7 @@ from gradsum.proto.address import (
 from gradsum.proto.limits import MAX_CONTROL, MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE
 from gradsum.proto.transport.keys import Keys
 from gradsum.system.machine_limits import cores
+from gradsum.system.native_sockets import MAX_IDLE, MAX_PROBES, pace_probes
 
 if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator
@@ -69,7 +70,6 @@ MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 """Send flags as plain integers, since combining zmq's enums takes as long as a send."""
 
 _HANDSHAKE_TIMEOUT: Final = 5.0
-_MAX_KEEPALIVE: Final = 32_767  # seconds; Linux refuses more, and libzmq then drops the connection
 _LONGEST_OUTAGE: Final = 86_400.0  # seconds
 
 FIRST_MS: Final = 1_000  # ms for the first of several addresses to accept the connection
@@ -119,10 +119,11 @@ def _enable_keepalive(socket: Any, heartbeat: float) -> None:
     Its probes also renew the NAT mappings of idle connections, which carry nothing else.
     """
     if heartbeat > 0:
-        interval = max(1, round(min(heartbeat, _MAX_KEEPALIVE)))
+        interval = max(1, round(min(heartbeat, MAX_IDLE)))  # beyond it, libzmq drops connections
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
         socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, interval)
         socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, interval)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, MAX_PROBES)
         socket.setsockopt(zmq.TCP_MAXRT, to_milliseconds(heartbeat * 20))
 
 
@@ -212,7 +213,9 @@ def bind_router(
             host,
             literal,
         )
-    return socket, Address(literal, int(bytes(bound).rstrip(b"\0").rpartition(b":")[2]))
+    address = Address(literal, int(bytes(bound).rstrip(b"\0").rpartition(b":")[2]))
+    pace_probes(address.host, address.port)
+    return socket, address
 
 
 def bind_also(router: Socket, address: Address, *, safe: bool) -> None:
@@ -223,6 +226,7 @@ def bind_also(router: Socket, address: Address, *, safe: bool) -> None:
         router.bind(address.endpoint)
     except zmq.ZMQError as error:
         raise _explain_bind_error(address, error) from None
+    pace_probes(address.host, address.port)
 
 
 def _explain_bind_error(address: Address, error: zmq.ZMQError) -> Exception:

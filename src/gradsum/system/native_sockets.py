@@ -1,10 +1,14 @@
-"""The TCP sockets of Gloo and of torch's store, for which torch has no interface.
+"""The TCP sockets of Gloo, torch's store and ZeroMQ, which those libraries do not expose.
 
 They are found among this process's open files. Unlike those of Python and ZeroMQ, Gloo's sockets
 are inheritable. The store's are known by its port.
 
 A firewall or NAT forgets a connection that is idle for minutes. TCP keepalive at one end prevents
 that, and the library notices nothing of it. Accepted connections inherit it from their listener.
+
+Linux counts unanswered probes against the 15 attempts (``tcp_retries2``) of a later send that
+cannot leave the machine, whatever TCP_USER_TIMEOUT says. A long TCP_KEEPINTVL is no remedy, since
+it also follows an answered probe. So a thread postpones probes during an outage.
 """
 
 from __future__ import annotations
@@ -13,16 +17,28 @@ import ipaddress
 import os
 import socket
 import stat
+import struct
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 PROBE_INTERVAL: Final = 3  # seconds
+MAX_PROBES: Final = 127  # the highest TCP_KEEPCNT, which gVisor applies in spite of a user timeout
+MAX_IDLE: Final = 32_767  # seconds; Linux refuses more
+# Seconds of silence at which a probe is repeated: just before the usual timeouts of firewalls.
+_RETRY_TIMES: Final = (6, 12, 27, 57, 117, 237, 597, 1_797, 3_597, 10_797)
+_CHECK_INTERVAL: Final = 1.0  # seconds
 # Unanswered probes close a connection after these seconds. An outage must not do that early.
 _ACCEPTED_OUTAGE: Final = 86_400
 _CLIENT_OUTAGE: Final = 3_600  # it is the only deadline of some calls of the store
 _SYN_SENT: Final = b"\x02"
+_ESTABLISHED: Final = 1
+_LISTEN: Final = 10
+_TCP_INFO: Final = struct.Struct("=B2xB48xII")  # state, probes, last_data_recv, last_ack_recv
 _SO_PEERNAME: Final = 28  # unlike getpeername(), it also works while a socket connects
 _ADDRESS_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}
 
@@ -63,14 +79,19 @@ def keep_store_alive(port: int) -> None:
                 _enable_keepalive(each, _ACCEPTED_OUTAGE)
 
 
+def pace_probes(host: str, port: int) -> None:
+    """Postpone probes during outages, on the connections of this local address with MAX_PROBES."""
+    if not ipaddress.ip_address(host.removeprefix("::ffff:")).is_loopback:
+        _PACER.add(port)
+
+
 def list_unanswered() -> set[Endpoint]:
     """Return the addresses to which native libraries are trying to connect."""
     found = set()
     for each, is_native in _list_sockets():
         with suppress(OSError):
             if is_native and each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == _SYN_SENT:
-                raw = each.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, _ADDRESS_BYTES[each.family])
-                found.add(decode_address(raw))
+                found.add(_read_peer(each))
     return found
 
 
@@ -84,7 +105,140 @@ def _enable_keepalive(connection: socket.socket, outage: int) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * outage)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_INTERVAL)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, MAX_PROBES)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    pace_probes(*connection.getsockname()[:2])
+
+
+class _Status(NamedTuple):
+    state: int
+    probes: int  # that are unanswered
+    silence: float  # seconds
+
+
+class _Borrowed(socket.socket):
+    """A TCP socket that other code owns and closes."""
+
+    def __del__(self) -> None:
+        self.detach()
+
+    def read_option(self, option: int) -> int:
+        return self.getsockopt(socket.IPPROTO_TCP, option)
+
+
+class _Pacer:
+    """A thread that times the probes of silent connections. It ends with their last socket."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._ports: set[int] = set()  # empty unless the thread runs
+        self._probed: dict[int, _Status] = {}  # just after the latest probe, by descriptor
+
+    def add(self, port: int) -> None:
+        with self._lock, suppress(RuntimeError):  # without a thread, probes keep their interval
+            if not self._ports:
+                threading.Thread(target=self._run, name="gradsum-probes", daemon=True).start()
+            self._ports.add(port)
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(_CHECK_INTERVAL)
+            with self._lock, suppress(OSError):
+                if not self._check():
+                    self._ports.clear()
+                    return
+
+    def _check(self) -> bool:
+        """Time the next probes, and return whether any socket of the ports is still open."""
+        is_needed, hosts = False, None
+        earlier, self._probed = self._probed, {}
+        for each, status in _list_statuses():
+            with suppress(OSError):
+                if status.state != _LISTEN and each.read_option(socket.TCP_KEEPCNT) != MAX_PROBES:
+                    continue
+                idle = each.read_option(socket.TCP_KEEPIDLE)
+                due = each.read_option(socket.TCP_KEEPINTVL)
+                is_healthy = status.state == _LISTEN or (not status.probes and idle == due)
+                if (is_healthy and is_needed) or each.getsockname()[1] not in self._ports:
+                    continue
+                is_needed = True
+                if is_healthy:
+                    continue
+                if status.probes:
+                    probed = earlier.get(each.fileno(), status)
+                    if probed.probes != status.probes:
+                        probed = status
+                    self._probed[each.fileno()] = probed
+                    hosts = hosts or _measure_silences()
+                    host_silence = hosts.get(_read_host(each), status.silence)
+                    if host_silence >= status.silence - probed.silence:  # not heard since the probe
+                        due = _choose_retry_time(each, probed.silence)
+                # This restarts the timer, which is imprecise if long. An overdue one fires at once.
+                if due != idle or status.silence < due:
+                    each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, due)
+        return is_needed
+
+
+_PACER: Final = _Pacer()
+
+
+def _choose_retry_time(connection: _Borrowed, probed: float) -> int:
+    """Return the seconds of silence at which to repeat a probe that was sent at ``probed``."""
+    interval = connection.read_option(socket.TCP_KEEPINTVL)
+    # Two probes precede the deadline, which Linux checks only when a probe is due.
+    latest = connection.read_option(socket.TCP_USER_TIMEOUT) // 1000 - 2 * interval
+    times = [each for each in _RETRY_TIMES if each > probed] if _has_route(connection) else []
+    return max(interval, min(latest, MAX_IDLE, *times))
+
+
+def _has_route(connection: socket.socket) -> bool:
+    """Return whether this machine has a route to the peer. Nothing is sent."""
+    host, _, *scope = connection.getsockname()
+    with socket.socket(connection.family, socket.SOCK_DGRAM) as lookup, suppress(OSError):
+        lookup.bind((host, 0, *scope))
+        lookup.connect(connection.getpeername())
+        return True
+    return False
+
+
+def _measure_silences() -> dict[str, float]:
+    """Return the seconds since each host was last heard on any connection of this process."""
+    hosts: dict[str, float] = {}
+    for each, status in _list_statuses():
+        with suppress(OSError):
+            host = _read_host(each)
+            hosts[host] = min(status.silence, hosts.get(host, status.silence))
+    return hosts
+
+
+def _read_host(connection: socket.socket) -> str:
+    return _read_peer(connection)[0].removeprefix("::ffff:")
+
+
+def _read_peer(connection: socket.socket) -> Endpoint:
+    size = _ADDRESS_BYTES[connection.family]
+    return decode_address(connection.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, size))
+
+
+def _list_statuses() -> Iterator[tuple[_Borrowed, _Status]]:
+    """Yield the TCP sockets that listen or are connected.
+
+    Unlike ``_list_sockets``, it does not release the GIL for each, which takes 5 ms to get back.
+    """
+    words = Path("/proc/self/status").read_bytes().partition(b"FDSize:")[2].split()
+    for descriptor in range(int(words[0]) if words else 0):
+        try:
+            each = _Borrowed(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+            raw = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            state, probes, *silences = _TCP_INFO.unpack(raw)
+        except (OSError, struct.error):
+            continue
+        if state in (_ESTABLISHED, _LISTEN) and each.family in _ADDRESS_BYTES:
+            yield each, _Status(state, probes, min(silences) / 1000)
 
 
 def _list_sockets() -> Iterator[tuple[socket.socket, bool]]:
