@@ -114,6 +114,8 @@ class Listeners:
 
     def _bind(self, context: Context, limit: int, port: int) -> tuple[Any, Address]:
         settings = self._settings
+        # A call that holds the GIL delays the check of a ticket. The guard still closes strangers.
+        patience = settings.stall_timeout if self._outlasts_outages else 0.0
         router, address = bind_router(
             context,
             settings.bind,
@@ -123,7 +125,7 @@ class Listeners:
             heartbeat=settings.suspect,
             authenticator=self._authenticator,
             tickets=limit == DATA_LIMIT,
-            handshake_timeout=self.guard.timeout,
+            handshake_timeout=max(self.guard.timeout, patience),
             outlasts_outages=self._outlasts_outages,
         )
         self.guard.addresses.add((address.host, address.port))

@@ -22,6 +22,7 @@ from tests.support.polling import until
 from tests.support.processes import LIMIT
 
 COUNT = 20_000
+CROSSED = [[0, 3], [1, 2]]  # neither neighbors nor counterparts, on two machines of two ranks
 RANK = int(os.environ.get("RANK", 0))
 
 
@@ -116,6 +117,7 @@ def forms():
         list(threads.map(check_gathers, groups))
         list(threads.map(check_scatters, groups))
     assert traffic.forwarded < 1000, "only the sizes of objects stay with Gloo"
+    gather(draw(0, 2), dist.new_subgroups_by_enumeration(CROSSED)[0])
     check_kept_calls()
     dist.destroy_process_group(groups[1])
     growth, notes = measure_growth(pair), default.client.session.notes
@@ -148,6 +150,19 @@ def crash():
         Path("error").write_text(str(error.value))
         raise SystemExit(1)
     return sent
+
+
+def desert():
+    """End rank 3 before rank 0 has connected to it, and store the error of rank 0."""
+    pair, _ = dist.new_subgroups_by_enumeration(CROSSED)
+    dist.barrier()
+    if RANK == 3 and sys.argv[2] == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if RANK == 0:
+        with pytest.raises(RuntimeError) as error:
+            gather(draw(0, 2), pair)
+        Path("error").write_text(str(error.value))
+    raise SystemExit(RANK == 0 and sys.argv[2] == "kill")  # both machines end alike
 
 
 if __name__ == "__main__":

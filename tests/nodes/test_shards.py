@@ -77,6 +77,16 @@ def test_a_dead_peer_is_named_and_a_restart_has_empty_caches(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("end", "text"),
+    [("exit", "rank 3 has exited"), pytest.param("kill", "rank 3", marks=pytest.mark.long)],
+)
+def test_a_rank_that_ends_before_its_first_use_is_named(tmp_path, end, text):
+    run_machines(tmp_path, "run --nproc-per-node 2", f"desert {end}")
+    error = (tmp_path / "error").read_text()
+    assert "all_gather of 20000 x float32" in error and text in error, error
+
+
+@pytest.mark.parametrize(
     ("command", "values"),
     [
         ("run", ("allreduce", "all")),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.calls.client import Client
@@ -17,10 +17,11 @@ from gradsum.worker.features.components import Resource
 from gradsum.worker.interfaces import Session
 
 
-def open_exchange(client: Client) -> Exchange:
+def open_exchange(client: Client, partners: Collection[int] | None = None) -> Exchange:
     """Return the client's exchange.
 
     All ranks must make the first call, and the first one after the job's membership has changed.
+    If they name ``partners`` there, each pair on both sides, other pairs connect on first use.
     """
     session = client.session
     exchange = client.features.find(Exchange)
@@ -28,7 +29,7 @@ def open_exchange(client: Client) -> Exchange:
         if not exchange.is_outdated():
             return exchange
         exchange.close()
-    return client.features.keep(Exchange(session))
+    return client.features.keep(Exchange(session, partners))
 
 
 class Exchange(Resource):
@@ -41,7 +42,7 @@ class Exchange(Resource):
         labels: Descriptions of ranks for error messages, such as "stage 1 of pipeline 0".
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, partners: Collection[int] | None = None) -> None:
         self.ranks = session.ranks
         self.labels: dict[int, str] = {}
         self._session = session
@@ -61,7 +62,7 @@ class Exchange(Resource):
         )
         self._monitor.start()
         try:
-            peers.connect()
+            peers.connect(partners)
         except BaseException:
             self.abort()
             raise

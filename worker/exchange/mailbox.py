@@ -1,6 +1,6 @@
 """Ordered messages between workers over ZeroMQ, which transfers them while both sides compute.
 
-Each rank dials every other one and sends on that connection only. The connections have the
+A rank sends only on connections that it has dialed, and dials back whoever dials it. They have the
 handshake and the protection of those to servers (C3), but no control connection: both ends derive
 the permit from X25519 keys that they have gathered through the coordinator, whose journal therefore
 holds no secret.
@@ -19,7 +19,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -73,7 +73,7 @@ class Identity(NamedTuple):
 
 
 class Mailbox:
-    """A listening socket and a connection to each peer.
+    """A listening socket and connections to the peers that are in use.
 
     One thread calls ``guard_port`` from the start, and any may send and read. A ProtocolError
     names its rank in ``peer``, and leaves the mailbox unusable.
@@ -85,6 +85,7 @@ class Mailbox:
         outer: The numeric address that leads to ``host`` through 1:1 NAT.
 
     Attributes:
+        addresses: Those of the other ranks.
         disconnected: The time at which the connection to a rank was found to have failed.
     """
 
@@ -96,7 +97,9 @@ class Mailbox:
         outer: str | None = None,
     ) -> None:
         self.disconnected: dict[int, float] = {}
+        self.addresses: Mapping[int, Address] = {}
         self._deliver, self._host = deliver, host
+        self._connect_timeout = settings.connect_timeout
         terms, self._key = read_terms(settings), X25519PrivateKey.generate()
         # The coordinator decides whether addresses other than loopback may be used without keys.
         own = replace(settings, bind=host, insecure=True, advertise=outer, port_range=None)
@@ -125,15 +128,14 @@ class Mailbox:
         self._has_read = threading.Condition()  # wakes the threads whose messages another reads
         self._port_lock = threading.Lock()  # of the acceptor and the guard
         self._permits: dict[int, Permit] = {}  # of this end's connections
-        self._addresses: dict[int, Address] = {}
         self._arrived: deque[Received] = deque()  # kept here, so that Ctrl-C does not drop them
         self._is_closed = False
 
     # -- connecting ---------------------------------------------------------------------------
 
-    def admit(self, identities: Mapping[int, Identity]) -> None:
-        """Expect a connection from each of the other ranks, before they learn ``address``."""
-        open_files.reserve(2 * len(identities))
+    def admit(self, identities: Mapping[int, Identity], expected: int) -> None:
+        """Let the other ranks connect, before they learn ``address``. ``expected`` do so now."""
+        open_files.reserve(2 * expected)
         own, sealers = self.identity, self._reading.create_sealer
         for rank, other in identities.items():
             shared = self._key.exchange(X25519PublicKey.from_public_bytes(other.key))
@@ -145,32 +147,43 @@ class Mailbox:
             with self._port_lock:
                 self._acceptor.admit(rank, endpoints)
 
-    def dial(self, rank: int, address: Address) -> None:
-        """Start the handshake with a rank that has admitted this one."""
+    def connect(self, addresses: Mapping[int, Address], ranks: Iterable[int]) -> None:
+        """Keep the addresses of the ranks that have admitted this one, and dial ``ranks``."""
+        self.addresses = addresses
+        for rank in sorted(self._list_callers().union(ranks)):
+            self.dial(rank, retries=False)
+
+    def dial(self, rank: int, lane: int = FOREGROUND, *, retries: bool = True) -> None:
+        """Start the handshake of a lane, unless it has been started or ``connect`` will do so."""
+        if rank in self._outboxes[lane].connections or rank not in self.addresses:
+            return
+        open_files.reserve(2 * (sum(len(each.connections) for each in self._outboxes) + 1))
+        address, permit = self.addresses[rank], self._permits[rank]
         if address.host == self.address.host:  # a neighbor needs no gateway
             address = Address(self._host, address.port)
-        self._addresses[rank] = address
-        self._dial_lane(rank, FOREGROUND)
-
-    def _dial_lane(self, rank: int, lane: int) -> None:
-        permit = self._permits[rank]
         own = permit._replace(tickets=(permit.tickets[lane],))
-        self._outboxes[lane].dial(rank, self._addresses[rank], own)
+        self._outboxes[lane].dial(rank, address, own, self._connect_timeout if retries else 0.0)
+
+    def _list_callers(self) -> set[int]:
+        with self._port_lock:
+            return {rank for rank, _ in self._acceptor.bound.values()}
+
+    def has_reached(self, rank: int) -> bool:
+        """Return whether a rank has answered this one's handshake."""
+        return rank in self._outboxes[FOREGROUND].proven
 
     def list_lanes(self, rank: int) -> list[int]:
         """Return the lanes that have been dialed to a rank."""
         return [lane for lane in _LANES if rank in self._outboxes[lane].connections]
 
-    def await_handshakes(self, timeout: float) -> list[int]:
+    def await_handshakes(self, ranks: Sequence[int], timeout: float) -> list[int]:
         """Exchange proofs for up to ``timeout`` seconds, and return the unconnected ranks."""
         deadline = time.monotonic() + timeout
         while True:
             self.read(bool, _HANDSHAKE_POLL)
             self.check_connections()
-            with self._port_lock:
-                bound = {rank for rank, lane in self._acceptor.bound.values() if lane == FOREGROUND}
-            proven = self._outboxes[FOREGROUND].proven
-            missing = [rank for rank in self._incoming if rank not in bound or rank not in proven]
+            callers = self._list_callers()
+            missing = [rank for rank in ranks if rank not in callers or not self.has_reached(rank)]
             if not missing or time.monotonic() > deadline:
                 return missing
 
@@ -207,11 +220,8 @@ class Mailbox:
         self, rank: int, header: Any, payloads: Sequence[Any] = (), lane: int = FOREGROUND
     ) -> None:
         """Queue a copy of a message without blocking."""
-        outbox = self._outboxes[lane]
-        if lane == BACKGROUND and rank not in outbox.connections:
-            open_files.reserve(2 * (len(self._permits) + len(outbox.connections) + 1))
-            self._dial_lane(rank, lane)
-        outbox.send(rank, header, payloads)
+        self.dial(rank, lane)
+        self._outboxes[lane].send(rank, header, payloads)
 
     def read(self, ready: Callable[[], object], timeout: float) -> bool:
         """Deliver the messages that have arrived, or wait for one unless ``ready()`` is true.
@@ -247,6 +257,8 @@ class Mailbox:
             with self._port_lock, suppress(ProtocolError):  # the guard closes the connection
                 self._acceptor.bind(route, head, body)
             self._reading.flush()
+            if route in self._acceptor.bound:  # so that the caller is told of this rank's exit
+                self.dial(self._acceptor.bound[route][0])
             return
         rank, lane = self._acceptor.bound[route]
         parcels = self._incoming[rank][lane]

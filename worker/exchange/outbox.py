@@ -7,12 +7,15 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from gradsum.errors import ProtocolError
+import zmq
+
+from gradsum.errors import ConfigError, ProtocolError
 from gradsum.proto.address import Address
 from gradsum.proto.handshake import Permit, Terms
 from gradsum.proto.parcels import Parcels
 from gradsum.proto.transport.dialer import DataConnections, Dialer
 from gradsum.proto.transport.listeners import LINGER
+from gradsum.system import open_files
 
 
 class Outbox:
@@ -30,17 +33,29 @@ class Outbox:
         self.proven: dict[int, Parcels] = {}
         self._dialer, self._terms, self._disconnected = dialer, terms, disconnected
         self._early: dict[int, list[tuple[Any, list[bytes]]]] = {}  # the messages before a proof
+        self._dials: dict[int, tuple[Address, Permit, float]] = {}  # with the end of the retries
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def dial(self, rank: int, address: Address, permit: Permit) -> None:
-        """Start the handshake with a rank, unless it has been started."""
+    def dial(self, rank: int, address: Address, permit: Permit, patience: float) -> None:
+        """Start the handshake with a rank once, and retry it for ``patience`` seconds."""
         with self._lock:
             if rank not in self.connections and not self._is_closed:
-                connections = DataConnections(self._dialer, f"rank {rank}")
-                connections.open(address, permit, self._terms)
-                self.connections[rank] = connections
-                self._dialer.poller.flush()
+                self._dials[rank] = address, permit, time.monotonic() + patience
+                self._open(rank)
+
+    def _open(self, rank: int) -> None:
+        address, permit, _ = self._dials[rank]
+        connections = DataConnections(self._dialer, f"rank {rank}")
+        try:
+            connections.open(address, permit, self._terms)
+        except zmq.ZMQError as error:
+            text = f"cannot open a connection to rank {rank}: {error}"
+            raise ConfigError(text, hint=open_files.REMEDY) from None
+        if rank in self.connections:
+            self.connections[rank].close()
+        self.connections[rank] = connections
+        self._dialer.poller.flush()
 
     def check_connections(self) -> None:
         """Verify the proofs that have arrived, and note the connections that have failed."""
@@ -58,7 +73,12 @@ class Outbox:
                     self.proven[rank] = Parcels(connections.endpoints[0], 0)
                     for message in self._early.pop(rank, ()):
                         self._send_parcel(rank, *message)
-                if pipe.broken:
+                if not pipe.broken:
+                    continue
+                _, _, retry_until = self._dials[rank]
+                if rank not in self.proven and time.monotonic() < retry_until:
+                    self._open(rank)  # nothing has been encrypted with the permit yet
+                else:
                     self._disconnected.setdefault(rank, time.monotonic())
 
     def send(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:

@@ -1,6 +1,8 @@
 """Message channels to the other workers, with waits that fail as soon as they cannot succeed.
 
 The coordinator reports ranks that crash or stop responding, and a rank that exits says so itself.
+It tells only the ranks that it is connected to, and the others learn it from the coordinator.
+
 Deadlocks are found by edge chasing (Chandy, Misra and Haas): a blocked rank sends a probe that
 states what it needs. A rank that has not provided this and is itself blocked, here or in the
 service, adds its own need and forwards the probe. A probe that returns has found a cycle. A rank
@@ -15,7 +17,7 @@ import math
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
@@ -85,6 +87,8 @@ class Peers:
         self.lost: set[int] = set()
         """The ranks without which an elastic job has continued."""
         self._labels = labels
+        self._forwards_failures = False
+        self._on_demand: set[int] = set()  # the ranks that are connected at their first use
         self._queues: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
         self._sent: dict[tuple[int, str], int] = defaultdict(int)
         self._received: dict[tuple[int, str], int] = defaultdict(int)
@@ -101,32 +105,38 @@ class Peers:
         """Return the name of a rank in error messages."""
         return f"rank {rank} ({self._labels[rank]})" if rank in self._labels else f"rank {rank}"
 
-    def connect(self) -> None:
-        """Connect to all other ranks, which make the same call."""
+    def connect(self, partners: Collection[int] | None = None) -> None:
+        """Connect to ``partners``, which name this rank too, or else to all ranks. Collective."""
+        if partners is not None:
+            self._forwards_failures = True
+            self._on_demand = set(self.others).difference(partners)
+        ranks = [rank for rank in self.others if rank not in self._on_demand]
         mailbox, timeout = self.mailbox, self.session.settings.connect_timeout
         identities = self._gather("exchange", mailbox.identity)
         self.has_keys = any(i.terms.ciphers for i in (mailbox.identity, *identities.values()))
         try:
-            mailbox.admit(identities)
-            addresses = self._gather("exchange ports", mailbox.address)
-            for rank, address in addresses.items():
-                mailbox.dial(rank, address)
+            mailbox.admit(identities, len(ranks))
+            mailbox.connect(self._gather("exchange ports", mailbox.address), ranks)
             deadline = time.monotonic() + timeout
-            while missing := mailbox.await_handshakes(CHECK_INTERVAL):
+            while missing := mailbox.await_handshakes(ranks, CHECK_INTERVAL):
                 self.check("connecting the workers", missing)
                 if time.monotonic() > deadline:
-                    other = f"rank {missing[0]}"
-                    raise Unreachable(
-                        f"rank {self.rank} at {mailbox.address} and {other} at "
-                        f"{addresses[missing[0]]} could not connect within {timeout:g} s",
-                        peer=other,
-                        hint="allow TCP connections between workers on all ports; behind 1:1 NAT, "
-                        "pass --advertise, and behind mapped ports, select a tunnel",
-                    )
-        except ProtocolError as error:
+                    raise self._describe_unreachable(missing[0])
+        except (ConfigError, ProtocolError, Unreachable) as error:
             self._fail_connection(error)
-        except (ConfigError, Unreachable) as error:
-            self.fail(error)
+
+    def _describe_unreachable(self, rank: int) -> Unreachable:
+        mailbox, timeout = self.mailbox, self.session.settings.connect_timeout
+        return Unreachable(
+            f"rank {self.rank} at {mailbox.address} and rank {rank} at "
+            f"{mailbox.addresses[rank]} could not connect within {timeout:g} s",
+            peer=f"rank {rank}",
+            hint="allow TCP connections between workers on all ports; behind 1:1 NAT, "
+            "pass --advertise, and behind mapped ports, select a tunnel",
+        )
+
+    def _list_dialed(self) -> list[int]:
+        return [rank for rank in self.others if self.mailbox.list_lanes(rank)]
 
     def _gather(self, tag: str, record: _Record) -> dict[int, _Record]:
         """Return the other ranks' records of the same type."""
@@ -140,10 +150,12 @@ class Peers:
         """Process arriving messages like ``Mailbox.read``. An invalid one fails the job."""
         try:
             return self.mailbox.read(ready, timeout)
-        except ProtocolError as error:
+        except (ConfigError, ProtocolError) as error:
             self._fail_connection(error)
 
-    def _fail_connection(self, error: ProtocolError) -> NoReturn:
+    def _fail_connection(self, error: GradsumError) -> NoReturn:
+        if not isinstance(error, ProtocolError):
+            self.fail(error)
         text = f"the connection between {self.describe(self.rank)} and {error.peer} has failed"
         hint = f"check the network path between them, and {_RESTART}"
         self.fail(PeerLost(f"{text}: {error.message}", peer=error.peer, hint=hint))
@@ -160,7 +172,17 @@ class Peers:
     ) -> None:
         """Queue a copy of a message without blocking. A channel must keep to one ``lane``."""
         self._sent[rank, channel] += 1
-        self.mailbox.send(rank, ("data", channel, value), frames, lane)
+        self._post(rank, ("data", channel, value), frames, lane)
+
+    def _post(
+        self, rank: int, header: Any, frames: Sequence[Any] = (), lane: int = FOREGROUND
+    ) -> None:
+        if rank in self._exited and rank in self._on_demand:
+            return  # another program may have its port by now
+        try:
+            self.mailbox.send(rank, header, frames, lane)
+        except ConfigError as error:  # no file is left for a new connection
+            self.fail(error)
 
     def publish(self, ranks: Sequence[int], key: str, value: bytes) -> None:
         """Add an entry to ``published`` on ``ranks``, which include this one."""
@@ -180,7 +202,7 @@ class Peers:
         def send() -> None:
             try:
                 wait()
-                self.mailbox.send(rank, ("data", channel, value), frames)
+                self._post(rank, ("data", channel, value), frames)
             except Exception as error:
                 self.fail(GradsumError(f"could not send to {self.describe(rank)}: {error!r}"))
 
@@ -253,7 +275,7 @@ class Peers:
     def _notify(self, ranks: Sequence[int], *message: Any) -> None:
         for rank in ranks:
             if rank in self.others and rank not in self._exited:
-                self.mailbox.send(rank, message)
+                self._post(rank, message)
 
     def _deliver(self, rank: int, header: Any, frames: list[Any]) -> None:
         match header:
@@ -262,7 +284,10 @@ class Peers:
             case "probe", stamp, path:
                 self._handle_probe(stamp, path)
             case "failed", kind, text, peer, hint:
-                self.failure = self.failure or getattr(errors, kind)(text, peer=peer, hint=hint)
+                if self.failure is None:
+                    self.failure = getattr(errors, kind)(text, peer=peer, hint=hint)
+                    if self._forwards_failures:  # the coordinator's report lacks class and hint
+                        self._notify(self._list_dialed(), *header)
             case "exit", lane_count:
                 self._ended_lanes[rank] += 1
                 if self._ended_lanes[rank] == lane_count:
@@ -314,7 +339,7 @@ class Peers:
         if self.failure is None:
             self.failure = error.renew()
             kind = type(error).__name__
-            self._notify(self.others, "failed", kind, error.message, error.peer, error.hint)
+            self._notify(self._list_dialed(), "failed", kind, error.message, error.peer, error.hint)
             self.session.fail(error.renew())
 
     def report(self, error: Exception) -> None:
@@ -352,14 +377,18 @@ class Peers:
             pass
         try:
             self.mailbox.check_connections()
-        except ProtocolError as error:
+        except (ConfigError, ProtocolError) as error:
             self._fail_connection(error)
+        if (protocol := getattr(self.session, "protocol", None)) is not None:
+            self._exited |= self._on_demand & protocol.left  # a rank leaves after its flush
         self.lost = self.lost | set(self.others).difference(self.session.ranks, self._exited)
         self.check("", ())
         # If the process has died, the coordinator knows the cause and reports it within a lease.
         overdue = time.monotonic() - self.session.settings.lease
         for rank, since in list(self.mailbox.disconnected.items()):
             if since < overdue and rank not in self._exited | self.lost:
+                if rank in self._on_demand and not self.mailbox.has_reached(rank):
+                    self.fail(self._describe_unreachable(rank))
                 text = f"rank {self.rank} has lost its connection to {self.describe(rank)}"
                 self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
 
@@ -372,15 +401,17 @@ class Peers:
         settings = self.session.settings
         timeout = settings.stall_timeout if settings.carries_shards else settings.shutdown_timeout
         deadline = time.monotonic() + timeout
+        told: set[int] = set()
 
         def flushed() -> bool:
             done = self._flushed.union(self._exited, self.lost, list(self.mailbox.disconnected))
-            return done.issuperset(self.others)
+            return done.issuperset(told)
 
         with contextlib.suppress(GradsumError, TimeoutError):
             if self._deferred is not None:
                 self._deferred.result(timeout)
-            for rank in set(self.others) - self._exited:
+            told.update(self._list_dialed())
+            for rank in told - self._exited:
                 lanes = self.mailbox.list_lanes(rank)
                 for lane in lanes:
                     self.mailbox.send(rank, ("exit", len(lanes)), (), lane)

@@ -275,6 +275,18 @@ def test_ranks_whose_calls_differ_are_named(text, ranks):
     assert text in str(error.value) and not returned
 
 
+def test_only_ranks_that_exchange_data_connect_even_at_the_exit():
+    def work(rank):
+        assert torch.equal(rank.gather(draw(0, 6)[rank.rank]), draw(0, 6))
+        if rank.rank in (0, 3):
+            pair = Rank(rank.client, rank.job, (0, 3))
+            assert torch.equal(pair.gather(draw(1, 2)[pair.rank]), draw(1, 2))
+        return rank.job.peers
+
+    dialed = [peers._list_dialed() for peers in run("aabbcc", work, keys="unread")]
+    assert dialed == [[1, 2, 3, 4], [0, 3, 5], [0, 3, 4], [0, 1, 2, 5], [0, 2, 5], [1, 3, 4]]
+
+
 def test_a_rank_that_has_exited_is_named_with_the_call():
     with pytest.raises(PeerLost, match="rank 1 has exited .* all_gather of 40003 x float32"):
         run("ab", lambda rank: rank.rank or rank.gather(draw(0)))

@@ -55,6 +55,17 @@ def find_budget(terms: Sequence[Terms]) -> int:
     return min(budgets)
 
 
+def list_partners(places: Mapping[int, bytes], rank: int) -> set[int]:
+    """Return a rank's neighbors and counterparts in the group of all ranks."""
+    rows: dict[bytes, list[int]] = {}
+    for each in sorted(places):
+        rows.setdefault(places[each], []).append(each)
+    here = rows[places[rank]]
+    position = here.index(rank)
+    column = [row[position] for row in rows.values() if position < len(row)]
+    return {*here, *column} - {rank}
+
+
 def _gather_terms(client: Client, place: bytes) -> Mapping[int, Terms]:
     session, settings = client.session, client.session.settings
     sizes = memory().total, settings.gather_cache_bytes, settings.staging_bytes
@@ -80,9 +91,11 @@ class ShardedJob:
         self.staging_bytes = min(each.staging_bytes for each in terms.values())
         self.segments = create_segments(self.staging_bytes, len(terms))
         self.priority = GatherPriority()
-        self.peers, self.backends = open_exchange(client).links
-        addresses = client.session.gather("shard ports", self.peers.mailbox.address)
-        remote = {tuple(each) for rank, each in addresses.items() if self.places[rank] != place}
+        partners = list_partners(self.places, client.session.rank)
+        self.peers, self.backends = open_exchange(client, partners).links
+        client.session.gather("shards connected", None)  # no rank starts if any pair has failed
+        addresses = self.peers.mailbox.addresses
+        remote = {each for rank, each in addresses.items() if self.places[rank] != place}
         self.meter = Meter(client.session.notes, remote)
         self._local_size = list(self.places.values()).count(place)
         self._budget = find_budget(list(terms.values()))
