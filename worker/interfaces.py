@@ -177,7 +177,7 @@ class Session(Protocol):
         """Allocate memory for tensors to push, shared with servers on this host if possible."""
 
     def transports(self) -> dict[int, str]:
-        """Return the transport to each server: "shm" or "tcp"."""
+        """Return the transport to each server: "shm", "tcp", or "pending" before a handshake."""
 
     def register(
         self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)

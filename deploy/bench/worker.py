@@ -164,7 +164,7 @@ def _rows(name: str, mine: torch.Tensor) -> torch.Tensor:
 def links() -> dict[str, str]:
     """Return the transport that this rank uses for each server."""
     found = default.get().session.transports()
-    return {str(server): how for server, how in found.items()}
+    return {str(server): how for server, how in found.items() if how != "pending"}
 
 
 def results(names: Sequence[str], total: JobResults) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import torch
 
+from gradsum.errors import StallTimeout
 from gradsum.proto.shm.segment import machine
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
@@ -30,7 +31,8 @@ It removes 75% of the bytes, and a core encodes and decodes 0.5 GB/s.
 
 SMALL, LARGE = 64 << 10, 1 << 20
 """Sizes of the two bandwidth probes, in bytes. Subtracting their times cancels the latency."""
-ROUNDS: Final = 3  # per probe; the fastest is used
+ROUNDS: Final = 3  # per probe; the fastest is used, since the first may wait for a handshake
+POLL: Final = 0.01  # seconds between two checks of the handshakes
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -72,8 +74,8 @@ def _choose(client: Client) -> tuple[Compressor, str]:
         return Compression.none, "there is one worker"
     if session.elastic:
         return Compression.none, "the job is elastic"
-    small = _time_sum(client, SMALL)  # transports are known only after a first sum
-    shared = all(how == "shm" for how in session.transports().values())
+    small = _time_sum(client, SMALL)  # a wide plan has no connections before a first sum
+    shared = all(how == "shm" for how in _wait_for_transports(client).values())
     locations = set(map(tuple, session.gather("places of workers", [machine(), shared]).values()))
     if len(locations) == 1 and shared:
         return Compression.none, "all gradients stay in the memory of one machine"
@@ -82,6 +84,26 @@ def _choose(client: Client) -> tuple[Compressor, str]:
         return Compression.none, "links are faster than a core compresses"
     rate = (LARGE - SMALL) / seconds
     return require_compressor(CHOICE), f"the slowest link carries {rate / 1e6:.3g} MB/s"
+
+
+def _wait_for_transports(client: Client) -> dict[int, str]:
+    """Return the transport to each server in use, once all their handshakes have ended."""
+    session = client.session
+    limit = session.settings.stall_timeout
+    deadline = time.monotonic() + limit
+    while True:
+        transports = session.transports()
+        pending = [f"server {number}" for number, how in transports.items() if how == "pending"]
+        if not pending:
+            return transports
+        session.check()
+        if time.monotonic() > deadline:
+            raise StallTimeout(
+                f'compression="auto": no handshake with {", ".join(pending)} after {limit:g} s',
+                peer=pending[0],
+                hint="check the connections with gradsum doctor, or name a compression",
+            )
+        time.sleep(POLL)
 
 
 def _time_sum(client: Client, nbytes: int) -> float:

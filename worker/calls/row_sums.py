@@ -240,7 +240,7 @@ class RowSums:
         session = self._session
         counts = np.zeros(HEADER_LENGTH, np.int32)
         if own is not None:
-            remote = session.relayed or "tcp" in session.transports().values()
+            remote = session.relayed or any(how != "shm" for how in session.transports().values())
             counts = Header(own.bound is None, remote, session.rank + 1, own.bound or 0).encode()
         source = None if own is None else counts.data.cast("B")
         ended: Future[None] = Future()

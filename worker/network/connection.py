@@ -151,6 +151,13 @@ class Connection:
         """Whether no handshake has completed yet."""
         return self._opened is None
 
+    @property
+    def transport(self) -> str:
+        """The last handshake's result, "shm" or "tcp", or "pending" before the first has ended."""
+        if self.is_new:
+            return "pending"
+        return "shm" if self.local else "tcp"
+
     def change_terms(self, terms: Terms, now: float) -> None:
         """Reconnect with other terms, so that no further frame has the former protection."""
         self._attach = self._attach._replace(terms=terms)

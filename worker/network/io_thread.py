@@ -177,7 +177,7 @@ class IOThread(threading.Thread):
         return plan is not None and (plan.relayed or self._job.rank in plan.message.direct)
 
     def transports(self) -> dict[int, str]:
-        """Return the transport to each server: "shm" or "tcp"."""
+        """Return the transport to each server: "shm", "tcp", or "pending" before a handshake."""
         servers = self.server_io.servers
         return {} if servers is None else servers.transports()
 

@@ -163,17 +163,18 @@ class ServerConnections:
             connection.due += seconds if connection.open else 0.0
 
     def transports(self) -> dict[int, str]:
-        """Return the transport to each server in use: "shm" or "tcp". Any thread may call it."""
+        """Return the transport to each server in use. Any thread may call it."""
         found = ((place, self.by_server.get(place)) for place in list(self.by_server))
-        return {place: "shm" if c.local else "tcp" for place, c in found if c is not None}
+        return {place: c.transport for place, c in found if c is not None}
 
     def describe(self) -> dict[str, Any]:
         """Return the counters for heartbeats, and the transports."""
         counters = self._core.describe() | tcp_limits.describe_limits()
+        known = {place: c for place, c in self.by_server.items() if not c.is_new}
         return counters | {
             "busy_seconds": round(busy_time.read_thread_busy_time(), 3),
-            "tcp_connections": sum(c.count for c in self.by_server.values() if not c.local),
-            "links": {str(place): how for place, how in self.transports().items()},
+            "tcp_connections": sum(c.count for c in known.values() if not c.local),
+            "links": {str(place): c.transport for place, c in known.items()},
         }
 
     def find_silent(self, now: float) -> dict[int, float]:

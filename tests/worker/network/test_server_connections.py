@@ -126,6 +126,15 @@ def test_a_server_that_comes_back_by_another_number_sees_a_later_generation(work
     assert seen == sorted(set(seen))
 
 
+def test_a_connection_has_no_transport_before_its_handshake(worker):
+    worker.adopt(1)
+    assert worker.servers.transports() == {0: "pending"}
+    assert worker.servers.describe()["links"] == {}
+    worker.accept()
+    assert worker.servers.transports() == {0: "shm"}
+    assert worker.servers.describe()["links"] == {"0": "shm"}
+
+
 def test_closed_connections_are_not_polled(worker):
     before = len(worker.poller)
     for incarnations in [(1,), (1, 2)]:
