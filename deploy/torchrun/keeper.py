@@ -33,6 +33,7 @@ from gradsum.deploy.launch.service import Service, ServicePlan
 from gradsum.deploy.torchrun.early_end import Will, execute_will
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.address import AddressUnavailable
+from gradsum.system.blas_threads import without_blas_threads
 
 STOP_TIMEOUT: Final = 5.0  # seconds for the daemons to exit
 _ERRORS: Final = {2: ConfigError, 5: AddressUnavailable}  # by a daemon's exit code
@@ -185,4 +186,5 @@ def main(order: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])  # the kernel kills the remaining daemons with this process
+    with without_blas_threads():
+        main(sys.argv[1])  # the kernel kills the remaining daemons with this process

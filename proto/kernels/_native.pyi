@@ -116,7 +116,7 @@ class Pump:
     ``flush`` does it in order. Small writes and bodies are processed at once in any case.
     ``priority_offset`` is the position of the priority, an int64, in the head of a frame.
 
-    With ``threads``, the process has at least that many payload threads until ``close``. They do
+    After ``start_threads``, the process has at least that many threads until ``close``. They do
     the queued work and decrypt arrivals, with the same results, and only during a call.
     """
 
@@ -129,7 +129,9 @@ class Pump:
     refused: list[tuple[Any, bytes]]
     """Receives the key and the route of each queued message that a ROUTER has not sent."""
 
-    def __init__(self, defers: bool, priority_offset: int, threads: int = ..., /) -> None: ...
+    def __init__(self, defers: bool, priority_offset: int, /) -> None: ...
+    def start_threads(self, count: int, /) -> int:
+        """Start payload threads, unless this pump has some, and return ``threads``."""
     def watch(
         self,
         key: Any,

@@ -690,17 +690,15 @@ static void pump_dealloc(PyObject *self) {
 }
 
 static PyObject *pump_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
-    int defers, threads = 0;
+    int defers;
     Py_ssize_t offset;
-    if (!PyArg_ParseTuple(args, "pn|i:Pump", &defers, &offset, &threads) ||
-        !require(0 <= threads && threads <= MAX_THREADS, "unsupported number of threads") ||
+    if (!PyArg_ParseTuple(args, "pn:Pump", &defers, &offset) ||
         !require(zmq.msg_init, "libzmq is not bound") || !require(offset >= 0, "negative offset"))
         return NULL;
     Pump *pump = (Pump *)PyType_GenericAlloc(type, 0);
     if (!pump) return NULL;
     pump->defers = defers, pump->priority_offset = offset;
     pump->aes = create_aes();
-    pump->threads = threads ? join_pool(threads) : 0, pump->process = getpid();
     pump->refused = PyList_New(0);
     pump->arrivals = pump->refused ? malloc(MAX_ARRIVALS * sizeof(Arrival)) : NULL;
     pump->epoll = epoll_create1(EPOLL_CLOEXEC);
@@ -709,6 +707,15 @@ static PyObject *pump_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
     Py_DECREF(pump);
     errno = error;
     return PyErr_SetFromErrno(PyExc_OSError);
+}
+
+static PyObject *pump_start_threads(Pump *pump, PyObject *args) {
+    int count;
+    if (!PyArg_ParseTuple(args, "i:start_threads", &count) || !require_usable(pump) ||
+        !require(0 <= count && count <= MAX_THREADS, "unsupported number of threads"))
+        return NULL;
+    if (count && !pump->threads) pump->threads = join_pool(count), pump->process = getpid();
+    return PyLong_FromLong(pump->threads);
 }
 
 static PyObject *pump_has_aes(Pump *pump, PyObject *Py_UNUSED(args)) {
@@ -731,6 +738,7 @@ static PyType_Spec pump_spec = {
                          METHOD(unseal, METH_VARARGS), METHOD(expect, METH_VARARGS),
                          METHOD(watch, METH_VARARGS), METHOD(unwatch, METH_VARARGS),
                          METHOD(touch, METH_VARARGS), METHOD(has_failed, METH_VARARGS),
+                         METHOD(start_threads, METH_VARARGS),
                          METHOD(has_aes, METH_NOARGS), METHOD(close, METH_NOARGS), {0}}},
         {Py_tp_members,
          (PyMemberDef[]){

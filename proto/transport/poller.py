@@ -79,6 +79,9 @@ class Poller:
         for source in wakers:
             self.register(source)
 
+    def start_threads(self, threads: int) -> None:
+        """Start payload threads, if this poller supports them and has none."""
+
     def register(self, source: Any, *, monitor: Any = None, mode: Mode | None = None) -> None:
         """Watch a ZeroMQ socket or a file descriptor.
 

@@ -106,16 +106,9 @@ class NativePoller(Poller):
     """Implements Poller with the C extension's Pump."""
 
     def __init__(self, native: Any, wakers: tuple[int, ...], defers: bool, threads: int) -> None:
-        self._pump = pump = native.Pump(defers, PRIORITY_OFFSET, threads)
-        self.threads, self.refused = pump.threads, pump.refused
-        if pump.threads < threads:
-            log.warning(
-                "only %d of %d payload threads could start, which is slower on fast links; raise "
-                "the limit on threads (ulimit -u, or a container's pids.max), or lower "
-                "payload_threads",
-                pump.threads,
-                threads,
-            )
+        self._pump = pump = native.Pump(defers, PRIORITY_OFFSET)
+        self.refused = pump.refused
+        self.start_threads(threads)
         self._indices: dict[Any, int] = {}
         self._inboxes: dict[Any, list[Received]] = {}
         self._descriptors: dict[Any, dict[bytes, int]] = {}
@@ -125,6 +118,17 @@ class NativePoller(Poller):
         self._seals_aes = defers and pump.has_aes()  # cryptography is faster, but needs the GIL
         for waker in wakers:
             self._indices[waker] = pump.watch(waker, waker, 0, -1, 0, _COUNTER, None, None)
+
+    def start_threads(self, threads: int) -> None:
+        self.threads = self._pump.start_threads(threads)
+        if self.threads < threads:
+            log.warning(
+                "only %d of %d payload threads could start, which is slower on fast links; raise "
+                "the limit on threads (ulimit -u, or a container's pids.max), or lower "
+                "payload_threads",
+                self.threads,
+                threads,
+            )
 
     def register(self, source: Any, *, monitor: Any = None, mode: Mode | None = None) -> None:
         if isinstance(source, int):

@@ -18,7 +18,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import control
@@ -34,7 +34,7 @@ from gradsum.proto.transport.listeners import Listeners
 from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
-from gradsum.proto.transport.pump import create_poller
+from gradsum.proto.transport.pump import NativePoller, create_poller
 from gradsum.proto.transport.slow_paths import warn_of_slow_sums
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.credit import Bounds
@@ -55,6 +55,8 @@ from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files
 from gradsum.system.service_notify import notify
 from gradsum.tracing.trace import Trace
+
+BUSY_BYTES: Final = 1 << 20  # of pushes, after which a relay starts its payload threads
 
 log = logging.getLogger("gradsum.server")
 
@@ -89,7 +91,10 @@ class Shard:
         self._context = new_context()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         threads = settings.payload_threads or 0
-        self._poller = create_poller(self._wake, defers=threads > 0, threads=threads)
+        self._poller = create_poller(self._wake, defers=threads > 0)
+        self._postponed_threads = threads if relay else 0  # it may stand by for the whole job
+        self._poller.start_threads(threads - self._postponed_threads)
+        delegates = threads > 0 and isinstance(self._poller, NativePoller)
         self._memory = SharedMemory(settings.transport != "tcp")
         self._engine = Engine(
             bounds=Bounds(
@@ -100,7 +105,7 @@ class Shard:
             schedule=SCHEDULES[settings.schedule],
             level=RelayLevel if relay else Level,
             link=link,
-            defers=self._poller.threads > 0,
+            defers=delegates,
         )
         trace = Trace.of(settings.trace, role)
         self._timeline = None if trace is None else Timeline(trace, self._engine)
@@ -122,7 +127,7 @@ class Shard:
             on_terms=self._pass_on_terms,
             note=lambda text: self._recorder.note("refused", text=text),
             dump=self._dump,
-            decrypts_ahead=self._poller.threads > 0,
+            decrypts_ahead=delegates,
         )
         self._servers = (
             None
@@ -264,6 +269,9 @@ class Shard:
         if listeners.data in events:
             events.remove(listeners.data)
             self._workers.receive_data(now)
+            if self._postponed_threads and self._engine.counters["bytes_in_plain"] >= BUSY_BYTES:
+                self._poller.start_threads(self._postponed_threads)
+                self._postponed_threads = 0
         if self._servers is not None:
             self._servers.turn(events, now)
         if self._wake in events:

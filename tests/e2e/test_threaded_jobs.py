@@ -59,6 +59,7 @@ def test_deterministic_sums_survive_resets_and_a_lost_server(
         lost, *survivors = daemons.start(RANKS, 2).servers
         if is_relayed:
             survivors.append(add_relay(daemons))
+            assert not count_wakeups(survivors[-1].pid), "an idle relay has no payload threads"
         settings = [daemons.settings(rank, RANKS, **options) for rank in range(RANKS)]
         job = outcomes(*(partial(Plain, each) for each in settings), limit=START)
         stack.callback(outcomes, *(plain.close for plain in job), limit=START)

@@ -18,6 +18,7 @@ import select
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
 
@@ -37,6 +38,7 @@ from gradsum.proto.address import Address, is_unspecified, parse_address, parse_
 from gradsum.proto.transport.ports import numeric
 from gradsum.settings.table import Settings, options
 from gradsum.settings.values import PATHS
+from gradsum.system.blas_threads import without_blas_threads
 from gradsum.system.held_signal import accept_release
 from gradsum.system.paths import typed
 from gradsum.tracing.recorder import default_folder
@@ -47,7 +49,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command in ``argv`` (default: the process's arguments); return the exit code."""
     try:
         try:
-            return _run(list(sys.argv[1:] if argv is None else argv))
+            return _run(list(sys.argv[1:] if argv is None else argv), owns_process=argv is None)
         except GradsumError as error:
             _print_error(error)
             return exit_code_for(error)
@@ -99,13 +101,21 @@ def _reader_gone() -> bool:
     return any(event & (select.POLLERR | select.POLLHUP) for _, event in stdout.poll(0))
 
 
-def _run(words: list[str]) -> int:
+def _run(words: list[str], *, owns_process: bool) -> int:
+    if owns_process and words[:1] == ["run"]:
+        with without_blas_threads():  # only briefly: the workers of --run-path would inherit it
+            import_module("numpy")
     words, after_dashes = _split(words)
     args = parse(words, after_dashes)
     if getattr(args, "outlive_job", False) and args.jobs:
         raise ConfigError("--outlive-job cannot be combined with --jobs", hint="remove one of them")
     if after_dashes:  # a second -- belongs to the script
         args.words += ["--", *after_dashes] if args.words else after_dashes
+    is_daemon = args.command in ("coordinator", "server", "table-server", "launch")
+    forks = args.command == "server" and args.jobs  # which needs a process without threads
+    if (owns_process and is_daemon) or forks:
+        with without_blas_threads():
+            return _COMMANDS[args.command](args)
     return _COMMANDS[args.command](args)
 
 
@@ -196,8 +206,6 @@ def _server(args: argparse.Namespace) -> int:
     _ignore_user_signals()
     settings = _load_server_settings(args)
     _start_log(settings, "[relay]" if args.relay else "[server]")
-    if args.jobs:  # processes are forked, which needs a process without threads of numpy's
-        os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     spread: tuple[str, ...] = ()
     if not args.relay:
         settings, spread = _follow_selection(settings, args.shards)
