@@ -14,8 +14,10 @@ from typing import Any, ClassVar, Final
 
 from gradsum.errors import Unreachable
 from gradsum.proto import control, plans
+from gradsum.proto.backoff import Backoff
 
 HELLO_INTERVAL: Final = 1.0  # seconds between retries of an unanswered Hello
+MAX_HELLO_INTERVAL: Final = 4.0  # the same, while earlier ones wait to be read
 MISSED_HEARTBEATS: Final = 4  # a live coordinator answers at least one of this many heartbeats
 
 
@@ -46,12 +48,14 @@ class MemberProtocol(ABC):
         self.last_heard = 0.0  # infinite while waiting for a new coordinator, without a timeout
         self.patience = 0.0  # seconds for which the job outlasts an outage (E9c)
         self.has_exited = False  # the silent coordinator's machine refuses connections
+        self.is_hello_queued = False  # the socket has not dropped the last one
         self._connect_timeout = connect_timeout
         self._suspect = suspect
         self._silence_logged = False
         self._ignored: set[str] = set()  # IDs of other coordinators, each logged once
         self._heartbeat_due = 0.0
-        self._fetch_due = 0.0
+        self._hello_due = 0.0
+        self._fetch_retry = Backoff()
 
     def start(self, now: float) -> None:
         """Queue the Hello message that registers this process, and start the connect timeout."""
@@ -70,8 +74,8 @@ class MemberProtocol(ABC):
 
     def fetch(self, table: int, now: float) -> None:
         """Request the plan and the tensor table from index ``table`` on, at a limited rate."""
-        if now >= self._fetch_due:
-            self._fetch_due = now + self.FETCH_INTERVAL
+        if now >= self._fetch_retry.due:
+            self._fetch_retry.record_attempt(now, self.FETCH_INTERVAL)
             self.outbox.append(plans.FetchPlan(table))
 
     def is_silent(self, now: float, heartbeats: int = 2) -> bool:
@@ -119,7 +123,9 @@ class MemberProtocol(ABC):
         elif delay < max(self._connect_timeout / 2, HELLO_INTERVAL):  # else this process was paused
             self._handle_connect_timeout(now)
             return
-        self.resend_hello()
+        if not self.is_hello_queued or now >= self._hello_due:
+            self._hello_due = now + min(now - self.last_heard, MAX_HELLO_INTERVAL)
+            self.resend_hello()
 
     def _accept_message(self, message: Any, now: float) -> bool:
         """Return whether to process a message, and if so record it as a sign of life.
@@ -141,9 +147,11 @@ class MemberProtocol(ABC):
             self._silence_logged = False
             after = f", after {now - self.last_heard:.1f} s" if self.last_heard < math.inf else ""
             self.notes.append(f"the coordinator at {self.address} answers again{after}")
-        self.last_heard, self.has_exited = now, False
+        self.last_heard, self.has_exited, self._hello_due = now, False, now
         if isinstance(message, control.HeartbeatReply):
             self.patience = message.patience
+        elif isinstance(message, (control.Welcome, plans.PlanMessage, control.TableMessage)):
+            self._fetch_retry.reset()
         return True
 
     def _record_welcome(self, welcome: control.Welcome) -> None:

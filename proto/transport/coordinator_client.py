@@ -160,6 +160,9 @@ class CoordinatorClient:
     def flush(self) -> None:
         """Send the protocol's outbox without blocking, since the coordinator may be down."""
         outbox = self._protocol.outbox
+        if outbox and self._protocol.welcome is None:
+            self._protocol.is_hello_queued = bool(self.socket.poll(0, zmq.POLLOUT))
+            self._poller.used.add(self.socket)
         for message in outbox:  # if it is not connected, or the queue is full, the protocol retries
             self._poller.send(self.socket, b"", CONTROL.encode(message), None)
         outbox.clear()

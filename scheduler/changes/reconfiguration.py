@@ -34,6 +34,7 @@ from gradsum.scheduler.changes.lost_relays import LostRelays
 from gradsum.scheduler.changes.next_plan import (
     check_replan,
     frozen_reason,
+    list_participants,
     new_servers,
     orphaned,
     rebalance_servers,
@@ -47,6 +48,7 @@ from gradsum.scheduler.changes.share_controller import ShareController
 from gradsum.scheduler.changes.stopped_steps import StoppedSteps
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.machine_loss import DrainSeries
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.minimum import Shortage
@@ -71,6 +73,9 @@ FIRST_RETRY: Final = 0.5
 
 ROUTE_RETRY: Final = 0.1
 """The same while a rank waits for another route. It does not grow."""
+
+ARRIVAL_GAP: Final = 1.0
+"""Seconds within which a new server follows another, if both belong to one series of arrivals."""
 
 SERVER_ATTEMPTS: Final = 3
 """Fences that ranks may miss before a change of servers is given up. Each may stall the job."""
@@ -103,6 +108,8 @@ class Reconfiguration:
             0.0  # when a new fence may be requested after one that a rank did not reach
         )
         self._missed_fences = 0  # since the last completed one
+        self._arrivals_end = 0.0  # the servers after the first of a series share a fence then
+        self._drains = DrainSeries(config, members)
         self._stopped_steps = StoppedSteps()
         self._immediate_at = 0.0  # when the next immediate fence may open
         self._immediate_delay = FIRST_RETRY
@@ -275,7 +282,7 @@ class Reconfiguration:
             self.abandon("all ranks have called join()", "info")
         ranks = tuple(sorted(self._members.ranks(MemberState.EXHAUSTED)))
         for rank in ranks:
-            self._members.workers[rank].state = MemberState.ACTIVE
+            self._members.set_state(self._members.workers[rank], MemberState.ACTIVE)
         before = dict(self.current.versions)
         versions = {
             key: max(start.versions.get(key, 0), before.get(key, spec.first - 1))
@@ -290,24 +297,28 @@ class Reconfiguration:
         """
         if self.shortage.is_open or any(worker.report.leaves for worker in workers):
             return True
-        if now >= self._retry_at and (self._can_release_server() or self._has_stale_shares()):
+        if now >= self._retry_at and (self._can_release_server(now) or self._has_stale_shares(now)):
             return True
         loops = all(worker.report.loops for worker in workers)
         return self._needs_rebalance and loops and now >= self._retry_at
 
-    def _has_stale_shares(self) -> bool:
+    def _has_stale_shares(self, now: float) -> bool:
         """Return whether servers have come or gone, and another fence is worth trying."""
         plan, members = self.current, self._members
         if self._missed_fences >= SERVER_ATTEMPTS or (members.left and not self._config.elastic):
             return False
+        if now < self._arrivals_end:
+            return bool(plan.lost)
         return bool(plan.lost) or any(i >= len(plan.servers) for i in members.staying_servers)
 
-    def _can_release_server(self) -> bool:
+    def _can_release_server(self, now: float) -> bool:
         """Return whether a server of the plan is draining and a fence can relieve it."""
         plan, members = self.current, self._members
         if not any(server.is_draining for server in members.servers.values()):
             return False
         if members.left and not self._config.elastic:  # the job is ending
+            return False
+        if self._drains.is_unfinished(now):
             return False
         return bool(serving(plan, members) - members.staying_servers) and not self.drain_obstacle()
 
@@ -394,14 +405,17 @@ class Reconfiguration:
         """Put a new server to use: immediately if no other is left, else at the next fence."""
         if self._server_outage is not None:
             self.reassign_lost_servers(now, self._server_outage[1])
-        else:
+        elif now >= self._arrivals_end:
             self._request_rebalance()
+        self._arrivals_end = now + ARRIVAL_GAP * self._config.slowdown
 
     def add_relay(self, relay: Member) -> None:
         """Put a new relay to use: immediately if it replaces one, else at the next fence (L4)."""
         self.lost_relays.replaced(relay.rank)
         plan = self.proposal or self.current
         if all(m.number != relay.rank or m.heir is not None for m in plan.machines):
+            if all(worker.machine != relay.machine for worker in list_participants(self._members)):
+                return  # the fence that admits its workers includes it
             if not plan.direct or self.route.choose(plan).machines:  # else it stands by
                 self._request_rebalance()
             return
@@ -550,7 +564,7 @@ def admit_ready_workers(members: Membership) -> list[tuple[int, int]]:
     joining = [members.workers[rank] for rank in sorted(members.ranks(MemberState.JOINING))]
     ready = [worker for worker in joining if is_node_ready(members, worker)]
     for worker in ready:
-        worker.state = MemberState.ACTIVE
+        members.set_state(worker, MemberState.ACTIVE)
     return [(worker.rank, worker.incarnation) for worker in ready]
 
 

@@ -2,6 +2,7 @@
 
 - A plan is sent to all servers, with the workers' tokens, and resent until each has acknowledged
   its epoch. Only then do workers get it.
+- A withheld plan is journaled, but nobody gets it. So the next one can take its epoch (E2a).
 - A live server that does not acknowledge a plan is dropped.
 - Epochs increase over all jobs of a coordinator, so that a server that missed the end of a job does
   not mistake the next job's plan for an old one.
@@ -9,6 +10,7 @@
 
 from __future__ import annotations
 
+from gradsum.proto.backoff import Backoff
 from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.next_plan import Weigh, server_info, weigh_equal_links
@@ -81,21 +83,36 @@ class Rollout:
 
     def __init__(self, members: Membership, outbox: Outbox, resend: float) -> None:
         self.pending: PlanMessage | None = None
+        self.is_withheld = False
         self._members = members
         self._outbox = outbox
         self._resend = resend
         self._acked: set[int] = set()
+        self._awaited: dict[int, Member] = {}  # saves a search at each acknowledgment
         self._epoch = 0
-        self._repeat = 0.0
+        self._retry = Backoff()
         self._since = 0.0  # when the plan was first sent
 
-    def start(self, plan: PlanMessage, now: float) -> None:
-        """Assign the next version number to a plan and send it to the servers."""
-        self._epoch += 1
+    def start(self, plan: PlanMessage, now: float, *, withhold: bool = False) -> None:
+        """Assign the next version number to a plan, and send it to the servers or withhold it."""
+        if not self.is_withheld:
+            self._epoch += 1
         self.pending = plan._replace(epoch=self._epoch)
         self._since = now
         self._acked.clear()
+        self._awaited.clear()
+        self.is_withheld = withhold
+        if not withhold:
+            self.release(now)
+
+    def release(self, now: float) -> None:
+        """Send the pending plan for the first time."""
+        self.is_withheld, self._since, self._retry = False, now, Backoff()
         self.send(now)
+
+    def discount_pause(self, seconds: float) -> None:
+        """Give the servers more time, since their acknowledgments were not read for this long."""
+        self._since += seconds
 
     @property
     def epoch(self) -> int:
@@ -109,15 +126,20 @@ class Rollout:
     def send(self, now: float) -> None:
         """Send the plan to the servers that have not acknowledged it."""
         keys = 0 if self.pending is None else len(self.pending.versions)
-        self._repeat = now + self._resend * scale_retry(keys)
+        self._retry.record_attempt(now, self._resend * scale_retry(keys))
         if self.pending is not None:
+            served = {machine.number: machine.ranks for machine in self.pending.machines}
+            copies: dict[tuple[int, ...] | None, PlanMessage] = {}  # each is encoded once
             for server in self._members.everyone():
                 if not (server.is_worker or server.incarnation in self._acked):
-                    self._outbox.peer(server.peer, self.for_server(self.pending, server))
+                    clients = served.get(server.rank, ()) if server.is_relay else None
+                    if clients not in copies:
+                        copies[clients] = self.for_server(self.pending, server)
+                    self._outbox.peer(server.peer, copies[clients])
 
     def resend_if_due(self, now: float) -> None:
         """Resend the pending plan to servers that have not acknowledged it, if a retry is due."""
-        if self.pending is not None and now >= self._repeat:
+        if self.pending is not None and not self.is_withheld and now >= self._retry.due:
             self.send(now)
 
     def find_unresponsive(self, now: float, limit: float) -> list[Member]:
@@ -129,8 +151,7 @@ class Rollout:
             return []
         if now - self._since < limit * scale_retry(len(self.pending.versions)):
             return []
-        late = self._named(self.pending).keys() - self._acked
-        servers = [self._named(self.pending)[life] for life in sorted(late)]
+        servers = [server for _, server in sorted(self._list_awaited(self.pending).items())]
         return [server for server in servers if not server.busy and now - server.back >= limit]
 
     def for_server(self, plan: PlanMessage, server: Member) -> PlanMessage:
@@ -153,22 +174,26 @@ class Rollout:
         if self.pending is None or epoch != self.pending.epoch:
             return None
         self._acked.add(server)
+        self._awaited.pop(server, None)
         return self.complete()
 
     def complete(self) -> PlanMessage | None:
         """Finish the rollout and return the plan if all servers acknowledged it, else None."""
         plan = self.pending
-        if plan is None or not self._acked >= self._named(plan).keys():
+        if plan is None or self.is_withheld:
+            return None
+        if any(server.present for server in self._awaited.values()):
+            return None
+        self._awaited = self._list_awaited(plan)
+        if self._awaited:
             return None
         self.pending = None
         return plan
 
-    def _named(self, plan: PlanMessage) -> dict[int, Member]:
-        """Return the plan's servers and relays that are still in the job, keyed by process
-        incarnation.
-        """
+    def _list_awaited(self, plan: PlanMessage) -> dict[int, Member]:
+        """Return the plan's servers and relays that have yet to acknowledge it, by incarnation."""
         relays = (machine.relays[-1].incarnation for machine in plan.machines)
-        named = {*(server.incarnation for server in plan.servers), *relays}
+        named = {*(server.incarnation for server in plan.servers), *relays} - self._acked
         return {
             member.incarnation: member
             for member in self._members.everyone()
@@ -177,4 +202,4 @@ class Rollout:
 
     def drop(self) -> None:
         """Cancel the rollout of the pending plan."""
-        self.pending = None
+        self.pending, self.is_withheld = None, False

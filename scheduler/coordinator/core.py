@@ -5,11 +5,14 @@
 - Plans, fences and failures are resent on heartbeats and ticks until members have them. Replies are
   resent only when a member retries the request.
 - An event's state changes are journaled before any of its messages is sent.
+- Advancing a job takes a look at all members. In a large job, many requests share one such look.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
 from gradsum.errors import GradsumError, Unreachable, UsageError
@@ -33,6 +36,7 @@ from gradsum.proto.control import (
     Stopped,
     Waiting,
 )
+from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import FetchPlan, PlanAck, Replan
 from gradsum.scheduler.changes.layout_check import LayoutCheck
 from gradsum.scheduler.coordinator.departures import Departures
@@ -71,6 +75,9 @@ from gradsum.scheduler.members.spare_servers import explain_eviction
 DUMP_INTERVAL: Final = 5.0
 """Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""
 
+ADVANCE_PAUSE: Final = 1e-4
+"""Minimum seconds between two advances of a large job, for each of its workers."""
+
 _FREQUENT: Final = (Heartbeat, Pulse, LauncherReport)
 _NO_FAILOVER: Final = Refusal(
     "it was started without --failover", "pass the same --failover to all launchers of the job"
@@ -87,7 +94,7 @@ class CoordinatorCore:
     def __init__(
         self, config: Config, coordinator: str, make_token: Callable[[], bytes], owner: str = ""
     ) -> None:
-        self._config = config
+        self._config = config = replace(config, count_members=lambda: self.members.peak)
         self._id = coordinator
         self.members = members = Membership(
             config.workers, config.servers, make_token, config.places if config.elastic else 0
@@ -109,6 +116,8 @@ class CoordinatorCore:
         self._now = 0.0
         self._next_dump = 0.0
         self._next_tick: float | None = None
+        self._next_advance = -math.inf  # of a large job, at the earliest
+        self._owes_advance = False
         self._journal_diff: JournalDiff | None = None
         self._turned_away = 0
         self._journal_error = ""  # why the journal cannot be written
@@ -156,6 +165,8 @@ class CoordinatorCore:
 
     def next_deadline(self) -> float | None:
         """Return the time at which timeouts must next be checked, or None if none is pending."""
+        if self._owes_advance and self._next_tick is not None:
+            return min(self._next_tick, self._next_advance)
         return self._next_tick
 
     @property
@@ -186,6 +197,8 @@ class CoordinatorCore:
                 self._on_message(peer, message)
             case Disconnected(peer):
                 self._on_disconnect(peer)
+            case Tick() if self._owes_advance and now < (self._next_tick or now):
+                pass  # no timeout is due yet
             case Tick():
                 self._tick()
             case Closing() if self.job is not None and self._config.elastic:
@@ -201,13 +214,19 @@ class CoordinatorCore:
                 self._turned_away = connections
         # heartbeats are frequent and do not change journaled member state
         beat = isinstance(event, Received) and isinstance(event.message, _FREQUENT)
-        if not beat or len(self.members.workers) <= SMALL_JOB_WORKERS:
-            self._phases.advance(now)
-            if self._phases.all_workers_gone:
-                self._finish(failed=self.phase is JobPhase.FAILED)
+        if isinstance(event, Tick) or len(self.members.workers) <= SMALL_JOB_WORKERS:
+            self._advance()
+        elif not beat:
+            self._owes_advance = True
+            if now >= self._next_advance:
+                self._advance()
+        if self._phases.all_workers_gone:
+            self._finish(failed=self.phase is JobPhase.FAILED)
         busy = self.phase is not JobPhase.IDLE or self.members.servers or self.deferred
         if self._next_tick is None and busy:
             self._next_tick = now + self._config.tick
+        if self._next_tick is not None and now < self._phases.losses.gap_ends:
+            self._next_tick = min(self._next_tick, self._phases.losses.gap_ends)
         actions = self._outbox.take()
         if self._journal_diff is None:
             return actions
@@ -217,6 +236,11 @@ class CoordinatorCore:
             *map(WriteRecord, self._journal_diff.compare(self._phases, members, over=over)),
             *actions,
         ]
+
+    def _advance(self) -> None:
+        self._owes_advance = False
+        self._next_advance = self._now + ADVANCE_PAUSE * len(self.members.workers)
+        self._phases.advance(self._now)
 
     def preview_registration(self, event: Event) -> Named | None:
         """Return the journal record for a tensor registration without applying it.
@@ -318,6 +342,7 @@ class CoordinatorCore:
             self._resync.refuse(peer)
         else:
             self._detector.record_message(member, self._now)
+            member.interval = 0.0  # so that a Welcome makes it repeat its requests
             if member.state is MemberState.JOINING:  # the job may have started without it meanwhile
                 self._rendezvous.welcome(member)
             self._on_heartbeat(member, message)
@@ -409,6 +434,9 @@ class CoordinatorCore:
             self._outbox.peer(member.peer, refusal)
             self._departures.lose(member, refusal.message, self._now)
             return
+        is_current = member.hello.protocol == PROTOCOL and message.token == member.token
+        if is_current and member.interval != self._config.beat:
+            self._rendezvous.welcome(member)
         self._resync.answer(member, message, self._now)
 
     def _on_probed(self, member: Member, message: Probed) -> None:

@@ -291,6 +291,9 @@ class CoordinatorDaemon:
         self._junk_count = 0
         self._turned_away = 0
         self._full_batches = 0  # consecutive batches that did not drain the socket
+        self._overdue_batches = 0  # batches that began after the next deadline
+        self._senders: set[bytes] = set()  # of those batches
+        self._reading_since = 0.0  # when the first of them began
         self._events: list[Event] = []
         self._timer: asyncio.TimerHandle | None = None
         self._status_line = StatusLine(view.headline)
@@ -351,6 +354,8 @@ class CoordinatorDaemon:
 
     def _wake(self) -> None:
         """Handle a batch of messages, closed connections, and a deadline that has passed."""
+        if not self._overdue_batches:
+            self._reading_since = time.monotonic()
         emptied = not all(self._receive() for _ in range(BATCH_SIZE))
         self._full_batches = 0 if emptied else self._full_batches + 1
         self._events += [Disconnected(peer) for peer in self._disconnects.take()]
@@ -358,16 +363,23 @@ class CoordinatorDaemon:
             self._turned_away = self._authenticator.refused
             self._events.append(ConnectionsRefused(self._turned_away))
         self._process_events()
-        deadline = self._next_deadline()
-        due = deadline is not None and time.monotonic() >= deadline
         if emptied or self._full_batches >= MAX_FULL_BATCHES:
             if time.monotonic() >= self._guard.due:
                 self._guard.check(time.monotonic())
-            if due:
-                if signal.SIGTERM in signal.sigpending():  # see system/held_signal.py
-                    self._events.append(Closing())
-                self._events.append(Tick())
-                self._process_events()
+        deadline = self._next_deadline()
+        due = deadline is not None and self._reading_since >= deadline
+        self._overdue_batches += 1
+        # A ROUTER reads from its peers in turn, so two rounds include all that had sent anything.
+        has_heard_all = self._overdue_batches * BATCH_SIZE > 2 * len(self._senders)
+        if due and (emptied or has_heard_all or self._overdue_batches >= MAX_FULL_BATCHES):
+            if signal.SIGTERM in signal.sigpending():  # see system/held_signal.py
+                self._events.append(Closing())
+            self._events.append(Tick())
+            self._process_events()
+            due = False
+        if not due:
+            self._overdue_batches = 0
+            self._senders.clear()
         self._status_line.soon()
         self._set_timer()
 
@@ -398,6 +410,7 @@ class CoordinatorDaemon:
         except zmq.Again:
             return False
         peer = frames[0].bytes
+        self._senders.add(peer)
         limits = self._limits
         if is_greeting(peer, frames[1:]):
             self._disconnects.read_events()

@@ -8,7 +8,7 @@
   can relieve it, it counts as lost at once, unless the service is about to assign a successor.
 - If a relay is lost, its workers wait for a replacement until a timeout (L4), unless it stood by.
   In a site, another shard takes over if the relay's machine is lost too, or after the timeout (L8).
-- The ranks of a node are lost together (E11).
+- The ranks of a node are lost together (E11), and the losses of a machine share one plan (E2a).
 - Before the job starts, losing a member only frees its rank or index.
 """
 
@@ -123,6 +123,7 @@ class Departures:
         if job is None or phases.phase is not JobPhase.RUNNING:
             return
         if job.survives or (is_drained and job.plans.can_wait()):
+            phases.losses.record_loss(member, job.plans.current, now)
             self._evict(job, leaving, now)
         else:
             self._outbox.workers(Left(member.rank))
@@ -151,9 +152,9 @@ class Departures:
             return
         phases = self._phases
         text = f"{member.title} ended: {cause}"
-        is_expected |= phases.phase is JobPhase.FAILED or self._is_deserted(member)
-        is_expected |= phases.is_restarting or (member.is_relay and self._members.relays.stand_by)
-        if is_expected:
+        stood_by = member.is_relay and self._members.relays.stand_by
+        is_expected |= stood_by or phases.phase is JobPhase.FAILED
+        if is_expected or phases.is_restarting or self._is_deserted(member):
             self._outbox.log("info", text)
         else:
             phases.log_trouble("lost", member, text, now)
@@ -174,6 +175,8 @@ class Departures:
         if phases.phase is not JobPhase.RUNNING or job is None or not took_part:
             return
         self._members.evicted[member.hello.role] += len(lost)
+        if not (stood_by or unused):
+            phases.losses.record_loss(member, job.plans.current, now)
         if member.is_relay:
             awaited = cause != REPLACED and self._has_live_workers(job, member, now)
             self._lose_relay(job, text, now, awaited=awaited)
@@ -208,7 +211,8 @@ class Departures:
                 worker.closed is None and max(worker.heard, worker.alive) >= recent
                 for worker in list_node(members, members.workers[rank])
             )
-            for rank in ranks & members.ranks(*PARTICIPATING)
+            for rank in ranks & members.workers.keys()
+            if members.workers[rank].state in PARTICIPATING
             if members.workers[rank].machine == relay.machine
         )
 

@@ -5,8 +5,8 @@
   cause was on the coordinator's side, such as a load balancer: the rest get four times as long.
 - A silent member is probed through its pulse connection, which responds without taking the GIL. If
   the pulse answers, the process is busy, not lost, and has until ``stall_timeout``.
-- After a pause of the coordinator itself (stopped process, suspended machine) no member is evicted:
-  the messages sent in the meantime have not been read yet.
+- If the coordinator was busy or paused, members are judged as of the time when the check was due:
+  later messages may not have been read yet.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from gradsum.scheduler.members.spare_servers import SpareServers, explain_evicti
 from gradsum.scheduler.members.waits import extend_timeout
 
 OUTAGE_FACTOR: Final = 4  # times the usual time to reconnect, after all connections have closed
+TIMER_SLACK: Final = 0.05  # seconds by which a check of an idle coordinator may be late
 BUSY_CAUSE: Final = (
     "its process is alive, but a call probably holds Python's interpreter lock "
     "(json.load or pickle.load of a large file, a tokenizer)"
@@ -68,10 +69,8 @@ class FailureDetector:
     ) -> None:
         self.spares = SpareServers(members)
         self.left_out = LeftOutServers(members, outbox, make_nonce)
-        self._closed = ClosedServerWatch(config.lease, config.silence)
+        self._closed = ClosedServerWatch(config)
         self._config = config
-        self._silence = config.silence
-        self._reconnect = config.reconnect
         self._members = members
         self._outbox = outbox
         self._phases = phases
@@ -80,6 +79,7 @@ class FailureDetector:
         self._leases = Leases(config, members)
         self._probes: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
         self._outage_ends = -math.inf
+        self._connected: list[Member] = []  # as of the last search; the last one is checked first
         self._has_named_hang = False
 
     # -- heartbeats and probes -----------------------------------------------------------------
@@ -91,7 +91,7 @@ class FailureDetector:
         silent = now - member.heard
         if member.told == "busy" or (member.told and self._members.patience):
             self._outbox.log("info", f"{member.title} is back after {silent:.1f} s")
-        if silent > self._silence:
+        if silent > self._config.silence:
             member.back = now
         member.heard, member.alive, member.told = now, -math.inf, ""
         if member.hello.pulse in self._probes:
@@ -99,9 +99,21 @@ class FailureDetector:
 
     def record_disconnect(self, now: float) -> None:
         """Extend the time to reconnect if the connections of all members have just closed."""
-        recent, members = now - self._reconnect, self._members.everyone()
+        if self._is_anyone_connected():
+            return
+        config = self._config
+        recent, members = now - config.reconnect, self._members.everyone()
         if all(member.closed is not None and member.closed > recent for member in members):
-            self._outage_ends = now + min(OUTAGE_FACTOR * self._reconnect, self._config.lease)
+            self._outage_ends = now + min(OUTAGE_FACTOR * config.reconnect, config.lease)
+
+    def _is_anyone_connected(self) -> bool:
+        connected, members = self._connected, self._members
+        while connected:
+            if connected[-1].closed is None and members.holds(connected[-1].token):
+                return True
+            connected.pop()
+        connected += [member for member in members.everyone() if member.closed is None]
+        return bool(connected)
 
     def record_probe_reply(self, peer: bytes, message: Pulse, now: float) -> None:
         """Mark a process as alive if its reply matches the nonce of the pending liveness probe."""
@@ -128,46 +140,52 @@ class FailureDetector:
     # -- eviction ------------------------------------------------------------------------------
 
     def check_liveness(self, due: float | None, now: float) -> None:
-        """Check the liveness of all members, unless the coordinator itself was paused.
+        """Probe the members that are silent or disconnected, and evict those that have failed.
 
         ``due`` is the time at which this check was scheduled.
         """
-        away = 0.0 if due is None else now - due
+        as_of = now if due is None else min(now, due + TIMER_SLACK)
         self._probes = {pulse: asked for pulse, asked in self._probes.items() if asked[0].present}
-        for member, _ in self._probes.values():
-            member.alive += away  # it was not probed in this time
-        self._leases.update(now)
-        if away < self._config.lease / 2:
-            for member in self._members.everyone():
-                self._check(member, now)
+        for member, unanswered in self._probes.values():
+            if not unanswered:  # it was not probed in this time
+                member.alive = min(now, member.alive + now - as_of)
+        self._phases.rollout.discount_pause(now - as_of)
+        self._leases.update(as_of)
+        recent = now - min(self._config.silence, self._config.lease)
+        suspects = [m for m in self._members.everyone() if m.closed is not None or m.heard < recent]
+        # A launcher ends the neighbors of a dead worker, so the first to close is the cause.
+        suspects.sort(key=lambda m: (m.closed or 0.0) if m.is_worker else math.inf)
+        for member in suspects:
+            self._check(member, as_of, now)
 
-    def _check(self, member: Member, now: float) -> None:
+    def _check(self, member: Member, as_of: float, now: float) -> None:
         """Evict a member if it has failed.
 
         It has failed if it does not reconnect, is silent for longer than the lease timeout, or
         answers probes but sends no heartbeats for longer than ``stall_timeout``.
         """
-        config, silent = self._config, now - member.heard
+        config, silent = self._config, as_of - member.heard
         if not member.present:  # the eviction of another member ended the job
             return
-        lease, closed = self._leases.find_lease(member, now), self._has_stayed_away(member, now)
+        lease = self._leases.find_lease(member, as_of)
+        closed = self._has_stayed_away(member, as_of)
         if member.busy and silent > config.busy and silent > self._find_busy_limit(member):
             text = f"it has been silent for {silent:.0f} s, longer than stall_timeout allows: "
             self._departures.lose(member, text + BUSY_CAUSE, now)
-        elif closed and now - member.alive >= self._silence and not self._is_recovering(now):
+        elif closed and as_of - member.alive >= config.silence and not self._is_recovering(as_of):
             away = "it has not reconnected since the coordinator was restarted"
             self._departures.lose(member, "its connection closed" if member.peer else away, now)
-        elif member.closed is None and now - max(member.heard, member.alive) > lease:
+        elif member.closed is None and as_of - max(member.heard, member.alive) > lease:
             text = f"no heartbeat for {silent:.1f} s, lease {lease:g} s: "
             self._departures.lose(member, text + "it is suspended, hung or unreachable", now)
-        elif member.closed is not None or silent > self._silence:
+        else:
             self._probe(member)
             self._warn_if_silent(member, silent, lease, now)
 
     def _has_stayed_away(self, member: Member, now: float) -> bool:
         """Return whether a member's connection has closed, and it is too late to reconnect."""
         closed = member.closed
-        if closed is None or now - closed < self._reconnect:
+        if closed is None or now - closed < self._config.reconnect:
             return False
         return not member.peer or now - closed >= self._leases.find_reconnect_time(member, closed)
 
@@ -177,7 +195,7 @@ class FailureDetector:
 
     def _is_recovering(self, now: float) -> bool:
         """Return whether members are reconnecting after all of their connections have closed."""
-        return now < self._outage_ends and any(m.closed is None for m in self._members.everyone())
+        return now < self._outage_ends and self._is_anyone_connected()
 
     def _warn_if_silent(self, member: Member, silent: float, lease: float, now: float) -> None:
         """Warn once about a silent member, after its liveness probe has had time to return."""
@@ -187,7 +205,7 @@ class FailureDetector:
             return  # its heartbeats end with the job
         config = self._config
         found = "busy" if member.busy else "silent"
-        grace = self._silence + (config.beat if member.hello.pulse else 0.0)
+        grace = config.silence + (config.beat if member.hello.pulse else 0.0)
         if member.busy:  # pauses that recur, as for garbage collection, must be longer each time
             grace *= 2 ** min(member.pauses, 4)
         if silent <= grace or found == member.told or member.told == "busy":
@@ -244,7 +262,7 @@ class FailureDetector:
             return  # that worker cannot report: judging now would blame whichever reconnected first
         if self._leases.has_recent_outage(now):
             return
-        plan, silence = job.plans.current, self._silence
+        plan, silence = job.plans.current, self._config.silence
         for shard, partition in find_site_partitions(plan, members, lease, silence, now):
             if not self._waits_for_link(shard, partition._replace(evict_server=False), workers):
                 self._split_site(shard, partition, plan, now)

@@ -25,6 +25,7 @@ from gradsum.scheduler.members.durable_state import DurableState
 from gradsum.scheduler.members.events import JobOutcome, JobOver
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.machine_loss import MachineLoss
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
@@ -65,6 +66,7 @@ class JobPhases:
         self.failure: Failed | None = None
         self.ended = JobEnd("", False)  # the last job
         self.rollout = Rollout(members, outbox, config.resend)
+        self.losses = MachineLoss(config, members)
         self.shares = ShareController(members, outbox, probe_links=config.probe_links)
         self._fence = 0  # highest fence number used, over all jobs
         self._end_by = 0.0  # deadline for the workers of a failed job to exit
@@ -204,6 +206,8 @@ class JobPhases:
         job = self.job
         if job is None or self.phase is not JobPhase.RUNNING:
             return
+        if self.rollout.is_withheld and not self.losses.is_unfinished(now):
+            self.rollout.release(now)
         if self.plan_acknowledged or job.plans.awaiting_server:
             job.advance(now)
             if job.failure is not None:
@@ -214,7 +218,7 @@ class JobPhases:
     def propose(self, job: RunningJob, now: float) -> None:
         """Send the job's next plan to the servers, if there is one."""
         if job.plans.proposal is not None:
-            self.rollout.start(job.plans.proposal, now)
+            self.rollout.start(job.plans.proposal, now, withhold=self.losses.is_unfinished(now))
 
     def acknowledge(self, member: Member, message: PlanAck) -> None:
         """Record a server's acknowledgment of a plan, and activate the plan if it was the last."""
@@ -258,7 +262,7 @@ class JobPhases:
         ranks = () if plan.fence else self._members.training_ranks - dict(plan.members).keys()
         late = [self._members.workers[rank] for rank in sorted(ranks)]
         for worker in late:
-            worker.state = MemberState.JOINING
+            self._members.set_state(worker, MemberState.JOINING)
         return late
 
     def admit(self, member: Member, now: float) -> bool:
@@ -280,7 +284,8 @@ class JobPhases:
             job.plans.add_relay(member)
         else:
             job.plans.add_server(now)
-        self.propose(job, now)
+        if job.plans.proposal is not plan:
+            self.propose(job, now)
         return True
 
     def depart(self, member: Member, state: MemberState, now: float) -> None:

@@ -64,17 +64,12 @@ class JournalDiff:
 
     def _diff_members(self, members: Membership) -> None:
         """Emit journal records for members that were added, changed or removed."""
-        here = {
-            (member.hello.role, rank): member
-            for group in (members.workers, members.servers, members.relays.members)
-            for rank, member in group.items()
-        }
-        for place, seat in list(self._durable.seats.items()):
-            if place not in here:
-                self._emit(seat._replace(state=""))
-        for place, member in here.items():
+        for place, member in members.take_changes().items():
             kept = self._durable.seats.get(place)
-            if kept is None or (kept.incarnation, kept.state) != (
+            if member is None:
+                if kept is not None:
+                    self._emit(kept._replace(state=""))
+            elif kept is None or (kept.incarnation, kept.state) != (
                 member.incarnation,
                 member.state.value,
             ):
@@ -86,7 +81,7 @@ class JournalDiff:
     def _diff_plan(self, plan: PlanMessage | None, job: RunningJob | None) -> None:
         """Emit journal records for the plan and the plan change in progress, if they are new."""
         kept, fence = self._durable.plan, None if job is None else job.plans.fences.current
-        if plan is not None and (kept is None or kept.epoch != plan.epoch):
+        if plan is not None and plan is not kept and plan != kept:  # a withheld one may change
             self._emit(plan)
         if fence is not None and fence != self._durable.fence:
             self._emit(fence)

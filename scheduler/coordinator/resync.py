@@ -66,6 +66,8 @@ class Resync:
         plan = phases.job.plans.current if phases.job else None
         if member.is_worker:
             return plan if phases.plan_acknowledged else None
+        if phases.rollout.is_withheld:
+            return None
         plan = phases.rollout.pending or plan
         return phases.rollout.for_server(plan, member) if plan else None
 

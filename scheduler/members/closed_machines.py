@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final, NamedTuple
 
+from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.leases import USUAL_LEASE
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.reachability import is_isolated, listens_on_loopback, uses_server
@@ -100,8 +101,8 @@ class ClosedServerWatch:
     Members whose last message is older than ``silence`` seconds prove nothing.
     """
 
-    def __init__(self, lease: float, silence: float) -> None:
-        self._lease, self._silence = min(lease, USUAL_LEASE), silence
+    def __init__(self, config: Config) -> None:
+        self._config, self._lease = config, min(config.lease, USUAL_LEASE)
         self._unclear_at: dict[int, float] = {}  # by a server's incarnation
 
     def confirm_servers(
@@ -123,7 +124,7 @@ class ClosedServerWatch:
         return []
 
     def _is_current(self, member: Member, now: float) -> bool:
-        return member.closed is None and now - member.heard <= self._silence
+        return member.closed is None and now - member.heard <= self._config.silence
 
     def _is_overdue(self, closed: ClosedServer, now: float) -> bool:
         server, limit = closed.server, closed.leases * self._lease

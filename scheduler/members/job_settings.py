@@ -1,11 +1,12 @@
 """Configuration of a coordinator: number of members, slicing, timeouts.
 
-Nothing here changes while the coordinator runs. Times are in seconds, sizes in bytes.
+Only the heartbeat interval, and the times that follow from it, grow as members arrive. Times are in
+seconds, sizes in bytes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
@@ -58,6 +59,8 @@ class Config:
     is_lease_given: bool = False  # by the user, so workers cannot extend it
     needs_all_to_start: bool = False  # even an elastic job, as up to release 0.3
     probe_links: bool = True  # otherwise all links count as equal
+    # returns the most processes that have been members at once, with relays and further servers
+    count_members: Callable[[], int] = field(default=int, compare=False, repr=False)
 
     @property
     def elastic(self) -> bool:
@@ -72,8 +75,13 @@ class Config:
     @property
     def beat(self) -> float:
         """The heartbeat interval in seconds, which is longer in large jobs."""
-        many = (self.places + self.servers) / HEARTBEATS_PER_SECOND
+        many = max(self.places + self.servers, self.count_members()) / HEARTBEATS_PER_SECOND
         return max(self.heartbeat, min(many, self.lease / 3))
+
+    @property
+    def slowdown(self) -> float:
+        """The factor by which the job's size lengthens the heartbeat interval."""
+        return self.beat / self.heartbeat
 
     @property
     def tick(self) -> float:

@@ -21,6 +21,7 @@ SERVER: Final = "server"
 RELAY: Final = "relay"
 ROLES: Final = (WORKER, SERVER, RELAY)
 MAX_INFO: Final = 2048  # bytes of a member's counters
+_SCALARS: Final = frozenset((int, float, str))
 
 DONE: Final = "done"
 """The key in a worker's counters by which it says that no signal has cut its training short."""
@@ -37,6 +38,7 @@ class MemberState(enum.Enum):
 
 
 PARTICIPATING: Final = (MemberState.ACTIVE, MemberState.EXHAUSTED)
+_GONE: Final = (MemberState.LEFT, MemberState.LOST)
 
 
 @dataclass(slots=True)
@@ -56,6 +58,7 @@ class Member:
     closed: float | None = None  # when its connection closed; None: it is open
     alive: float = -math.inf  # last reply to a liveness probe during its current silence
     back: float = -math.inf  # when it last resumed after a silence
+    interval: float = 0.0  # seconds between its heartbeats, as of its last Welcome
     told: str = ""  # the last warning logged about it: "silent" or "busy"
     pauses: int = 0  # times that it was reported as busy
     proven: bool = False  # it has its token: a Hello without the token comes from another process
@@ -186,7 +189,7 @@ class Member:
     @property
     def present(self) -> bool:
         """Whether the member is still in the job, having neither left nor been lost."""
-        return self.state not in (MemberState.LEFT, MemberState.LOST)
+        return self.state not in _GONE
 
     @property
     def name(self) -> str:
@@ -207,13 +210,14 @@ def _small(info: dict[str, Any]) -> bool:
     return _shallow(info, 4) and len(pack(info)) <= MAX_INFO
 
 
-def _shallow(value: Any, levels: int) -> bool:
+def _shallow(value: dict[str, Any] | tuple[Any, ...], levels: int) -> bool:
     """Return whether a value is nested at most ``levels`` deep.
 
     msgpack can decode values that are too deeply nested for it to encode again.
     """
-    if isinstance(value, dict):
-        return levels > 0 and all(_shallow(item, levels - 1) for item in value.values())
-    return not isinstance(value, tuple) or (
-        levels > 0 and all(_shallow(item, levels - 1) for item in value)
-    )
+    if not levels:
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    if _SCALARS.issuperset(map(type, items)):
+        return True
+    return all(_shallow(item, levels - 1) for item in items if isinstance(item, (dict, tuple)))

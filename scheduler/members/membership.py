@@ -17,15 +17,22 @@ from typing import TYPE_CHECKING, Final
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.member import PARTICIPATING, ROLES, WORKER, Member, MemberState
+from gradsum.scheduler.members.member import (
+    PARTICIPATING,
+    RELAY,
+    ROLES,
+    WORKER,
+    Member,
+    MemberState,
+)
 from gradsum.scheduler.members.relays import Relays
 from gradsum.scheduler.monitoring.network_traffic import add_shards, add_traffic, read_traffic
 
 if TYPE_CHECKING:
-    from gradsum.scheduler.members.durable_state import Seat
+    from gradsum.scheduler.members.durable_state import Place, Seat
 
-SMALL_JOB_WORKERS: Final = 64
-"""Maximum workers for which the job is reevaluated after every heartbeat.
+SMALL_JOB_WORKERS: Final = 32
+"""Maximum workers for which the job is reevaluated after every event.
 
 In larger jobs that would saturate the coordinator.
 """
@@ -44,6 +51,7 @@ class Membership:
         self.size = workers
         self.places = places
         self.server_count = servers
+        self.peak = 0  # the most members at any one time
         self._outdated: list[bytes] = []  # tokens of restored members of another protocol
         self.job: str | None = None
         self.run = ""  # run ID of the job's first worker
@@ -65,6 +73,8 @@ class Membership:
         self._next_server = 0
         self._peers: dict[bytes, Member] = {}
         self._tokens: dict[bytes, Member] = {}
+        self._ranks: dict[tuple[MemberState, ...], frozenset[int]] = {}  # until a member changes
+        self._changes: dict[Place, None] = {}
 
     def by_peer(self, peer: bytes) -> Member | None:
         """Return the member that is bound to a ZeroMQ routing ID."""
@@ -104,17 +114,34 @@ class Membership:
             if member.closed is not None and member.present
         ]
 
-    def ranks(self, *states: MemberState) -> set[int]:
+    def set_state(self, member: Member, state: MemberState) -> None:
+        """Change a member's state. Nothing else may, or ``ranks`` and the journal would miss it."""
+        member.state = state
+        self._record_change(member)
+
+    def _record_change(self, member: Member) -> None:
+        self._changes[member.hello.role, member.rank] = None
+        self._ranks.clear()
+
+    def take_changes(self) -> dict[Place, Member | None]:
+        """Return the places whose member or state has changed since the last call."""
+        changes, self._changes = self._changes, {}
+        return {(role, rank): self._group(role).get(rank) for role, rank in changes}
+
+    def ranks(self, *states: MemberState) -> frozenset[int]:
         """Return the ranks of the workers that are in any of ``states``."""
-        return {rank for rank, member in self.workers.items() if member.state in states}
+        if states not in self._ranks:
+            workers = self.workers.items()
+            self._ranks[states] = frozenset(rank for rank, it in workers if it.state in states)
+        return self._ranks[states]
 
     @property
-    def training_ranks(self) -> set[int]:
+    def training_ranks(self) -> frozenset[int]:
         """The ranks that are still training: in the plan and not out of data."""
         return self.ranks(MemberState.ACTIVE)
 
     @property
-    def active(self) -> set[int]:
+    def active(self) -> frozenset[int]:
         """The ranks that collectives wait for.
 
         These are the ranks still training or, once all have exhausted their data, all of them: what
@@ -205,6 +232,8 @@ class Membership:
             self._next_server = max(self._next_server, place + 1)
             self.servers[place] = member
         self._peers[peer] = self._tokens[member.token] = member
+        self._record_change(member)
+        self.peak = max(self.peak, len(self._tokens))
         return member
 
     @property
@@ -212,14 +241,16 @@ class Membership:
         """The index for the next server. Indices are not reused while a job runs."""
         if self.sealed:
             return self._next_server
-        return next(place for place in range(len(self.servers) + 1) if place not in self.servers)
+        return min(set(range(len(self.servers) + 1)) - self.servers.keys())
 
     def renumber_servers(self) -> list[Member]:
         """Renumber the servers consecutively from 0, and return those whose index changed."""
         standing = [server for _, server in sorted(self.servers.items())]
         moved = [server for place, server in enumerate(standing) if server.rank != place]
         for place, server in enumerate(standing):
+            self._record_change(server)
             server.rank = place
+            self._record_change(server)
         self.servers = dict(enumerate(standing))
         self._next_server = len(standing)
         return moved
@@ -243,13 +274,13 @@ class Membership:
             member.is_drained |= member.state is MemberState.JOINING or self._is_interrupted(member)
         if member.is_worker and member.state in PARTICIPATING:
             self.outlasted.discard(member.hello.launcher)
-        member.state = state
+        self.set_state(member, state)
         self._tokens.pop(member.token, None)
         if member.is_worker and self.sealed:
             if state is MemberState.LEFT:
                 self.left.add(member.rank)
             return
-        group = self._group(member)
+        group = self._group(member.hello.role)
         if group.get(member.rank) is member:
             del group[member.rank]
         if member.is_worker:
@@ -272,10 +303,10 @@ class Membership:
         )
         return any(other.is_interrupted for other in node)
 
-    def _group(self, member: Member) -> dict[int, Member]:
-        if member.is_relay:
+    def _group(self, role: str) -> dict[int, Member]:
+        if role == RELAY:
             return self.relays.members
-        return self.workers if member.is_worker else self.servers
+        return self.workers if role == WORKER else self.servers
 
     def restore(self, seat: Seat, closed: float, now: float, *, proven: bool) -> None:
         """Add a member from the journal, without a ZeroMQ routing ID until it reconnects.
@@ -305,8 +336,10 @@ class Membership:
         else:
             self.servers[seat.rank] = member
             self._next_server = max(self._next_server, seat.rank + 1)
+        self._record_change(member)
         if member.present:
             self._tokens[seat.token] = member
+            self.peak = max(self.peak, len(self._tokens))
             if seat.hello.protocol != PROTOCOL:
                 self._outdated.append(seat.token)
 
@@ -339,6 +372,9 @@ class Membership:
         for member in self.workers.values():
             self._peers.pop(member.peer, None)
             self._tokens.pop(member.token, None)
+        # The journal forgets the relays of a job that has ended, so they are recorded again.
+        for member in (*self.workers.values(), *self.relays.members.values()):
+            self._record_change(member)
         self.workers, self.left = {}, set()
         self.relays.reset()
         self.job, self.sealed, self.ending, self.stopped = None, False, False, False

@@ -160,13 +160,16 @@ class Rendezvous:
             size = sum(other.present for other in self._members.workers.values())
         identity = (member.incarnation, member.token)
         shares = member.hello.role == SERVER and member.hello.launcher  # an agent has started it
+        member.interval = config.beat
+        # Servers and relays give up after a silent lease, and large jobs have long events.
+        lease = config.lease if member.is_worker else config.lease * config.slowdown
         welcome = Welcome(
             self._coordinator,
             member.rank,
             size,
             *identity,
             config.beat,
-            config.lease,
+            lease,
             config.min_workers,
             late,
             config.share if shares else config.workers / config.places if late else 1.0,

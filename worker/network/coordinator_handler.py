@@ -238,6 +238,7 @@ class CoordinatorHandler:
         if fence.number > gate.fence and core is not None:
             self._fence_progress.reset()
             self._server_io.feed(protocol.Resume(), now)
+        self._fence_progress.reset_backoff()  # a fence is repeated after a reconnect
         ready = core is not None and not (job.joining or job.closed) and can_pause(fence, core)
         ok = gate.announce(fence, ready=ready)
         self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))

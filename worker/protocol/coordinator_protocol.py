@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from gradsum.errors import Evicted, GradsumError, PeerLost, Refused
 from gradsum.proto import control, plans
+from gradsum.proto.backoff import Backoff
 from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.table import parse_spec
@@ -97,7 +98,7 @@ class WorkerProtocol(MemberProtocol):
         """Return when ``tick`` is next due in monotonic seconds, or infinity if the job failed."""
         if self.ended:
             return float("inf")
-        fetch_due = self._fetch_due if self._awaiting_plan else float("inf")
+        fetch_due = self._fetch_retry.due if self._awaiting_plan else float("inf")
         return min(self._requests.next_deadline(), self._heartbeat_due, fetch_due)
 
     def tick(
@@ -256,6 +257,9 @@ class WorkerProtocol(MemberProtocol):
     def _handle_welcome(self, message: control.Welcome, now: float) -> None:
         if self.welcome is None:
             self._heartbeat_due = now + message.heartbeat
+        elif self.epoch or (self.welcome.late and not message.late):  # keep how it has joined
+            message = self.welcome._replace(heartbeat=message.heartbeat)
+        self._requests.reset_backoff()  # a Welcome follows each reconnect
         if message.late and not (self.welcome and self.welcome.late):  # possibly a second one (E12)
             self.events.append(message)
         self._record_welcome(message)
@@ -263,7 +267,7 @@ class WorkerProtocol(MemberProtocol):
 
     def _handle_plan(self, message: PlanMessage | plans.Go) -> None:
         """Queue a plan if it comes from this worker's coordinator (E9) and includes this worker."""
-        self._awaiting_plan, self._fetch_due = False, 0.0
+        self._awaiting_plan, self._fetch_retry = False, Backoff()
         welcome = self.welcome
         plan = message.plan if isinstance(message, plans.Go) else message
         if welcome is None or plan.coordinator != welcome.coordinator:

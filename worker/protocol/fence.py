@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from gradsum.proto.backoff import Backoff
 from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import IMMEDIATE, AtFence, Consume, Consumed, Fence
 from gradsum.scheduler.plan.policy import SUM
@@ -108,6 +109,7 @@ class FenceProgress:
 
     def __init__(self) -> None:
         self._phase = ""
+        self._retry = Backoff()
         self.due = NEVER
         self.target: Consume | None = None
 
@@ -120,6 +122,12 @@ class FenceProgress:
         """Clear the recorded progress when a plan change completes or is superseded."""
         self._phase, self.due = "", NEVER
 
+    def reset_backoff(self) -> None:
+        """Return to the first retry interval, since the last report may have been lost."""
+        self._retry.reset()
+        if self.due < NEVER:
+            self.due = self._retry.due
+
     def next_message(self, number: int, core: Core, now: float) -> AtFence | Consumed | None:
         """Return the report to the coordinator on plan change ``number``, if one is due."""
         target = self.target
@@ -127,6 +135,8 @@ class FenceProgress:
         phase = f"consumed {number}" if aimed else f"at {number}"
         if phase == self._phase and now < self.due < NEVER:
             return None
+        if phase != self._phase:
+            self._retry.reset()
         self._phase, self.due = phase, NEVER
         message: AtFence | Consumed
         if target is not None and aimed:
@@ -137,5 +147,6 @@ class FenceProgress:
             return None  # called again when an acknowledgment arrives
         else:
             message = AtFence(number, core.operations.submitted())
-        self.due = now + RETRY_INTERVAL * scale_retry(len(core.table))
+        self._retry.record_attempt(now, RETRY_INTERVAL * scale_retry(len(core.table)))
+        self.due = self._retry.due
         return message

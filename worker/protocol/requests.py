@@ -7,16 +7,17 @@ reported.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from gradsum import errors
 from gradsum.errors import GradsumError
 from gradsum.proto import control
+from gradsum.proto.backoff import Backoff
 from gradsum.worker.protocol.handle import Future
 
 RETRY_INTERVAL: Final = 1.0
-"""Seconds until an unanswered request is sent again."""
+"""Seconds until an unanswered request is first sent again."""
 
 REPORT_RETRY_INTERVAL: Final = 5.0
 """Seconds between retries of a hook count report, whose reply waits for all ranks."""
@@ -27,7 +28,7 @@ class _Request:
     message: Any
     future: Future
     since: float
-    due: float
+    retry: Backoff = field(default_factory=Backoff)
 
 
 class Requests:
@@ -37,19 +38,27 @@ class Requests:
         self._asked: dict[int, _Request] = {}
         self._next = 1
         self._reports: dict[str, control.WindowReport] = {}
-        self._reports_due = 0.0
+        self._reports_retry = Backoff()
 
     def ask(self, message: Any, future: Future, now: float) -> Any:
         """Track a request whose reply resolves ``future``. Return the message with its ID set."""
         message = message._replace(req=self._next)
         self._next += 1
-        self._asked[message.req] = _Request(message, future, now, now + RETRY_INTERVAL)
+        self._asked[message.req] = request = _Request(message, future, now)
+        request.retry.record_attempt(now, RETRY_INTERVAL)
         return message
 
     def report(self, message: control.WindowReport, now: float) -> None:
         """Track a report of gradient hook calls, to retry it until the coordinator replies."""
         self._reports[message.group] = message
-        self._reports_due = now + REPORT_RETRY_INTERVAL
+        self._reports_retry.reset()
+        self._reports_retry.record_attempt(now, REPORT_RETRY_INTERVAL)
+
+    def reset_backoff(self) -> None:
+        """Return to the first retry interval, since messages may have been lost."""
+        self._reports_retry.reset()
+        for request in self._asked.values():
+            request.retry.reset()
 
     def confirm_report(self, group: str) -> None:
         """Stop resending the report of gradient hook calls for the optimizer ``group``."""
@@ -60,16 +69,16 @@ class Requests:
 
         Reports of gradient hook calls have no timer of their own.
         """
-        return min((request.due for request in self._asked.values()), default=float("inf"))
+        return min((request.retry.due for request in self._asked.values()), default=float("inf"))
 
     def due_retries(self, now: float) -> list[Any]:
         """Return the messages that are due for a retry, and restart their timers."""
-        due = [request for request in self._asked.values() if now >= request.due]
+        due = [request for request in self._asked.values() if now >= request.retry.due]
         for request in due:
-            request.due = now + RETRY_INTERVAL
+            request.retry.record_attempt(now, RETRY_INTERVAL)
         again = [request.message for request in due]
-        if now >= self._reports_due:
-            self._reports_due = now + REPORT_RETRY_INTERVAL
+        if now >= self._reports_retry.due:
+            self._reports_retry.record_attempt(now, REPORT_RETRY_INTERVAL)
             again += self._reports.values()
         return again
 

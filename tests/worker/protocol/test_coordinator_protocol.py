@@ -59,7 +59,7 @@ def test_a_request_is_repeated_and_ends_after_its_time() -> None:
     pass_time(found, 0.0, 30.0)
     found.ask(control.Gather(0, "barrier", 1, b""), future, 30.0)
     sent = pass_time(found, 30.0, 89.0)
-    assert sum(isinstance(message, control.Gather) for message in sent) >= 58
+    assert sum(isinstance(message, control.Gather) for message in sent) == 10
     assert not future.done()
     pass_time(found, 89.0, 91.0)
     with pytest.raises(Unreachable, match="h:9 has been silent for 90"):
@@ -196,3 +196,40 @@ def test_a_stalled_worker_waits_for_the_coordinator_as_long_as_the_job_waits_for
     error = found.events[-1]
     assert isinstance(error, Unreachable) and ("it has exited" in error.message) == has_exited
     assert "gradsum run" in error.hint and "gradsum coordinator" not in error.hint
+
+
+def list_times(found: WorkerProtocol, kind: type, start: int, end: int) -> list[int]:
+    """Return the seconds in which a kind of message is sent."""
+    return [
+        second + 1
+        for second in range(start, end)
+        if any(isinstance(each, kind) for each in pass_time(found, second, second + 1))
+    ]
+
+
+@pytest.mark.parametrize("kind", [control.Joined, plans.FetchPlan])
+def test_retries_back_off_until_a_reconnect(kind: type) -> None:
+    found = member()
+    found.ask(control.Joined(0), Future("join"), 0.0)
+    found.fetch(0, 0.0)
+    assert list_times(found, kind, 0, 26) == [1, 2, 4, 8, 16, 24]
+    found.receive(WELCOME, 0, 0, 26.0)
+    assert list_times(found, kind, 26, 31) == [27, 28, 29, 31]
+
+
+def test_hello_backs_off_only_while_the_last_one_waits_to_be_read() -> None:
+    found = WorkerProtocol(HELLO, "h:9", 30.0)
+    found.start(0.0)
+    found.is_hello_queued = True
+    assert list_times(found, control.Hello, 0, 12) == [1, 2, 4, 8, 12]
+    found.is_hello_queued = False
+    assert list_times(found, control.Hello, 12, 15) == [13, 14, 15]
+
+
+def test_a_further_welcome_changes_only_the_interval_of_an_admitted_worker() -> None:
+    found = member(plan=False)
+    late = WELCOME._replace(late=True, share=0.5)
+    for message in late, WELCOME._replace(heartbeat=2.0):
+        found.receive(message, 0, 0, 0.0)
+    assert found.welcome == late._replace(heartbeat=2.0)
+    assert list_times(found, control.Heartbeat, 0, 6) == [1, 3, 5]
