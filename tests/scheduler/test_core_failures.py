@@ -48,6 +48,16 @@ def failure(driver: CoreDriver, peer: bytes) -> Failed:
     return found[0]
 
 
+def test_the_worker_that_died_first_is_named() -> None:
+    driver = CoreDriver(workers=3, servers=1)
+    driver.start()
+    for peer in (b"w2", b"w1"):
+        driver.wait(0.01)
+        driver.close(peer)
+    driver.wait(1.0, beat=(b"w0", b"s0"))
+    assert failure(driver, b"w0").peer == "worker 2"
+
+
 def test_a_killed_worker_ends_the_job_for_all_within_a_second() -> None:
     driver = CoreDriver(workers=3, servers=1)
     driver.start()
