@@ -1,7 +1,8 @@
 """Idle connections of each kind that has keepalive. A test drives both ends through files.
 
 Arguments: "near" or "far", and the addresses of both. Only the near end probes. It sends on each
-connection once the file "send" exists, and prints the names of those that echo.
+connection once the file "send" exists, and prints the names of those that echo. After the file
+"talk", the far end sends on a further connection, which has no keepalive.
 """
 
 import socket
@@ -41,6 +42,9 @@ def run_far(context, near, far):
         ends[-1].send(b"")
     for end in ends:
         threading.Thread(target=echo, args=(end,)).start()
+    plain, _ = listener.accept()
+    wait_for("talk")
+    plain.sendall(b"x")
     time.sleep(LIMIT)
 
 
@@ -70,6 +74,7 @@ def run_near(context, near, far):
     wait_for("listening")
     client = socket.create_connection((far, PORTS["client"]))
     native_sockets.keep_store_clients_alive(PORTS["client"])
+    _plain = socket.create_connection((far, PORTS["client"]))
     calls = [
         (ask_stream, "client", client),
         (ask_stream, "gloo", gloo.accept()[0]),

@@ -68,6 +68,7 @@ def lose_packets_then_route(net):
 def block_output(net):
     chain = "chain output { type filter hook output priority filter; drop; }"
     ip(f"netns exec {net.space(0)} nft -f -", f"table ip outage {{\n{chain}\n}}\n")
+    (net.folder / "talk").touch()  # its retransmissions still arrive
     yield
     ip(f"netns exec {net.space(0)} nft delete table ip outage")
 
@@ -125,11 +126,12 @@ def test_a_firewall_remembers_idle_connections_across_short_outages(net, outage)
 
 
 @pytest.mark.long
-def test_all_connections_probe_once_one_of_them_is_answered(net):
+def test_all_connections_probe_once_their_host_is_heard(net):
     net.forget_idle(1, 50)
     near = connect(net)
     with lose_packets(net):
         time.sleep(30)  # only the server's next probe is due before the firewall forgets
+    (net.folder / "talk").touch()
     time.sleep(35)
     send(net)
     expect_echoes(near, ALL)

@@ -20,10 +20,10 @@ import stat
 import struct
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from time import sleep, thread_time
 from typing import Final, NamedTuple
 
 PROBE_INTERVAL: Final = 3  # seconds
@@ -32,6 +32,7 @@ MAX_IDLE: Final = 32_767  # seconds; Linux refuses more
 # Seconds of silence at which a probe is repeated: just before the usual timeouts of firewalls.
 _RETRY_TIMES: Final = (6, 12, 27, 57, 117, 237, 597, 1_797, 3_597, 10_797)
 _CHECK_INTERVAL: Final = 1.0  # seconds
+_MAX_LOAD: Final = 0.01  # of a core; thousands of sockets are checked less often
 # Unanswered probes close a connection after these seconds. An outage must not do that early.
 _ACCEPTED_OUTAGE: Final = 86_400
 _CLIENT_OUTAGE: Final = 3_600  # it is the only deadline of some calls of the store
@@ -40,7 +41,9 @@ _ESTABLISHED: Final = 1
 _LISTEN: Final = 10
 _TCP_INFO: Final = struct.Struct("=B2xB48xII")  # state, probes, last_data_recv, last_ack_recv
 _SO_PEERNAME: Final = 28  # unlike getpeername(), it also works while a socket connects
-_ADDRESS_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}
+_ADDRESS_BYTES: Final[dict[int, int]] = {socket.AF_INET: 16, socket.AF_INET6: 28}
+# With this type Python leaves the blocking mode alone, even after setdefaulttimeout().
+_UNCHANGED: Final = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
 
 Endpoint = tuple[str, int]
 
@@ -114,9 +117,10 @@ class _Status(NamedTuple):
     state: int
     probes: int  # that are unanswered
     silence: float  # seconds
+    data_silence: float  # seconds without new data
 
 
-class _Borrowed(socket.socket):
+class _Borrowed(socket.SocketType):
     """A TCP socket that other code owns and closes."""
 
     def __del__(self) -> None:
@@ -145,8 +149,11 @@ class _Pacer:
             self._ports.add(port)
 
     def _run(self) -> None:
+        started = thread_time()
         while True:
-            time.sleep(_CHECK_INTERVAL)
+            pause = min((thread_time() - started) / _MAX_LOAD, PROBE_INTERVAL)
+            sleep(max(pause, _CHECK_INTERVAL))
+            started = thread_time()
             with self._lock, suppress(OSError):
                 if not self._check():
                     self._ports.clear()
@@ -177,8 +184,9 @@ class _Pacer:
                     host_silence = hosts.get(_read_host(each), status.silence)
                     if host_silence >= status.silence - probed.silence:  # not heard since the probe
                         due = _choose_retry_time(each, probed.silence)
-                # This restarts the timer, which is imprecise if long. An overdue one fires at once.
-                if due != idle or status.silence < due:
+                if due != idle or status.silence < due:  # else each call would send a probe
+                    # A timer is late by up to an eighth of its length. Only a change restarts it.
+                    each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, MAX_IDLE)
                     each.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, due)
         return is_needed
 
@@ -195,7 +203,7 @@ def _choose_retry_time(connection: _Borrowed, probed: float) -> int:
     return max(interval, min(latest, MAX_IDLE, *times))
 
 
-def _has_route(connection: socket.socket) -> bool:
+def _has_route(connection: _Borrowed) -> bool:
     """Return whether this machine has a route to the peer. Nothing is sent."""
     host, _, *scope = connection.getsockname()
     with socket.socket(connection.family, socket.SOCK_DGRAM) as lookup, suppress(OSError):
@@ -206,20 +214,23 @@ def _has_route(connection: socket.socket) -> bool:
 
 
 def _measure_silences() -> dict[str, float]:
-    """Return the seconds since each host was last heard on any connection of this process."""
+    """Return the seconds since each host has sent new data to this process.
+
+    Other packets prove nothing: retransmissions also arrive if only one direction works.
+    """
     hosts: dict[str, float] = {}
     for each, status in _list_statuses():
         with suppress(OSError):
             host = _read_host(each)
-            hosts[host] = min(status.silence, hosts.get(host, status.silence))
+            hosts[host] = min(status.data_silence, hosts.get(host, status.data_silence))
     return hosts
 
 
-def _read_host(connection: socket.socket) -> str:
+def _read_host(connection: _Borrowed) -> str:
     return _read_peer(connection)[0].removeprefix("::ffff:")
 
 
-def _read_peer(connection: socket.socket) -> Endpoint:
+def _read_peer(connection: socket.SocketType) -> Endpoint:
     size = _ADDRESS_BYTES[connection.family]
     return decode_address(connection.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, size))
 
@@ -232,13 +243,13 @@ def _list_statuses() -> Iterator[tuple[_Borrowed, _Status]]:
     words = Path("/proc/self/status").read_bytes().partition(b"FDSize:")[2].split()
     for descriptor in range(int(words[0]) if words else 0):
         try:
-            each = _Borrowed(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+            each = _Borrowed(type=_UNCHANGED, fileno=descriptor)
             raw = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            state, probes, *silences = _TCP_INFO.unpack(raw)
+            state, probes, data, ack = _TCP_INFO.unpack(raw)
         except (OSError, struct.error):
             continue
         if state in (_ESTABLISHED, _LISTEN) and each.family in _ADDRESS_BYTES:
-            yield each, _Status(state, probes, min(silences) / 1000)
+            yield each, _Status(state, probes, min(data, ack) / 1000, data / 1000)
 
 
 def _list_sockets() -> Iterator[tuple[socket.socket, bool]]:
@@ -259,8 +270,7 @@ def _list_sockets() -> Iterator[tuple[socket.socket, bool]]:
 def _duplicate_socket(descriptor: int) -> socket.socket:
     duplicate = os.dup(descriptor)
     try:
-        # With this type Python leaves the blocking mode alone, even after setdefaulttimeout().
-        return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=duplicate)
+        return socket.socket(type=_UNCHANGED, fileno=duplicate)
     except OSError:
         os.close(duplicate)
         raise
