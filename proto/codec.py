@@ -10,10 +10,11 @@
 
 from __future__ import annotations
 
+import operator
 import types
 import typing
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Collection
+from typing import Any, Final
 
 import msgpack
 
@@ -22,6 +23,9 @@ from gradsum.proto.limits import MAX_CONTROL, PROTOCOL, UPGRADE
 
 Reader = Callable[[Any], Any]
 
+_SCALARS: Final = (int, str, bytes, bool, float, types.NoneType)
+_get_key: Final = operator.itemgetter(0)
+
 
 def pack(value: Any) -> bytes:
     """Serialize tuples, lists, dicts, str, bytes, int, float, bool and None with msgpack."""
@@ -29,7 +33,7 @@ def pack(value: Any) -> bytes:
 
 
 def _build_map(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    if any(type(key) is tuple for key, _ in pairs):
+    if tuple in map(type, map(_get_key, pairs)):
         raise TypeError("an array as a key")
     return dict(pairs)
 
@@ -80,19 +84,19 @@ def reader_of(annotation: Any) -> Reader:
         return lambda value: value
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
     if origin in (types.UnionType, typing.Union):
-        return _union(tuple(map(reader_of, args)))
+        return _union(args)
     if origin is tuple and len(args) == 2 and args[1] is Ellipsis:
-        return _sequence(reader_of(args[0]))
+        return _sequence(args[0])
     if origin is tuple:
-        return _record(tuple, tuple(map(reader_of, args)))
+        return _record(tuple, args)
     if origin is dict:
-        return _mapping(reader_of(args[0]), reader_of(args[1]))
+        return _mapping(*args)
     fields = getattr(annotation, "_fields", None)
     if fields is not None:
         hints = typing.get_type_hints(annotation)
         defaults = len(annotation._field_defaults)
-        readers = tuple(reader_of(hints[name]) for name in fields)
-        return _record(lambda values: annotation(*values), readers, defaults)
+        kinds = tuple(hints[name] for name in fields)
+        return _record(lambda values: annotation(*values), kinds, defaults)
     return _exactly((int, float) if annotation is float else (annotation,))
 
 
@@ -105,8 +109,17 @@ def _exactly(kinds: tuple[type, ...]) -> Reader:
     return read
 
 
-def _union(options: tuple[Reader, ...]) -> Reader:
+def _are_valid_as_is(kind: Any, values: Collection[Any]) -> bool:
+    """Return whether values need no reader, which costs a call for each of them."""
+    return kind is Any or (kind in _SCALARS and set(map(type, values)) <= {kind})
+
+
+def _union(kinds: tuple[Any, ...]) -> Reader:
+    options, scalars = tuple(map(reader_of, kinds)), set(kinds).intersection(_SCALARS)
+
     def read(value: Any) -> Any:
+        if type(value) in scalars:
+            return value
         for option in options:
             try:
                 return option(value)
@@ -117,30 +130,37 @@ def _union(options: tuple[Reader, ...]) -> Reader:
     return read
 
 
-def _sequence(item: Reader) -> Reader:
+def _sequence(kind: Any) -> Reader:
+    item = reader_of(kind)
+
     def read(value: Any) -> Any:
         if not isinstance(value, tuple):
             raise TypeError(type(value).__name__)
-        return tuple(map(item, value))
+        return tuple(value if _are_valid_as_is(kind, value) else map(item, value))
 
     return read
 
 
-def _record(make: Callable[[Any], Any], items: tuple[Reader, ...], optional: int = 0) -> Reader:
+def _record(make: Callable[[Any], Any], kinds: tuple[Any, ...], optional: int = 0) -> Reader:
+    items = tuple(map(reader_of, kinds))
     least = max(len(items) - optional, 1)  # an empty tuple is not a record
 
     def read(value: Any) -> Any:
         if not isinstance(value, tuple) or not least <= len(value) <= len(items):
             raise TypeError(f"not a tuple of {len(items)}")
-        return make(item(v) for item, v in zip(items, value, strict=False))
+        return make(map(operator.call, items, value))
 
     return read
 
 
-def _mapping(key: Reader, item: Reader) -> Reader:
+def _mapping(key_kind: Any, kind: Any) -> Reader:
+    key, item = reader_of(key_kind), reader_of(kind)
+
     def read(value: Any) -> Any:
         if type(value) is not dict:
             raise TypeError(type(value).__name__)
+        if _are_valid_as_is(key_kind, value) and _are_valid_as_is(kind, value.values()):
+            return dict(value)
         return {key(k): item(v) for k, v in value.items()}
 
     return read

@@ -12,8 +12,10 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gradsum.errors import ProtocolError
+from gradsum.proto.deflation import inflate
 from gradsum.proto.key_lists import KeyListCodec
 from gradsum.proto.limits import (
+    MAX_CONTROL,
     MAX_LISTED,
     MAX_LISTED_TEXT,
     MAX_ORIGINS,
@@ -593,7 +595,10 @@ class Met(NamedTuple):
 
 
 class _ControlCodec(KeyListCodec):
-    """Also checks the ranges of the fields that decide membership."""
+    """Also checks the ranges of the fields that decide membership, and reads deflated messages."""
+
+    def decode(self, data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
+        return super().decode(inflate(data, limit), limit)
 
     def build(self, value: Any) -> Any:
         message = super().build(value)

@@ -254,11 +254,10 @@ class Fences:
             return None
         if not active <= state.versions.keys() & state.acked:
             return None
-        everyone = sorted(active)
         clocks, target = dict(before), {}
         for key, spec in enumerate(table.since(0)):
             start = clocks.get(key, spec.first - 1)
-            ranks = spec.policy.domain(everyone) if spec.policy.ranks else everyone
+            ranks = active & set(spec.policy.ranks) if spec.policy.ranks else active
             reached = (state.versions[rank].get(key, start) for rank in ranks)
             target[key] = max(start, min(reached, default=start))
         state.target = target

@@ -109,6 +109,9 @@ class Registry:
         pool: tuple[str, int] = ("", 0),
     ) -> Accepted | Rejected:
         """Register a rank's tensors, appending new ones and validating known ones."""
+        if run := self._find_run(rank, raw, pool):
+            self._claim(rank, group, self.table.since(run.start, len(run)), last)
+            return Accepted(tuple(run), len(self.table))
         specs = self._validate(rank, raw, pool)
         if isinstance(specs, Rejected):
             self.groups.abandon(rank, group)
@@ -142,12 +145,15 @@ class Registry:
 
     def preview_registration(self, member: Member, message: Register) -> Named | None:
         """Return the journal record that ``register`` would produce, or None if it would fail."""
-        specs = self._validate(member.rank, message.specs, message.pool)
-        if isinstance(specs, Rejected):
-            return None
-        start, fresh = len(self.table), self._new_specs(specs)
-        new = {spec.name: key for key, spec in enumerate(fresh, start)}
-        keys = tuple(new[s.name] if s.name in new else self._key(s.name) for s in specs)
+        start, fresh = len(self.table), list[TensorSpec]()
+        keys = tuple(self._find_run(member.rank, message.specs, message.pool) or ())
+        if not keys:
+            specs = self._validate(member.rank, message.specs, message.pool)
+            if isinstance(specs, Rejected):
+                return None
+            fresh = self._new_specs(specs)
+            new = {spec.name: key for key, spec in enumerate(fresh, start)}
+            keys = tuple(new[s.name] if s.name in new else self._key(s.name) for s in specs)
         return Named(
             member.rank,
             member.incarnation,
@@ -193,6 +199,22 @@ class Registry:
             return Rejected(error)
         clashes = (self._check_conflict(rank, spec) for spec in specs)
         return next((clash for clash in clashes if clash is not None), None) or specs
+
+    def _find_run(self, rank: int, raw: Sequence[Any], pool: tuple[str, int]) -> range | None:
+        """Return the keys of a valid request that repeats consecutive entries of the table.
+
+        That is the case for all ranks but the first, and saves them the parsing.
+        """
+        match raw:
+            case ((str(name), *_), *_) if (first := self.table.key(name)) is not None:
+                known = self.table.since(first, len(raw))
+            case _:
+                return None
+        if known != raw or self._disputed or self.table.running or self._added_bytes((), pool):
+            return None
+        if not all(spec.policy.concerns(rank) for spec in known):
+            return None
+        return range(first, first + len(raw))
 
     def _aligned(self, rank: int, spec: TensorSpec) -> TensorSpec:
         """Return a tensor's spec, giving a late-joining rank the initial version already
@@ -315,8 +337,9 @@ class Registry:
     def missing(self, name: str, ranks: Set[int]) -> list[int]:
         """Return the ranks that take part in this tensor but have not registered it."""
         key = self.table.key(name)
-        lacking = ranks - self._claims.get(name, {}).keys()
-        return sorted(lacking if key is None else self.table[key].policy.domain(lacking))
+        if key is not None and (domain := self.table[key].policy.ranks):
+            ranks = ranks & set(domain)
+        return sorted(ranks - self._claims.get(name, {}).keys())
 
     def unnamed(self, ranks: Set[int], limit: int) -> dict[str, list[int]]:
         """Return up to ``limit`` tensors with the ranks that have not registered them."""

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -18,7 +19,7 @@ from gradsum.proto.plans import Machine, PlanMessage
 from gradsum.scheduler.changes.next_plan import frozen_reason, list_participants
 from gradsum.scheduler.changes.relay_demand import RelayDemand
 from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.member import Member
+from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.table import Table, TensorSpec
@@ -105,9 +106,8 @@ class RouteChoice:
     def _are_optional(self, machines: Sequence[Machine]) -> bool:
         """Return whether ``local=auto`` has chosen the relay of every worker that has one."""
         served = {rank for machine in machines for rank in machine.ranks}
-        hellos = (
-            worker.hello for worker in list_participants(self._members) if worker.rank in served
-        )
+        served &= self._members.ranks(*PARTICIPATING)
+        hellos = (self._members.workers[rank].hello for rank in served)
         return all(hello.auto_relay and not hello.site for hello in hellos)
 
     def bypasses_relays(self, plan: PlanMessage, fresh: Sequence[TensorSpec]) -> bool:
@@ -141,17 +141,24 @@ class RouteChoice:
     def answer(self, plan: PlanMessage, now: float) -> None:
         """Reply to the requests that are settled. No other plan than ``plan`` may be under way."""
         self._is_missing_relay = False
+        is_due = self.is_awaited and self.is_due(plan)
+        youngest = math.inf  # of the requests that must wait
         for key, request in list(self._requests.items()):
-            since = now if request.since is None else request.since
-            self._requests[key] = request._replace(since=since)
-            if not request.member.present or self._reply(request, plan, now - since):
+            if (since := request.since) is None:
+                since, self._requests[key] = now, request._replace(since=now)
+            if not request.member.present or self._reply(request, plan, now - since, is_due):
                 del self._requests[key]
+            else:
+                youngest = min(youngest, now - since)
+        if plan.direct and youngest < self._replacement:
+            missing = self._members.relays.describe_missing(list_participants(self._members))
+            self._is_missing_relay = any(missing)
 
-    def _reply(self, request: _Request, plan: PlanMessage, seconds: float) -> bool:
+    def _reply(self, request: _Request, plan: PlanMessage, seconds: float, is_due: bool) -> bool:
         """Send the reply to a request that is ``seconds`` old, or return False if it must wait."""
         rank, message, obstacle = request.member.rank, request.message, frozen_reason(self._table)
         if message.direct:
-            if not (plan.direct or obstacle) and seconds < DIRECT_TIMEOUT and self.is_due(plan):
+            if not (plan.direct or obstacle) and seconds < DIRECT_TIMEOUT and is_due:
                 return False
         elif plan.direct and obstacle:
             text = f"the job needs its relays again, but {obstacle}"
@@ -159,8 +166,6 @@ class RouteChoice:
             self._outbox.worker(rank, failed(message.req, error))
             return True
         elif plan.direct:
-            missing = self._members.relays.describe_missing(list_participants(self._members))
-            self._is_missing_relay |= seconds < self._replacement and any(missing)
             return False
         self._outbox.worker(rank, Registered(message.req, ()))
         return True

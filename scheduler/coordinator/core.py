@@ -5,12 +5,12 @@
 - Plans, fences and failures are resent on heartbeats and ticks until members have them. Replies are
   resent only when a member retries the request.
 - An event's state changes are journaled before any of its messages is sent.
-- Advancing a job takes a look at all members. In a large job, many requests share one such look.
+- Advancing a job takes a look at all members. In a large job, many requests share one such look,
+  and their new tensors share one message to each member.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
@@ -75,10 +75,11 @@ from gradsum.scheduler.members.spare_servers import explain_eviction
 DUMP_INTERVAL: Final = 5.0
 """Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""
 
-ADVANCE_PAUSE: Final = 1e-4
-"""Minimum seconds between two advances of a large job, for each of its workers."""
+ADVANCE_DELAY: Final = 5e-5
+"""Seconds for each worker by which a large job's advance follows a request."""
 
 _FREQUENT: Final = (Heartbeat, Pulse, LauncherReport)
+_OVERTAKING: Final = (*_FREQUENT, Register)  # are handled while new tensors are unpublished
 _NO_FAILOVER: Final = Refusal(
     "it was started without --failover", "pass the same --failover to all launchers of the job"
 )
@@ -116,8 +117,7 @@ class CoordinatorCore:
         self._now = 0.0
         self._next_dump = 0.0
         self._next_tick: float | None = None
-        self._next_advance = -math.inf  # of a large job, at the earliest
-        self._owes_advance = False
+        self._next_advance: float | None = None  # of a large job
         self._journal_diff: JournalDiff | None = None
         self._turned_away = 0
         self._journal_error = ""  # why the journal cannot be written
@@ -165,7 +165,7 @@ class CoordinatorCore:
 
     def next_deadline(self) -> float | None:
         """Return the time at which timeouts must next be checked, or None if none is pending."""
-        if self._owes_advance and self._next_tick is not None:
+        if self._next_advance is not None and self._next_tick is not None:
             return min(self._next_tick, self._next_advance)
         return self._next_tick
 
@@ -192,12 +192,15 @@ class CoordinatorCore:
         """Process one event and return the resulting actions in order."""
         self._now, before = now, self._phases.phase
         outdated = self.job is None and self.members.outdated  # a heartbeat removes these
+        may_overtake = isinstance(event, Received) and isinstance(event.message, _OVERTAKING)
+        if self.job is not None and not may_overtake:
+            self.job.publish_registrations()
         match event:
             case Received(peer, message):
                 self._on_message(peer, message)
             case Disconnected(peer):
                 self._on_disconnect(peer)
-            case Tick() if self._owes_advance and now < (self._next_tick or now):
+            case Tick() if self._next_advance is not None and now < (self._next_tick or now):
                 pass  # no timeout is due yet
             case Tick():
                 self._tick()
@@ -214,12 +217,11 @@ class CoordinatorCore:
                 self._turned_away = connections
         # heartbeats are frequent and do not change journaled member state
         beat = isinstance(event, Received) and isinstance(event.message, _FREQUENT)
-        if isinstance(event, Tick) or len(self.members.workers) <= SMALL_JOB_WORKERS:
+        is_failing = self.job is not None and self.job.failure is not None
+        if is_failing or isinstance(event, Tick) or len(self.members.workers) <= SMALL_JOB_WORKERS:
             self._advance()
-        elif not beat:
-            self._owes_advance = True
-            if now >= self._next_advance:
-                self._advance()
+        elif not beat and self._next_advance is None:
+            self._next_advance = now + ADVANCE_DELAY * len(self.members.workers)
         if self._phases.all_workers_gone:
             self._finish(failed=self.phase is JobPhase.FAILED)
         busy = self.phase is not JobPhase.IDLE or self.members.servers or self.deferred
@@ -238,8 +240,9 @@ class CoordinatorCore:
         ]
 
     def _advance(self) -> None:
-        self._owes_advance = False
-        self._next_advance = self._now + ADVANCE_PAUSE * len(self.members.workers)
+        self._next_advance = None
+        if self.job is not None:
+            self.job.publish_registrations()
         self._phases.advance(self._now)
 
     def preview_registration(self, event: Event) -> Named | None:
@@ -346,7 +349,7 @@ class CoordinatorCore:
             if member.state is MemberState.JOINING:  # the job may have started without it meanwhile
                 self._rendezvous.welcome(member)
             self._on_heartbeat(member, message)
-            self._resync.remind(member)
+            self._resync.remind(member, message.table)
 
     def _on_disconnect(self, peer: bytes) -> None:
         self._rendezvous.forget(peer)

@@ -29,9 +29,11 @@ import zmq
 
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.log import RateLimited
+from gradsum.proto import deflation
 from gradsum.proto.address import Address, is_loopback
 from gradsum.proto.control import CONTROL, Dump, HeartbeatReply, LauncherReport, Meet, StatusReply
 from gradsum.proto.http.server import open_for
+from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import keys_of
@@ -100,6 +102,7 @@ member is declared unresponsive.
 """
 
 LINGER_MS: Final = 1000  # time allowed for flushing messages at exit
+_FIRST_FRAME: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
 def run(
@@ -285,7 +288,7 @@ class CoordinatorDaemon:
         self._meetings = Meetings(is_elastic=config.elastic)
         self._recorder = FlightRecorder("coordinator", settings.flight)
         core = self._core
-        view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
+        self._view = view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
         self._monitoring = CoordinatorMonitoring(http, view, self._tables)
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0
@@ -295,6 +298,7 @@ class CoordinatorDaemon:
         self._senders: set[bytes] = set()  # of those batches
         self._reading_since = 0.0  # when the first of them began
         self._events: list[Event] = []
+        self._deflated: dict[bytes, bytes] = {}  # the long messages of the current event
         self._timer: asyncio.TimerHandle | None = None
         self._status_line = StatusLine(view.headline)
         self._exit_code: asyncio.Future[int] | None = None
@@ -446,7 +450,11 @@ class CoordinatorDaemon:
             actions = self._route(event)
             recorder.record_step(self._recorder, self._core, event, actions)
             encoded: dict[int, bytes] = {}
+            self._deflated.clear()
             for action in actions:
+                if isinstance(action, Send) and (data := encoded.get(id(action.message))):
+                    self._send(action.peer, data)
+                    continue
                 match action:
                     case Send(peer, StatusReply(req, status)):
                         reply = StatusReply(req, self._monitoring.extend(status) | self._origin)
@@ -455,8 +463,7 @@ class CoordinatorDaemon:
                         self._disconnects.keep_open(peer, beat.patience)
                         self._send(peer, CONTROL.encode(beat))
                     case Send(peer, message):
-                        data = encoded.get(id(message)) or CONTROL.encode(message)
-                        encoded[id(message)] = data
+                        encoded[id(message)] = data = CONTROL.encode(message)
                         self._send(peer, data)
                     case Log(level, text, key, job):
                         self._log(logging.getLevelName(level.upper()), text, key, job)
@@ -500,14 +507,24 @@ class CoordinatorDaemon:
             return []
 
     def _send(self, peer: bytes, data: bytes) -> None:
+        if len(data) >= deflation.MIN_BYTES and self._is_current_member(peer):
+            if data not in self._deflated:
+                self._deflated[data] = deflation.deflate(data)
+            data = self._deflated[data]
         try:
-            self._router.send_multipart((peer, data), zmq.NOBLOCK)
+            self._router.send(peer, _FIRST_FRAME)  # send_multipart takes twice as long
+            self._router.send(data, zmq.NOBLOCK)
         except zmq.Again:
             self._limited.log(logging.WARNING, "full", "a peer's queue is full; message dropped")
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
             self._events.append(Disconnected(peer))
+
+    def _is_current_member(self, peer: bytes) -> bool:
+        """Return whether a peer is a member with this protocol. Commands may be older."""
+        members = (core.members.by_peer(peer) for core in self._view.cores)
+        return any(member and member.hello.protocol == PROTOCOL for member in members)
 
     def _log(self, level: int, text: str, key: str, job: str) -> None:
         if key:

@@ -68,8 +68,11 @@ class DriftDetector:
             return None
         different: list[tuple[str, int]] = []
         for name, part, checksum, writes in message.parameters:
+            key = hash((message.point, name, part))
+            if (first := self._first.get(key)) is not None and first.checksum == checksum:
+                continue
             own = _Report(rank, checksum, writes)
-            first = self._first.setdefault(hash((message.point, name, part)), own)
+            first = self._first.setdefault(key, own)
             if _is_drift(*sorted((first, own))):
                 if found := _describe_outcome(message, name[:MAX_NAME], *sorted((first, own))):
                     self._drifted.add(model)

@@ -76,6 +76,8 @@ class RunningJob:
             last_fence,
             shares,
         )
+        self.published = 0  # entries of the table that have been sent to all members
+        self._held: list[tuple[int, Registered | Failed]] = []  # for ``publish_registrations``
         self._replies = ReplyCache()
         self._drift = DriftDetector()
         self._config = config
@@ -102,6 +104,7 @@ class RunningJob:
         """
         late = {seat.rank: seat.incarnation for seat in durable.seats.values() if seat.late}
         self.registry.restore(durable.named, durable.equal, late)
+        self.published = len(self.registry.table)
         for named in durable.named:
             member = self._members.workers.get(named.rank)
             if member is not None and member.incarnation == named.incarnation:
@@ -205,7 +208,7 @@ class RunningJob:
     def _register(self, member: Member, message: Register) -> None:
         known = self._replies.get(member.token, message.req)
         if known is not None:
-            self._outbox.worker(member.rank, known)
+            self._held.append((member.rank, known))
             return
         if error := self._admission_error(member):
             self._outbox.worker(member.rank, failed(message.req, error))
@@ -215,15 +218,22 @@ class RunningJob:
         )
         if isinstance(result, Rejected):
             answer: Registered | Failed = failed(message.req, result.error)
-            for rank in result.others:
-                self._outbox.worker(rank, failed(0, result.error))
+            self._held += [(rank, failed(0, result.error)) for rank in result.others]
         else:
-            for page in pages(self.registry.table, result.start):
-                self._outbox.servers(page)
-                self._outbox.workers(page)
             answer = Registered(message.req, result.keys)
-        self._outbox.worker(member.rank, self._replies.keep(member.token, message.req, answer))
+        self._held.append((member.rank, self._replies.keep(member.token, message.req, answer)))
         self._check_groups()
+
+    def publish_registrations(self) -> None:
+        """Send the new entries of the table to all members, and then the replies to Register."""
+        if not self._held:
+            return
+        for page in pages(self.registry.table, self.published):
+            self._outbox.servers(page)
+            self._outbox.workers(page)
+        for rank, reply in self._held:
+            self._outbox.worker(rank, reply)
+        self.published, self._held = len(self.registry.table), []
 
     def _gather(self, member: Member, message: Gather) -> None:
         key = message.tag, message.turn
@@ -268,7 +278,7 @@ class RunningJob:
         if self.joins.is_stale(member.rank, message.req):
             return
         if member.state is MemberState.ACTIVE:
-            member.state = MemberState.EXHAUSTED
+            self._members.set_state(member, MemberState.EXHAUSTED)
             self._outbox.log("info", f"rank {member.rank} has no more data")
         self.joins.add(member.rank, message.req)
         self._recheck_pending()

@@ -2,6 +2,7 @@
 
 - The code that changes the state does not deal with the journal. Every difference found here is
   written before any message of the same event is sent.
+- Of the members, only those are compared that ``Membership`` lists as changed.
 - Requests that clients retry until they are answered are not journaled: open gathers, window
   reports and fences in progress.
 - Registrations are written by ``Registry.preview_registration``, because

@@ -67,13 +67,13 @@ def record_step(
             recorder.note("heard", text=f"{who}: {_format_message(event.message)}")
     elif isinstance(event, Disconnected) and (who := core.who(event.peer)):
         recorder.note("disconnect", text=who)
-    said: list[Any] = []  # one message may go to many members
+    said: set[int] = set()  # one message may go to many members
     for action in actions:
         if isinstance(action, Log) and not action.key:
             recorder.note("log", text=action.text[:MAX_ENTRY_LENGTH])
         elif isinstance(action, Send) and type(action.message) in RECORDED_OUTGOING:
-            if not any(message is action.message for message in said):
-                said.append(action.message)
+            if id(action.message) not in said:
+                said.add(id(action.message))
                 recorder.note("say", text=_format_message(action.message))
 
 

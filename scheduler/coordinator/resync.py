@@ -35,12 +35,12 @@ class Resync:
         self._outbox = outbox
         self._phases = phases
 
-    def remind(self, member: Member) -> None:
-        """Resend what a member may have missed while its connection was closed."""
+    def remind(self, member: Member, tensors: int = 0) -> None:
+        """Resend what a member that knows ``tensors`` entries of the table may have missed."""
         if self._phases.failure is not None and member.is_worker:
             self._outbox.peer(member.peer, self._phases.failure)
         else:
-            self.fetch_plan(member, FetchPlan(0))
+            self.fetch_plan(member, FetchPlan(tensors))
 
     def fetch_plan(self, member: Member, message: FetchPlan) -> None:
         """Send a member the plan, the requested tensor entries and the state of any plan change."""
@@ -97,7 +97,7 @@ class Resync:
             plans.fences.record_step(message.step)
             if phases.plan_acknowledged:
                 plans.remind(member.rank, message.step)
-        level = (plans.current.epoch, len(job.registry.table), plans.fences.number)
+        level = (plans.current.epoch, job.published, plans.fences.number)
         self._outbox.peer(member.peer, HeartbeatReply(*level, tuple(sorted(job.left)), patience))
 
     def dismiss(self, peer: bytes, gone: Member | None, message: Any) -> bool:

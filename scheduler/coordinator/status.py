@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import re
+from collections.abc import Mapping
 from typing import Any, Final
 
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -54,6 +55,8 @@ def describe(
     With more than ``detailed`` members, only their main counters are included.
     """
     job = phases.job
+    weights = {server.number: server.weight for server in job.plans.current.servers} if job else {}
+    served = {shard.number: shard.ranks for shard in job.plans.current.machines} if job else {}
     snapshot: dict[str, Any] = {
         "state": phases.phase.value,
         "failure": phases.failure.message if phases.failure else "",
@@ -62,8 +65,8 @@ def describe(
         "min_workers": config.min_workers,
         "servers_expected": config.servers,
         "members": [_worker(m, config, now) for _, m in sorted(members.workers.items())],
-        "servers": [_server(m, job, now) for _, m in sorted(members.servers.items())],
-        "relays": [_relay(m, job, now) for _, m in sorted(members.relays.members.items())],
+        "servers": [_server(m, weights, now) for _, m in sorted(members.servers.items())],
+        "relays": [_relay(m, job, served, now) for _, m in sorted(members.relays.members.items())],
         "servers_gone": _servers_gone(members),
         "missing": "" if members.sealed else members.missing(),
         "epoch": 0,
@@ -150,21 +153,20 @@ def _worker(member: Member, config: Config, now: float) -> dict[str, Any]:
     }
 
 
-def _relay(member: Member, job: RunningJob | None, now: float) -> dict[str, Any]:
+def _relay(
+    member: Member, job: RunningJob | None, served: Mapping[int, tuple[int, ...]], now: float
+) -> dict[str, Any]:
     """Return a relay's status entry, including the ranks that it serves."""
-    machines = () if job is None else job.plans.current.machines
-    ranks = [rank for m in machines if m.number == member.rank for rank in m.ranks]
     return {
         "index": member.rank,
         "address": member.hello.data,
-        "ranks": ranks,
+        "ranks": list(served.get(member.rank, ())),
         "stands_by": job is not None and bool(job.plans.current.direct),
         **_common(member, now),
     }
 
 
-def _server(member: Member, job: RunningJob | None, now: float) -> dict[str, Any]:
-    weights = {s.number: s.weight for s in job.plans.current.servers} if job else {}
+def _server(member: Member, weights: Mapping[int, float], now: float) -> dict[str, Any]:
     return {
         "index": member.rank,
         "address": member.hello.data,

@@ -121,7 +121,7 @@ class Gathers:
             del self._open[key]
             lost = ranks_left_error(left - sent.keys(), f"gather {key[0]!r}")
             return [(rank, failed(gather.req, lost)) for rank, gather in sent.items()]
-        if needed - sent.keys():
+        if not sent.keys() >= needed:
             return []
         del self._open[key]
         self._done[key[0]] = key[1]
@@ -135,7 +135,8 @@ class Gathers:
             )
             return [(rank, failed(gather.req, error)) for rank, gather in sent.items()]
         self._keep(key, values)
-        return [(rank, Gathered(gather.req, values)) for rank, gather in sent.items()]
+        replies = {it.req: Gathered(it.req, values) for it in sent.values()}  # each is encoded once
+        return [(rank, replies[gather.req]) for rank, gather in sent.items()]
 
     def _keep(self, key: tuple[str, int], values: dict[int, bytes]) -> None:
         self._answers.pop((key[0], key[1] - 1), None)

@@ -27,17 +27,19 @@ class MachineLoss:
 
     def record_loss(self, lost: Member, plan: PlanMessage, now: float) -> None:
         """Watch the other members of ``plan`` on the machine of one that is lost or has left."""
-        config, everyone = self._config, list(self._members.everyone())
-        beside = [member for member in everyone if member.machine == lost.machine]
-        if len(beside) == len(everyone):  # the job cannot outlive its only machine
-            return
+        config = self._config
         if not self.is_unfinished(now):
             self._neighbors.clear()
             self._silent_before = self.gap_ends = -math.inf
-        used = {incarnation for _, incarnation in plan.members}
-        used |= {server.incarnation for server in plan.servers}
-        used |= {machine.relays[-1].incarnation for machine in plan.machines}
-        self._neighbors |= {each.incarnation: each for each in beside if each.incarnation in used}
+        if lost.incarnation not in self._neighbors:  # it is the first of its machine
+            everyone = list(self._members.everyone())
+            beside = [member for member in everyone if member.machine == lost.machine]
+            if len(beside) == len(everyone):  # the job cannot outlive its only machine
+                return
+            used = {incarnation for _, incarnation in plan.members}
+            used |= {server.incarnation for server in plan.servers}
+            used |= {machine.relays[-1].incarnation for machine in plan.machines}
+            self._neighbors |= {it.incarnation: it for it in beside if it.incarnation in used}
         self._ends = now + config.beat + config.reconnect + config.tick
         if lost.heard < now - config.silence:
             self._silent_before = now - config.silence

@@ -22,11 +22,8 @@ from gradsum.scheduler.members.reachability import EXPIRED, EXPIRY_HINT
 
 def list_whole_nodes(members: Membership) -> list[Member]:
     """Return the workers of the nodes whose ranks and relay are all connected, in rank order."""
-    connected = {
-        rank: worker
-        for rank, worker in sorted(members.workers.items())
-        if worker.closed is None and not any(members.relays.describe_missing([worker]))
-    }
+    workers = [worker for _, worker in sorted(members.workers.items()) if worker.closed is None]
+    connected = {worker.rank: worker for worker in members.relays.list_served(workers)}
 
     def is_whole(worker: Member) -> bool:
         first = worker.rank - worker.hello.node_rank

@@ -44,10 +44,12 @@ def list_node(members: Membership, worker: Member) -> list[Member]:
     if size != worker.hello.node_size or not size:
         return [worker]
     joins = worker.state is MemberState.JOINING
+    first = worker.rank - worker.rank % size
+    ranks = range(first, min(first + size, members.places))
     return [worker] + [
         other
-        for rank, other in sorted(members.workers.items())
-        if rank // size == worker.rank // size and other is not worker and other.present
+        for other in filter(None, map(members.workers.get, ranks))
+        if other is not worker and other.present
         if joins == (other.state is MemberState.JOINING)
     ]
 

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable
 from typing import Any
 
 from gradsum.scheduler.members.events import Action, InvalidMessage, Log, Send
-from gradsum.scheduler.members.member import Member, MemberState
+from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.members.membership import Membership
 
 
@@ -39,13 +39,13 @@ class Outbox:
 
     def workers(self, message: Any, but: Container[int] = ()) -> None:
         """Queue a message for all workers in the plan except ``but``, even those out of data."""
-        group = self._members.workers.items()
-        here = (m for r, m in group if r not in but and m.state is not MemberState.JOINING)
-        self._present(here, message)
+        group, ranks = self._members.workers.items(), self._members.ranks(*PARTICIPATING)
+        self._present([m for r, m in group if r in ranks and r not in but], message)
 
     def servers(self, message: Any) -> None:
         """Queue a message for all servers and relays."""
-        self._present((m for m in self._members.everyone() if not m.is_worker), message)
+        self._present(self._members.servers.values(), message)
+        self._present(self._members.relays.members.values(), message)
 
     def log(self, level: str, text: str, key: str = "") -> None:
         """Queue a log message. Messages that share a nonempty ``key`` are rate-limited."""

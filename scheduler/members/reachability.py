@@ -7,6 +7,7 @@ last one. Otherwise the workers that cannot reach it are, unless ``closed_machin
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from gradsum.proto.address import is_loopback, parse_address
@@ -65,6 +66,7 @@ def uses_server(member: Member, server: int) -> bool:
     return member.report.servers is None or server in member.report.servers
 
 
+@lru_cache(4096)
 def listens_on_loopback(server: Hello) -> bool:
     """Return whether only its own machine can connect to a server."""
     return is_loopback(parse_address(server.data).host)

@@ -67,6 +67,14 @@ class Relays:
 
     def describe_missing(self, workers: Iterable[Member]) -> Iterator[str]:
         """Describe each relay that workers wait for, because it or a shard of it is missing."""
+        return (text for _, text in self._find_missing(workers))
+
+    def list_served(self, workers: Sequence[Member]) -> list[Member]:
+        """Return those workers that do not wait for a relay."""
+        missing = dict(self._find_missing(workers))
+        return [w for w in workers if not (w.machine in missing and _requires_relay(w.hello))]
+
+    def _find_missing(self, workers: Iterable[Member]) -> Iterator[tuple[str, str]]:
         there: dict[str, list[Hello]] = {}
         for relay in self.members.values():
             if relay.closed is None:
@@ -78,7 +86,7 @@ class Relays:
             missing = set(range(shards)) - {hello.rank or 0 for hello in hellos}
             if missing:
                 which = f"shard {format_ranges(missing)} of " if hellos else ""
-                yield f"{which}the relay of {host} (gradsum server --relay)"
+                yield machine, f"{which}the relay of {host} (gradsum server --relay)"
 
     def replaced(self, hello: Hello) -> Member | None:
         """Return the disconnected relay shard that the sender of ``hello`` replaces, or None.
@@ -117,12 +125,15 @@ class Relays:
         homes = {worker.machine for worker in there}
         has_uplinks = crosses_sites(there, self._list_servers())
         locate = attrgetter("site" if has_uplinks else "machine")
+        neighbors: dict[str, list[Member]] = {}
+        for worker in there:
+            neighbors.setdefault(locate(worker), []).append(worker)
         groups: dict[str, tuple[list[int], list[Member]]] = {}
         for relay in sorted(self.members.values(), key=lambda m: (m.hello.rank or 0, m.machine)):
             if relay.machine not in homes:  # it exits with its launcher
                 continue
             if (place := locate(relay)) not in groups:
-                ranks = [w.rank for w in there if locate(w) == place and _serves(relay, w)]
+                ranks = [w.rank for w in neighbors.get(place, ()) if _serves(relay, w)]
                 groups[place] = (ranks, [])
             groups[place][1].append(relay)
         all_relayed = sum(len(ranks) for ranks, _ in groups.values()) == len(there)

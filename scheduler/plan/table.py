@@ -143,9 +143,9 @@ class Table:
             self.append(spec)
         return len(fresh)
 
-    def since(self, start: int) -> tuple[TensorSpec, ...]:
-        """Return the entries from index ``start`` to the end."""
-        return tuple(self._specs[start:])
+    def since(self, start: int, count: int = MAX_INT) -> tuple[TensorSpec, ...]:
+        """Return the entries from index ``start`` on, but at most ``count``."""
+        return tuple(self._specs[start : start + count])
 
     @property
     def digest(self) -> bytes:

@@ -23,7 +23,7 @@ from gradsum.proto.plans import (
     PlanAck,
     PlanMessage,
 )
-from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.core import ADVANCE_DELAY, CoordinatorCore
 from gradsum.scheduler.members.events import (
     Action,
     Disconnected,
@@ -36,6 +36,7 @@ from gradsum.scheduler.members.events import (
     Tick,
 )
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 
@@ -178,6 +179,8 @@ class CoreDriver:
             self.send(peer, hello("server", index))
         for rank, peer in enumerate(self.worker_peers):
             self.send(peer, hello("worker", rank, launcher=launcher))
+        if self.config.workers > SMALL_JOB_WORKERS:
+            self.wait(ADVANCE_DELAY * self.config.workers)
 
     def start(self, launcher: str = "") -> None:
         """Bring a job to run, and forget what was said meanwhile."""

@@ -6,6 +6,7 @@ from gradsum.proto.control import (
     Heartbeat,
 )
 from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.journal.encoding import HEAD, frame, read
 from gradsum.scheduler.members.durable_state import DurableState
 from gradsum.scheduler.members.events import Action, Event, WriteRecord
@@ -33,6 +34,13 @@ class JournalDriver(CoreDriver):
             "before any message"
         )
         self.disk += frame(kept) if kept else b""
+        if self.core.phase is not JobPhase.FAILED:
+            members = self.core.members
+            live = *members.workers.values(), *members.servers.values()
+            assert {(s.role, s.rank, s.token, s.state) for s in self.durable.seats.values()} == {
+                (m.hello.role, m.rank, m.token, m.state.value)
+                for m in (*live, *members.relays.members.values())
+            }
         return actions
 
     def restart(self, after: float = 1.0) -> None:
