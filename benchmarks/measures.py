@@ -156,6 +156,13 @@ def _compare_sharded_steps(jobs: Comparison) -> Figure:
     return Figure(peer / ours, values={"ring_ms": 1e3 * ring, "hsdp_ms": 1e3 * hybrid})
 
 
+def _compare_long_events(jobs: Comparison) -> Figure:
+    """Return the largest growth of an event that takes over a second in the larger job."""
+    ours, smaller = jobs.ours.summary, jobs.peer.summary
+    events = [name for name in ours if name.endswith("_s") and ours[name] > 1]
+    return Figure(max((ours[name] / smaller[name] for name in events), default=1.0))
+
+
 SPEEDUP: Final = Measure(lambda jobs: Figure(jobs.peer.seconds / jobs.ours.seconds), ">=")
 TIME: Final = _divide_by_peer(lambda job: job.seconds)
 CPU_PER_GB: Final = _divide_by_peer(lambda job: job.cpu_seconds / job.wire_gb)
@@ -183,3 +190,5 @@ ACCURACY: Final = Measure(_compare_accuracy, ">=")
 EPOCHS: Final = Measure(_compare_epochs, ">=")
 LAST_SHARE: Final = Measure(_compute_last_share)
 LARGEST_LOAD: Final = Measure(lambda jobs: Figure(max(jobs.ours.summary["rows_fetched"])))
+EVENT_GROWTH: Final = Measure(_compare_long_events)
+STEADY_CORES: Final = Measure(lambda jobs: Figure(jobs.ours.summary["cores"]))

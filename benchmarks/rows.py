@@ -834,6 +834,24 @@ def _list_failure_rows() -> Iterator[Row]:
     )
 
 
+def _list_large_job_rows() -> Iterator[Row]:
+    job = in_one_process("large_jobs.LargeJobs")
+    jobs = {count: job.with_options(machines=count) for count in (4, 16, 64)}
+    figure, rows = "the coordinator's CPU seconds in the longest event", []
+    for count, ours in jobs.items():
+        title = f"{count} machines: {figure}"
+        rows.append(Row(f"machines-{count}", title, {"gradsum": ours}, measures.SECONDS, 5))
+    title, pair = "64 machines: a long event / with 16", {"gradsum": jobs[64], "16": jobs[16]}
+    rows.append(Row("machines-growth", title, pair, measures.EVENT_GROWTH, 6))
+    title = "64 machines: the coordinator's cores in the steady state"
+    rows.append(Row("machines-steady", title, {"gradsum": jobs[64]}, measures.STEADY_CORES, 0.3))
+    yield from _group(1, *rows)
+    for count in (16, 64):
+        title = f"{count} machines, sockets and keys: {figure}"
+        connected = {"gradsum": jobs[count].with_options(uses_sockets=True)}
+        yield Row(f"machines-{count}-keys", title, connected, measures.SECONDS, turns=1)
+
+
 def _list_slice_rows() -> Iterator[Row]:
     for mbit, least in {20: 8, 200: 32, 1000: 128, 3000: 256, 10_000: 2048}.items():
         ours = in_lab(mbit, min(32 * MB, mbit * MB // 10))  # at most 0.8 s on a link
@@ -868,6 +886,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Hosted tables": _list_hosted_rows(),
     "Several jobs on one link": _list_sharing_rows(),
     "Lost nodes": _list_failure_rows(),
+    "Large jobs": _list_large_job_rows(),
     "Slice size": _list_slice_rows(),
 }
 

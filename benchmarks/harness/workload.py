@@ -119,7 +119,7 @@ def join_job(spec: Spec, rank: int, folder: Path) -> None:
         dist.init_process_group(backend, (folder / "store").as_uri(), _TIMEOUT, spec.workers, rank)
 
 
-def read_peak_memory() -> int:
-    """Return the peak resident bytes of this process."""
-    status = Path("/proc/self/status").read_text(encoding="utf-8")
+def read_peak_memory(process: int | str = "self") -> int:
+    """Return the peak resident bytes of a process."""
+    status = Path(f"/proc/{process}/status").read_text(encoding="utf-8")
     return 1024 * int(status.partition("VmHWM:")[2].split()[0])

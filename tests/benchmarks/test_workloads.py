@@ -33,6 +33,7 @@ TINY = {
     "hosted_tables.ServerLoad": {"ids": 64},
     "hosted_tables.TorchRec": {"ids": 64},
     "large_shards.LargeShards": {"layers": 2},
+    "large_jobs.LargeJobs": {"machines": 3, "kinds": ("run",), "layers": 1, "quiet": 0.5},
     "members.ManyMembers": {"members": 20, "quiet": 0.1},
     "moe.MixtralStep": {"batch": 1, "width": 16},
     "pipelines.EqualStages": {"width": 16, "length": 8},
@@ -60,7 +61,7 @@ NAMES = """
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
-    lost-machine shards-host
+    lost-machine shards-host machines-growth machines-16-keys
 """.split()
 DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits", "ring-ddp-last", "ring-lora"]
 

@@ -1,0 +1,1 @@
+"""The real coordinator, with stand-ins for the processes of many large machines."""
