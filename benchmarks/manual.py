@@ -20,7 +20,7 @@ from benchmarks.goals import list_goal_lines
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import PACKAGES, Result, compute_speedup, list_peers
 from benchmarks.harness.spec import ROOT
-from benchmarks.rows import HEADLINES, LABELS, ROWS
+from benchmarks.rows import BY_RATIO, HEADLINES, LABELS, ROWS
 
 PAGES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
 RESULTS: Final = ROOT / "docs/results.json"
@@ -51,7 +51,7 @@ def list_cited_rows() -> set[str]:
 
 def list_plots() -> dict[str, list[str]]:
     """Return the name of each plot's file, and the names of its rows."""
-    plots = {"headlines.png": list(HEADLINES)}
+    plots = {"headlines.png": list(HEADLINES), "nccl.png": list(BY_RATIO)}
     for row in ROWS:
         if row.claim:
             plots.setdefault(f"{row.claim.system.lower()}.png", []).append(row.name)

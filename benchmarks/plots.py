@@ -1,4 +1,4 @@
-"""Draws the headlines, and the rows of each claim with their limit."""
+"""Draws the speedups over NCCL and Gloo, and the rows of each claim with their limit."""
 
 from __future__ import annotations
 
@@ -14,6 +14,35 @@ _OURS: Final = "#0072b2"
 _OURS_LIGHT: Final = "#4f9fd1"
 _PEER: Final = "#999999"
 _LIMIT: Final = "#d55e00"
+
+
+def draw_plot(rows: Sequence[Result], path: Path) -> None:
+    """Write the PNG file of this name, whose rows ``manual.list_plots`` gives."""
+    others = {"nccl.png": draw_ratios, "headlines.png": draw_headlines}
+    others.get(path.name, draw_claim)(rows, path)
+
+
+def draw_ratios(rows: Sequence[Result], path: Path) -> None:
+    """Write a PNG file with the speedup over NCCL, by the ratio of transfer time to computation."""
+    figure = Figure(figsize=(8, 2.9), layout="constrained")
+    axes = figure.subplots()
+    for kind, label, offset, color in (
+        ("ddp", "DDP", -0.27, _OURS),
+        ("fsdp", "FSDP2", 0.0, "#009e73"),
+        ("lora", "FSDP2 with LoRA", 0.27, "#e69f00"),
+    ):
+        own = [row for row in rows if _read_spec(row)["options"]["kind"] == kind]
+        places = [index + offset for index in range(len(own))]
+        bars = axes.bar(places, _list_speedups(own), 0.25, color=color, label=label)
+        axes.bar_label(bars, fmt="%.2f", fontsize=8, padding=2)
+    axes.set_xticks(range(len(own)), [f"{_read_spec(row)['options']['ratio']:g}" for row in own])
+    axes.axhline(1, color=_PEER, linewidth=1, zorder=0)
+    axes.margins(y=0.1)
+    axes.legend(fontsize=9, frameon=False, loc="upper left")
+    axes.set_xlabel("ratio: NCCL's transfer time / time of the computation", fontsize=9)
+    axes.set_ylabel("speedup over NCCL", fontsize=9)
+    axes.set_title("Emulated GPUs and slow links, against a model of NCCL", fontsize=9)
+    _save(figure, rows, path)
 
 
 def draw_headlines(rows: Sequence[Result], path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from statistics import mean, median
 from typing import Any, Final
@@ -438,7 +439,10 @@ def _list_cuda_rows() -> Iterator[Row]:
     job = job.with_settings(COLLECTIVES="all")
     fsdp, hsdp = job.with_options(kind="fsdp"), job.with_options(kind="hsdp")
     zero = replace(job, workload="cuda_steps.ZeroSteps", needs=("deepspeed",))
-    ddp = compare("ddp", "DDP", job.with_options(kind="ddp"), 2, 1.814)
+    compare_ddp = partial(compare, "ddp", "DDP", job.with_options(kind="ddp"))
+    frozen = job.with_options(kind="lora")
+    compare_lora = partial(compare, "lora", "FSDP2, frozen as for LoRA", frozen)
+    ddp = compare_ddp(2, 1.814)
     hooked = replace(ddp.list_jobs()["NCCL"][0], compression="bf16")
     title = "DDP, ratio 2, against bf16_compress_hook"
     yield from _group(
@@ -448,8 +452,8 @@ def _list_cuda_rows() -> Iterator[Row]:
         compare("fsdp", "FSDP2", fsdp, 2, 1.65),
         compare("fsdp", "FSDP2", fsdp, 4, 2.1),
         compare("accum", "FSDP2, 2 micro-batches", fsdp.with_options(microbatches=2), 2, 1.65),
-        compare("lora", "FSDP2, frozen as for LoRA", job.with_options(kind="lora"), 2, 1.64),
-        ddp,
+        *(compare_lora(0.5), compare_lora(1), compare_lora(2, 1.64), compare_lora(4)),
+        *(compare_ddp(0.5), compare_ddp(1), ddp, compare_ddp(4)),
         _speedup("cuda-ddp-hook-2", title, {**ddp.contenders, "NCCL": hooked}, 3, runs=3),
         compare("hsdp", "HSDP", hsdp, 2, 1.174),
         compare("hsdp-accum", "HSDP, 2 micro-batches", hsdp.with_options(microbatches=2), 2),
@@ -898,18 +902,22 @@ HEADLINES: Final = (
     *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),
     "nodes-samples",
 )
-"""The rows of the README's plot: three links with rounded gradients and in float32, and kills."""
+"""The rows of the plot for CPUs: three links with rounded gradients and in float32, and kills."""
+
+BY_RATIO: Final = tuple(
+    f"cuda-{kind}-{ratio:g}" for kind in ("ddp", "fsdp", "lora") for ratio in (0.5, 1, 2, 4)
+)
+"""The rows of the README's plot."""
 
 LABELS: Final = {
-    "amp-2+0": "2 machines, gradients rounded to bfloat16",
-    "amp-4+0": "4 machines, gradients rounded to bfloat16",
-    "amp-4+0-fp32": "4 machines, float32",
-    "ddp-4+4-200m-c10": "4 machines and 4 spare ones, float32",
-    "net-sites": "2 sites of 3 machines, float32",
-    "trainer-kills": "a Trainer on 3 machines that loses a process each minute: 500 steps",
+    "cuda-ddp-hook-2": "DDP on emulated GPUs at ratio 2, against NCCL with the bf16 hook",
+    "amp-4+0": "DDP on CPUs with gradients rounded to bfloat16, 200 Mbit/s, against Gloo",
+    "amp-hook": "the same, against Gloo with the fp16 hook",
+    "amp-4+0-1g": "at 1 Gbit/s, against Gloo",
+    "amp-4+0-10g": "at **10 Gbit/s**, against Gloo",
+    "fsdp-2-1g": "FSDP2 on CPUs, 1 Gbit/s, against Gloo",
     "lost-process": "a training process",
     "lost-machine": "a machine, without warning",
     "lost-coordinator": "the coordinator's machine, without warning",
-    "amp-4+0-10g": "4 machines, gradients rounded to bfloat16, **10 Gbit/s**",
 }
 """What the README's tables call their rows."""

@@ -5,7 +5,8 @@ The word after a fence says what becomes of a block, in a folder of its own for 
 * ``bash run``: a shell runs it, its commands must succeed.
 * ``bash run machines``: each line is a process of its own; coordinators and servers are ended once
   the others are through. Machines are loopback addresses here, the port is a free one, and the
-  README's jobs take fewer steps.
+  README's jobs take fewer steps. A single line with ``--failover`` runs once for each of its hosts,
+  with a ``--node-rank``, since all loopback addresses belong to this machine.
 * ``python run``: a process runs it alone. ``python file=NAME``: it is kept, a later block runs it.
 * ``toml``: it is read as settings. ``yaml``: a test in tests/deploy_real reads it.
 * ``picture``, ``hex ...``, ``decoded``: not to be run.
@@ -145,6 +146,10 @@ class Reader:
     def machines(self, lines: list[str]) -> None:
         ports = f"--master-port {find_lasting_port()} --coordinator 127.0.0.1:{self.port}"
         lines = [line.replace("gradsum run", f"gradsum run {ports}") for line in lines]
+        if len(lines) == 1 and (listed := re.search(r"--failover ([\d.,]+) ", lines[0])):
+            hosts = [f"{host}:{self.port}" for host in listed[1].split(",")]
+            flags = [f"{','.join(hosts)} --node-rank {rank}" for rank in range(len(hosts))]
+            lines = [lines[0].replace(listed[1], each) for each in flags]
         running = [(line, self.start(["bash", "-c", f"exec {line}"])) for line in lines]
         daemons = [pair for pair in running if pair[0].split()[1] in ("coordinator", "server")]
         try:

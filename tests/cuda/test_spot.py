@@ -27,11 +27,11 @@ def read_spot_recipe(machines):
     script = re.search(r"^```python file=finetune.py\n(.*?)^```", readme, re.M | re.S)[1]
     script = replace(script, "max_steps=2000", f"max_steps={STEPS}")
     script = replace(script, "dataset=data", f"dataset=data, callbacks=[Observer({LOST_AFTER})]")
-    commands = "\n".join(re.findall(r"^gradsum launch .* finetune.py$", readme, re.M))
-    commands = replace(commands, "--min-workers 2", "--nproc-per-node 2 --min-workers 4")
+    (command,) = re.findall(r"^gradsum launch .* finetune.py$", readme, re.M)
+    command = replace(command, " -- ", " --nproc-per-node 2 -- ")
     for number, machine in enumerate(machines, 1):
-        commands = replace(commands, f"10.0.0.{number}", machine.address)
-    return f"from tests.cuda.spot_observer import Observer\n{script}", commands.splitlines()
+        command = replace(command, f"10.0.0.{number}", machine.address)
+    return f"from tests.cuda.spot_observer import Observer\n{script}", [command] * len(machines)
 
 
 def test_the_spot_recipe_outlives_the_machine_of_its_coordinator(tmp_path):
