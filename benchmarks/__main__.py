@@ -9,7 +9,7 @@ Rows beside Python or launches, at 1 Gbit/s, and ``far`` have 2 of each. Shaped 
 It must print a JSON object with the seconds of a median round as ``median_round_s``.
 
 The exit code is 1 if a job has failed, if a plot or costs could not be written, or if a figure is
-more than 5% short of a guard: a target that the manual's run reaches. A missed goal is only marked.
+worse than its guard: the published figure on this kind of processor, with a margin for noise.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from benchmarks import manual
 from benchmarks.driver import Options, measure_rows
+from benchmarks.guards import check_guards, name_processor, update_guards
 from benchmarks.harness.checkout import check_out
 from benchmarks.harness.errors import Failed, Unavailable
 from benchmarks.harness.links import remove_dead
@@ -41,7 +42,6 @@ from benchmarks.harness.results import (
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.row import Row
 from benchmarks.rows import COST_ROWS, CUDA_ROWS, ROWS, SHORT_ROWS
-from benchmarks.targets import list_broken_guards
 from gradsum.deploy.plan.costs import MEASURED
 
 SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
@@ -87,9 +87,11 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     add = commands.add_parser("show", help="print a result file again").add_argument
     add("results", type=Path, metavar="FILE")
     add("--out", type=Path, metavar="DIRECTORY", help="also draw its plots")
-    summary = "write the rows of result files into the manual, and keep its other rows"
+    summary = "write the rows of result files into the manual and the guards; other rows stay"
     add = commands.add_parser("publish", help=summary).add_argument
     add("results", type=Path, metavar="FILE", nargs="*", default=[manual.RESULTS])
+    summary = "why this row, or the rows of this pattern, lost a guard; the manual shows it"
+    add("--reason", nargs=2, action="append", default=[], metavar=("ROW", "TEXT"), help=summary)
     commands.add_parser("clean", help="remove network namespaces that killed runs have left")
     return parser.parse_args(words)
 
@@ -113,6 +115,9 @@ def _run_suite(args: argparse.Namespace, words: Sequence[str]) -> None:
     run, results = describe_run(words), list[Result]()
     if args.resume and args.results.exists():
         earlier = read_results(args.results)
+        if name_processor(earlier) != name_processor(run):
+            origin = f"{args.results} was measured on {name_processor(earlier)}"
+            raise Failed(f"{origin}; measure the other rows with --results FILE, and publish both")
         results = [row for row in earlier.pop("rows") if "seconds" in row]
         run = earlier | {"resumed": [*earlier.get("resumed", ()), run]}
         rows = [row for row in rows if all(row.name != kept["name"] for kept in results)]
@@ -136,7 +141,7 @@ def _print_rows(rows: Sequence[Result]) -> None:
 
 def _draw_plots(rows: Sequence[Result], folder: Path) -> None:
     """Draw each plot whose rows were selected, and raise Failed if one was not measured."""
-    from benchmarks.plots import draw_claim, draw_headlines  # only these need matplotlib
+    from benchmarks.plots import draw_plot  # only this needs matplotlib
 
     folder.mkdir(parents=True, exist_ok=True)
     selected, missing = {row["name"]: row for row in rows}, []
@@ -146,7 +151,7 @@ def _draw_plots(rows: Sequence[Result], folder: Path) -> None:
             continue
         (folder / file).unlink(missing_ok=True)
         if all("seconds" in row for row in panels):
-            (draw_claim if panels[0]["claim"] else draw_headlines)(panels, folder / file)
+            draw_plot(panels, folder / file)
             print(f"wrote {folder / file}")
         else:
             missing += [row["name"] for row in panels if "seconds" not in row]
@@ -154,14 +159,15 @@ def _draw_plots(rows: Sequence[Result], folder: Path) -> None:
         raise Failed(f"not measured: {', '.join(missing)}")
 
 
-def _publish(runs: Sequence[dict[str, Any]]) -> None:
-    """Write the runs' rows into the manual's result file, tables and plots. Its other rows stay.
+def _publish(runs: Sequence[dict[str, Any]], reasons: Sequence[Sequence[str]]) -> None:
+    """Write the runs' rows into the guards, and the cited ones into the manual. Other rows stay.
 
-    Raises Failed, and changes nothing, if a cited row has failed or is in no file.
+    Raises Failed, and changes nothing, if a cited row has failed or is in no file, or if a guard
+    is lost without a reason.
     """
     cited, new = manual.list_cited_rows(), {row["name"] for run in runs for row in run["rows"]}
-    if not new & cited:
-        raise Failed("no table or plot of the manual names a row of this file")
+    if not any("seconds" in row for run in runs for row in run["rows"]):
+        raise Failed("these files have no measured row")
     names = [row.name for row in ROWS if row.name in cited]
     merged = read_results(manual.RESULTS)
     for run in runs:
@@ -170,13 +176,17 @@ def _publish(runs: Sequence[dict[str, Any]]) -> None:
     if missing := cited - {row["name"] for row in rows}:
         target = "bench-cuda" if missing <= {row.name for row in CUDA_ROWS} else "paper"
         raise Failed(f"not measured: {', '.join(sorted(missing))}; run make {target} ARGS=--resume")
+    record = read_results(manual.GUARDS)
+    latest = {row["name"]: {"run": run} | row for run in runs for row in run["rows"]}
+    update_guards(record, {"rows": latest.values()}, reasons)
     pages = {page: manual.fill_page(page.read_text("utf-8"), merged) for page in manual.PAGES}
     outdated = {n for plot in manual.list_plots().values() if new & set(plot) for n in plot}
     if outdated:
         _draw_plots([row for row in rows if row["name"] in outdated], manual.PLOTS)
     write_results(manual.RESULTS, merged, [drop_samples(row) for row in rows])
+    manual.GUARDS.write_text(json.dumps(record, indent=1) + "\n", "utf-8")
     for page, text in pages.items():
-        page.write_text(text, "utf-8")
+        page.write_text(manual.fill_losses(text, record["losses"]), "utf-8")
 
 
 def _write_costs(rows: Sequence[Result], path: Path) -> None:
@@ -200,7 +210,7 @@ def main(words: Sequence[str]) -> int:
             print("removed:", *remove_dead())
             return 0
         if args.command == "publish":
-            _publish([read_results(path) for path in args.results])
+            _publish([read_results(path) for path in args.results], args.reason)
             return 0
         if args.command == "show":
             _print_rows(read_results(args.results)["rows"])
@@ -209,10 +219,10 @@ def main(words: Sequence[str]) -> int:
         rows = read_results(args.results)["rows"]
         if out := vars(args).get("out"):
             (_write_costs if args.command == "costs" else _draw_plots)(rows, out)
-        broken = list(list_broken_guards(rows, read_results(manual.RESULTS)["rows"]))
-        for message in broken:
+        lost, unguarded = check_guards(read_results(manual.GUARDS), read_results(args.results))
+        for message in (*unguarded, *lost):
             print(f"benchmarks: {message}", file=sys.stderr)
-        return int(bool(broken) or any("failed" in row for row in rows))
+        return int(bool(lost) or any("failed" in row for row in rows))
     except (Unavailable, Failed, OSError, json.JSONDecodeError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return SKIPPED if isinstance(error, Unavailable) else 1

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import Result
 from benchmarks.row import Row
-from benchmarks.targets import reaches_target
 
 
 class _Wording(NamedTuple):
@@ -41,31 +40,25 @@ _WORDINGS: Final = (  # of the goals that matter to someone who chooses gradsum
 
 
 def list_goal_lines(rows: Sequence[Row], measured: Mapping[str, Result]) -> Iterator[str]:
-    """Yield a table's line for each missed goal that matters, and then a paragraph on the others.
+    """Yield a table's line for each missed goal that matters, and then a sentence that counts all.
 
     Raises Failed if a row with a target was not measured.
     """
     targets = [(row, row.target) for row in rows if row.target is not None]
-    reached, others = 0, []
+    reached = 0
     for row, target in targets:
         if row.name not in measured:
             raise Failed(f"not measured: {row.name}")
-        if reaches_target(row, measured[row.name]):
+        value = measured[row.name]["figure"]
+        if value is not None and row.measure.meets_target(value, target):
             reached += 1
         elif wording := _find_wording(row.name):
             subject = wording.subject.format(row.case)
-            figure = _format_figure(measured[row.name]["figure"], target, wording.unit)
+            figure = _format_figure(value, target, wording.unit)
             goal = _format_target(row.measure.relation, target)
             yield f"| {subject} | {figure} | {goal} | `{row.name}` |"
-        else:
-            others.append(f"`{row.name}`")
-    summary = f"gradsum reaches {reached} of its {len(targets)} targets."
-    if others:
-        summary += (
-            f" It also misses those of these variants and smaller tests: {', '.join(others)}."
-        )
     yield ""
-    yield summary
+    yield f"gradsum reaches {reached} of its {len(targets)} targets."
 
 
 def _find_wording(name: str) -> _Wording | None:

@@ -7,6 +7,7 @@ A comment above a table selects its rows by patterns, and may give the template 
 ``first`` makes one line for a row, ``ours`` one for each of gradsum's contenders, and ``all`` one
 for each peer too. The table's header is written by hand. The paragraph after ``<!-- run -->`` names
 the machines and commits. The table and the paragraph after ``<!-- goals -->`` have missed goals.
+The table after ``<!-- losses -->`` has the reasons for lost guards.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from fnmatch import fnmatch
 from typing import Any, Final
 
 from benchmarks.goals import list_goal_lines
+from benchmarks.guards import Loss, format_figure
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import PACKAGES, Result, compute_speedup, list_peers
 from benchmarks.harness.spec import ROOT
@@ -24,6 +26,7 @@ from benchmarks.rows import BY_RATIO, HEADLINES, LABELS, ROWS
 
 PAGES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
 RESULTS: Final = ROOT / "docs/results.json"
+GUARDS: Final = ROOT / "docs/guards.json"
 PLOTS: Final = ROOT / "docs/images/paper"
 
 _SPEEDUPS: Final = "| {case} | `{name}` | {time} | {peers} | {speedup:.2f} |"
@@ -36,6 +39,8 @@ _RUN: Final = re.compile(r"^<!-- run -->\n\n.*\n", re.MULTILINE)
 _GOALS: Final = re.compile(
     r"^(?P<head><!-- goals -->\n\|.*\n\|.*\n)(?:\|.*\n)*\n.*\n", re.MULTILINE
 )
+_LOSSES: Final = re.compile(r"^(?P<head><!-- losses -->\n\|.*\n\|.*\n)(?:\|.*\n)*", re.MULTILINE)
+_NAMED_LOSSES: Final = 3  # rows in a line of that table
 _ROWS: Final = {row.name: row for row in ROWS}
 
 
@@ -79,6 +84,21 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
     text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_runs(results)}\n", text)
     text = _GOALS.sub(fill_goals, text)
     return _TABLE.sub(fill_table, text)
+
+
+def fill_losses(text: str, losses: Sequence[Loss]) -> str:
+    """Return a page with a line for each recorded reason."""
+    lines = []
+    for loss in losses:
+        rows = [
+            f"`{name}` from {format_figure(old)} to {format_figure(new)}"
+            for name, (old, new) in loss["rows"].items()
+        ]
+        if more := rows[_NAMED_LOSSES:]:
+            rows[_NAMED_LOSSES:] = [f"and {len(more)} more"]
+        reason = " ".join(loss["reason"].split()).replace("|", r"\|")
+        lines.append(f"| {loss['date']} | {', '.join(rows)} | {reason} |\n")
+    return _LOSSES.sub(lambda table: table["head"] + "".join(lines), text)
 
 
 def _match_names(patterns: str) -> list[str]:

@@ -20,6 +20,7 @@ from benchmarks.planner import (
 from benchmarks.row import Comparison, Figure, Measure
 
 LEAST_GAIN: Final = 1.02  # a share of a smaller predicted speedup would be noise
+UNTIMED: Final = 0.03  # the noise of bytes, losses and other figures that are not times
 
 
 def _divide_by_peer(quantity: Callable[[Timing], float]) -> Measure:
@@ -46,9 +47,14 @@ def reduce_samples(reduce: Callable[[Sequence[float]], float], first: str, *more
     return Measure(compute)
 
 
+def average_loss(first: str, *more: str) -> Measure:
+    """Return the measure that averages our samples of a loss, and reports ``more`` beside it."""
+    return reduce_samples(mean, first, *more)._replace(noise=UNTIMED)
+
+
 def reduce_summary(reduce: Callable[[Iterable[float]], float]) -> Measure:
     """Return the measure that reduces all values of our summary."""
-    return Measure(lambda jobs: Figure(reduce(jobs.ours.summary.values())))
+    return Measure(lambda jobs: Figure(reduce(jobs.ours.summary.values())), noise=0.05)
 
 
 def select_shares(prefix: str = "") -> Measure:
@@ -59,7 +65,7 @@ def select_shares(prefix: str = "") -> Measure:
         shares = {name: summary[prefix + name] for name in summary if name[0].isdigit()}
         return Figure(max(shares.values()), values=shares)
 
-    return Measure(compute)
+    return Measure(compute, noise=UNTIMED)
 
 
 def count_per_second(quantity: str) -> Measure:
@@ -80,7 +86,7 @@ def ask_planner(spec: Spec, model: str, compute: float) -> Measure:
         before = {"before": plan_step(spec, model, compute, jobs.before)[0]} if jobs.before else {}
         return Figure(step / best, {"gradsum": step, "best": best, **before})
 
-    return Measure(plan)
+    return Measure(plan, noise=UNTIMED)
 
 
 def _compare_with_prediction(jobs: Comparison) -> Figure:
@@ -169,11 +175,13 @@ CPU_PER_GB: Final = _divide_by_peer(lambda job: job.cpu_seconds / job.wire_gb)
 WORKER_CPU: Final = _divide_by_peer(lambda job: job.compute_median("workers_cpu"))
 CPU_PER_RANK: Final = _compare_per_gb(lambda job: job.cpu_seconds / job.spec.workers)
 BUSIEST_THREAD: Final = _compare_per_gb(lambda job: job.summary["busiest_thread"])
-PUSH_BITS: Final = _divide_by_peer(lambda job: job.summary["push"])._replace(relation="1 +-")
+PUSH_BITS: Final = _divide_by_peer(lambda job: job.summary["push"])._replace(
+    relation="1 +-", noise=UNTIMED
+)
 STEPS: Final = _divide_by_peer(lambda job: job.compute_median("steps_per_s"))._replace(
     relation=">="
 )
-LINK_BYTES: Final = Measure(_compare_link_bytes, ">=")
+LINK_BYTES: Final = Measure(_compare_link_bytes, ">=", noise=UNTIMED)
 SHARDED_SPEEDUP: Final = Measure(_compare_sharded_steps, ">=")
 JOIN_PAUSE: Final = Measure(_compare_join_pause)
 LONGEST_STEP: Final = Measure(_compare_longest_step)
@@ -181,14 +189,16 @@ KEPT_SPEED: Final = Measure(lambda jobs: Figure(jobs.ours.compute_median("kept")
 SECONDS: Final = Measure(lambda jobs: Figure(jobs.ours.seconds))
 MILLISECONDS: Final = Measure(lambda jobs: Figure(1e3 * jobs.ours.seconds))
 PREDICTION: Final = Measure(_compare_with_prediction, "1 +-")
-PREDICTED_GAIN: Final = Measure(_compare_with_predicted_gain, ">=")
+PREDICTED_GAIN: Final = Measure(_compare_with_predicted_gain, ">=", noise=0.25, least_scale=1)
 PLANNED_SPEEDUP: Final = Measure(_compare_step, ">=")
-BEST_GAIN: Final = Measure(_compare_with_best_gain, ">=")
+BEST_GAIN: Final = Measure(_compare_with_best_gain, ">=", noise=0.25, least_scale=1)
 BOUND: Final = Measure(_compare_with_bound)
 COSTS: Final = Measure(_fit_costs)
 ACCURACY: Final = Measure(_compare_accuracy, ">=")
 EPOCHS: Final = Measure(_compare_epochs, ">=")
-LAST_SHARE: Final = Measure(_compute_last_share)
-LARGEST_LOAD: Final = Measure(lambda jobs: Figure(max(jobs.ours.summary["rows_fetched"])))
+LAST_SHARE: Final = Measure(_compute_last_share, noise=0.05)
+LARGEST_LOAD: Final = Measure(
+    lambda jobs: Figure(max(jobs.ours.summary["rows_fetched"])), noise=UNTIMED
+)
 EVENT_GROWTH: Final = Measure(_compare_long_events)
 STEADY_CORES: Final = Measure(lambda jobs: Figure(jobs.ours.summary["cores"]))

@@ -41,10 +41,20 @@ class Figure:
 
 
 class Measure(NamedTuple):
-    """Computes a figure. ``relation`` says how it must compare with a target."""
+    """Computes a figure. ``relation`` says how it must compare with a target and a guard."""
 
     compute: Callable[[Comparison], Figure]
     relation: Literal[">=", "<=", "1 +-"] = "<="
+    noise: float | None = None  # as a share of the figure, if the spread of times does not show it
+    least_scale: float = 0.0  # a figure nearer to 0 has the margin of this one
+    ideal: float | None = None  # of a figure that can be too large and too small
+
+    def score(self, value: float) -> float:
+        """Return a number in the figure's unit that is larger for a better figure."""
+        ideal = 1 if self.relation == "1 +-" else self.ideal
+        if ideal is not None:
+            return -abs(value - ideal)
+        return value if self.relation == ">=" else -value
 
     def meets_target(self, value: float, target: float | None) -> bool:
         """Return whether a figure is good enough."""

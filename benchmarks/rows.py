@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import product
-from statistics import mean, median
+from statistics import median
 from typing import Any, Final
 
 from benchmarks import claims, measures
@@ -561,7 +561,7 @@ def _list_compression_rows() -> Iterator[Row]:
         jobs = {"gradsum": in_one_process("codings.CodingSpeed", nbytes=16 << 20, compression=form)}
         yield Row(f"coding-{name}", f"{form}: CPU s per GB to encode", jobs, speed)
     training = in_one_process("convergence.Convergence")
-    scores = reduce_samples(mean, "loss", "cnn_accuracy", "mlp_accuracy")
+    scores = measures.average_loss("loss", "cnn_accuracy", "mlp_accuracy")
     more = {"none": "none", "bf16": "bf16", "dither1": "dithering:1+ef"}
     for name, form in (more | forms).items():
         jobs = {"gradsum": replace(training, compression=form)}
@@ -572,7 +572,7 @@ def _list_compression_rows() -> Iterator[Row]:
             {"gradsum": replace(long, compression=form)},
             f"{form}: loss after 1,000 steps",
         )
-        yield Row(f"learn-long-{name}", title, jobs, reduce_samples(mean, "loss"), turns=3)
+        yield Row(f"learn-long-{name}", title, jobs, measures.average_loss("loss"), turns=3)
 
 
 def _list_asynchronous_rows() -> Iterator[Row]:
@@ -588,7 +588,7 @@ def _list_asynchronous_rows() -> Iterator[Row]:
     )
     jobs = {"gradsum": on_one_machine("diloco_loss.DilocoLoss", 4)}
     title = "held-out loss with DiLoCo / synchronous"
-    yield Row("diloco-loss", title, jobs, reduce_samples(mean, "ratio"), turns=3)
+    yield Row("diloco-loss", title, jobs, measures.average_loss("ratio"), turns=3)
     steps = on_one_machine("straggler.StragglerSteps", 3)
     jobs = {"gradsum": steps.with_options(slack=4), "slack=0": steps}
     yield _speedup("straggler", "slack=4 beside a transient straggler", jobs, 3)
@@ -655,7 +655,7 @@ def _list_wave_rows() -> Iterator[Row]:
         ("4", "in_flight=4"): {"waves": True, "parts": 4},
         ("slack", "in_flight=4, slack=4"): {"waves": True, "parts": 4, "slack": 4},
     }
-    loss = reduce_samples(mean, "loss")
+    loss = measures.average_loss("loss")
     for (name, title), options in schedules.items():
         jobs = {"gradsum": on_one_machine("waves.WaveLoss").with_options(**options)}
         yield Row(f"stale-{name}", f"{title}: held-out loss", jobs, loss, turns=2)
@@ -768,7 +768,8 @@ def _list_sharing_rows() -> Iterator[Row]:
         flags = (f"--share=b={weight}",) if weight > 1 else ()
         ours = replace(ours, tenants=(("a", 2), ("b", size)), coordinator_flags=flags)
         title = f"jobs of 2 and {size}, weights 1 and {weight}: share of the second"
-        yield Row(f"share-{name}", title, {"gradsum": ours}, measures.LAST_SHARE, turns=1)
+        share = measures.LAST_SHARE._replace(ideal=weight / (1 + weight))
+        yield Row(f"share-{name}", title, {"gradsum": ours}, share, turns=1)
 
 
 def _list_failure_rows() -> Iterator[Row]:
@@ -786,7 +787,8 @@ def _list_failure_rows() -> Iterator[Row]:
         "torchrun": peer.with_options(contender="torchrun"),
     }
     calm = {"gradsum": killed, "undisturbed": elastic.with_options(period=30.0)}
-    title, delay = "a process killed every 15 s", reduce_samples(max, "kill_delay_s", "step_s")
+    title = "a process killed every 15 s"
+    delay = reduce_samples(max, "kill_delay_s", "step_s")._replace(least_scale=0.5)
     yield from _group(
         3,
         Row("nodes-samples", f"{title}: samples / best peer's", jobs, SPEEDUP, 1.0),
@@ -841,7 +843,7 @@ def _list_failure_rows() -> Iterator[Row]:
 def _list_large_job_rows() -> Iterator[Row]:
     job = in_one_process("large_jobs.LargeJobs")
     jobs = {count: job.with_options(machines=count) for count in (4, 16, 64)}
-    figure, rows = "the coordinator's CPU seconds in the longest event", []
+    figure, rows = "the coordinator's CPU s in the longest event", []
     for count, ours in jobs.items():
         title = f"{count} machines: {figure}"
         rows.append(Row(f"machines-{count}", title, {"gradsum": ours}, measures.SECONDS, 5))

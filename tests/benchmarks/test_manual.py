@@ -31,6 +31,10 @@ Outdated.
 <!-- ours 1g sum-* | {name} | {speedup:.0f} | -->
 | row | speedup |
 |---|---|
+
+<!-- losses -->
+| date | rows | reason |
+|---|---|---|
 """
 SETUP = "cores (Xeon) without a GPU, with Python 3.11.2, torch 2.13.0"
 
@@ -100,8 +104,7 @@ def test_the_table_of_goals_has_each_missed_target(monkeypatch):
         "| The planner's time for a sum (10 Gbit/s with keys) | undefined | 0.8 to 1.2 "
         "| `plan-10g-keys` |",
         "",
-        "gradsum reaches 3 of its 8 targets. It also misses those of these variants and smaller "
-        "tests: `1g`, `shm`.",
+        "gradsum reaches 3 of its 8 targets.",
         "The end.",
     ]
     with pytest.raises(Failed, match="not measured: 1g"):
@@ -110,17 +113,19 @@ def test_the_table_of_goals_has_each_missed_target(monkeypatch):
 
 @pytest.mark.parametrize(
     ("published_speedup", "speedup", "code"),
-    [(1.4, 1.36, 0), (1.4, 1.3, 0), (1.4, 1.25, 1), (1.3, 0.5, 0)],
+    [(1.4, 1.36, 0), (1.4, 1.3, 0), (1.4, 1.25, 1), (1.3, 0.5, 1)],
     ids=["holds", "noise", "broken", "a goal"],
 )
 def test_only_a_broken_guard_fails_a_run(
-    tmp_path, monkeypatch, capsys, published_speedup, speedup, code
+    copied_manual, tmp_path, capsys, published_speedup, speedup, code
 ):
-    monkeypatch.setattr(manual, "RESULTS", tmp_path / "published.json")
-    write_results(manual.RESULTS, {}, measure_all(["1g"], published_speedup))
-    write_results(tmp_path / "run.json", {}, measure_all(["1g", "shm"], speedup))
+    run = make_run("b", 2)
+    assert publish(tmp_path, run, measure_all(["1g"], published_speedup), "--reason", "*", "a") == 0
+    write_results(tmp_path / "run.json", run, measure_all(["1g", "shm"], speedup))
     assert main(["show", str(tmp_path / "run.json")]) == code
-    assert ("1g is 1.25, which misses its guard >= 1.35" in capsys.readouterr().err) == bool(code)
+    said = capsys.readouterr().err
+    assert (f"1g is {speedup}, which misses its guard" in said) == bool(code)
+    assert "shm has no guard on Xeon, 2 cores" in said
 
 
 @pytest.fixture
@@ -145,9 +150,9 @@ def measure_all(names, speedup):
     return [measure(name, [1.0, speedup]) for name in names]
 
 
-def publish(folder, run, rows):
+def publish(folder, run, rows, *options):
     write_results(folder / "run.json", run, rows)
-    return main(["publish", str(folder / "run.json")])
+    return main(["publish", str(folder / "run.json"), *options])
 
 
 def read_figures(page):
@@ -183,6 +188,49 @@ def test_a_run_of_some_rows_replaces_and_joins_the_published_ones(copied_manual,
     )
 
 
+def test_a_lost_guard_is_published_only_with_its_reason(copied_manual, tmp_path, capsys):
+    files = manual.RESULTS, manual.GUARDS, copied_manual
+    before = [path.read_bytes() for path in files]
+    run, rows = make_run("b", 2), measure_all(["1g", "sum-topk"], 1)
+    for options in (), ("--reason", "1g", "Why."), ("--reason", "*", " "):
+        assert publish(tmp_path, run, rows, *options) == 1
+        assert "sum-topk is 1, which misses its guard" in capsys.readouterr().err
+        assert [path.read_bytes() for path in files] == before
+    assert publish(tmp_path, run, rows, "--reason", "1g", "One.", "--reason", "sum*", "Two.") == 0
+    assert main(["publish"]) == 0
+    assert copied_manual.read_text().splitlines()[-2:] == [
+        "| 2030-01-02 | `1g` from 2 to 1 | One. |",
+        "| 2030-01-02 | `sum-topk` from 2 to 1 | Two. |",
+    ]
+
+
+def test_a_later_file_replaces_a_figure_that_lost_its_guard(copied_manual, tmp_path):
+    write_results(tmp_path / "again.json", make_run("b", 3), measure_all(["1g"], 2))
+    rows = measure_all(["1g"], 1)
+    assert publish(tmp_path, make_run("b", 2), rows, str(tmp_path / "again.json")) == 0
+
+
+def test_small_losses_do_not_add_up_even_in_an_uncited_row(copied_manual, tmp_path, capsys):
+    before, run = manual.RESULTS.read_bytes(), make_run("b", 2)
+    codes = [publish(tmp_path, run, measure_all(["shared"], s)) for s in (10, 9, 8, 6.9)]
+    assert codes == [0, 0, 0, 1] and "than the best figure, 10," in capsys.readouterr().err
+    assert manual.RESULTS.read_bytes() == before
+
+
+def test_another_processor_needs_a_reason_and_leaves_the_guards(copied_manual, tmp_path):
+    other, rows = make_run("b", 2, cores=1), measure_all(["1g", "sum-int8", "sum-topk"], 1)
+    assert publish(tmp_path, other, rows) == 1
+    assert publish(tmp_path, other, rows, "--reason", "*", "One core.") == 0
+    assert publish(tmp_path, other, rows) == 0
+    assert publish(tmp_path, make_run("c", 3), rows) == 1
+
+
+def test_a_run_is_not_resumed_on_another_processor(tmp_path, capsys):
+    write_results(tmp_path / "run.json", make_run("a", 1), measure_all(["1g"], 2))
+    assert main(["run", "1g", "--resume", f"--results={tmp_path / 'run.json'}"]) == 1
+    assert "was measured on Xeon, 2 cores" in capsys.readouterr().err
+
+
 def test_a_run_whose_rows_are_all_replaced_is_not_named(copied_manual, tmp_path):
     assert publish(tmp_path, make_run("b", 2), measure_all(["1g"], 3)) == 0
     assert publish(tmp_path, make_run("c", 3), measure_all(["sum-int8", "sum-topk"], 3)) == 0
@@ -215,7 +263,7 @@ def test_a_plot_is_redrawn_with_the_rows_of_both_runs(copied_manual, tmp_path, m
     [
         ("1g 1g-keys", ["1g"], [], "not measured: 1g-keys;"),
         ("1g", ["1g"], ["sum-topk"], "not measured: sum-topk;"),
-        ("1g", ["shm"], [], "no table or plot of the manual names a row"),
+        ("1g", [], ["shm"], "no measured row"),
     ],
 )
 def test_an_unusable_run_is_not_published(copied_manual, capsys, cited, names, failed, message):
@@ -225,3 +273,19 @@ def test_an_unusable_run_is_not_published(copied_manual, capsys, cited, names, f
     assert publish(copied_manual.parent, make_run("b", 2), rows) == 1
     assert message in capsys.readouterr().err
     assert [path.read_bytes() for path in (manual.RESULTS, copied_manual)] == before
+
+
+def test_the_example_of_the_readme_follows_from_the_published_figures():
+    rows = {row["name"]: row for row in read_results(manual.RESULTS)["rows"]}
+    host, shares = rows["shards-host"]["figure"], rows["ring-fsdp"]["values"]
+    nccl = [48 * (1 - 1 / (2 * gpus)) / 1.2 for gpus in (1, 8)]
+    ours = [nccl[0] * shares[layout] for layout in ("2x1", "2x8")]
+    assert 16 * host > nccl[0] and 5 + ours[1] + 2 * host < nccl[1]
+    assert (
+        f"| NCCL's transfer time | {nccl[0]:.0f} s | {nccl[1]:.0f} s |\n"
+        f"| ratio | {nccl[0] / 5:g} | {nccl[1] / 5:g} |\n"
+        f"| gradsum's transfer time | {ours[0]:.0f} s | {ours[1]:.0f} s |\n"
+        f"| its host time, from the measured {host:.2f} s per GB with one core for each GPU "
+        f"| {16 * host:.0f} s | {2 * host:.0f} s |\n"
+        "| gradsum is | **slower** | **faster** |\n"
+    ) in manual.PAGES[0].read_text()
