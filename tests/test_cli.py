@@ -72,6 +72,31 @@ def test_help_lists_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(command in out for command in COMMANDS)
 
 
+def test_help_leads_with_the_launchers(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        cli.main(["--help"])
+    overview, _, listing = capsys.readouterr().out.partition("  COMMAND\n")
+    assert "--max-restarts" in overview
+    assert "--failover" in overview
+    assert [word for word in listing.split() if word in ("run", "launch", "keygen")] == [
+        "run",
+        "launch",
+        "keygen",
+    ]
+
+
+@pytest.mark.parametrize("command", ["run", "launch"])
+def test_a_launchers_help_has_a_valid_example_and_no_fixed_address(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        cli.main([command, "--help"])
+    text = " ".join(capsys.readouterr().out.replace("\\\n", "").split())
+    assert "(default 127.0.0.1)" not in text
+    args = parse(text.rpartition(": gradsum ")[2].replace("$NODE", "0").split())
+    assert (args.command, args.keys, args.words[-1]) == (command, "keys", "train.py")
+
+
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["version"]) == 0
     text = capsys.readouterr().out

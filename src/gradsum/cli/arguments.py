@@ -26,6 +26,34 @@ _LAZY_COMMANDS = ("bench", "plan")
 """Commands whose options are defined in their own module, which is imported only for them."""
 _TORCHRUN_ONLY = ("--rdzv", "--tee", "--redirects", "--log-dir", "--log_dir", "--monitor")
 
+OVERVIEW: Final = """\
+gradsum sums the gradients of PyTorch training jobs. Two commands start a job:
+
+gradsum run replaces torchrun, and speeds up a script that needs no edit. If a
+worker fails, the job ends, or all workers start again (--max-restarts).
+
+gradsum launch is gradsum's own launcher. With a few edits to the script, the
+job keeps training when it loses a machine (--failover or --min-workers).
+
+For an example, see gradsum run --help or gradsum launch --help."""
+
+_RUN_EXAMPLE: Final = """\
+All other options are torchrun's, and torchrun --help lists them.
+
+Example: two machines with eight GPUs each. Run gradsum keygen keys once, and
+copy that directory to both. Set NODE=0 on 10.0.0.1 and NODE=1 on the other:
+
+  gradsum run --nnodes 2 --node-rank $NODE --master-addr 10.0.0.1 \\
+      --nproc-per-node 8 --keys keys train.py"""
+
+_LAUNCH_EXAMPLE: Final = """\
+Example: three machines with eight GPUs each, of which any one may be lost.
+Prepare the script as in docs/spot.md. Run gradsum keygen keys once, and copy
+that directory to all machines. Then run the same command on each:
+
+  gradsum launch --failover 10.0.0.1,10.0.0.2,10.0.0.3 --keys keys \\
+      --nproc-per-node 8 -- python train.py"""
+
 LOGGING = ("log_level", "log_format")
 LIVENESS = ("heartbeat", "suspect", "lease")
 FLOW = (
@@ -116,7 +144,8 @@ def _add_flags(group: argparse._ActionsContainer, names: Sequence[str]) -> None:
         elif option.kind.metavar == "BOOL":
             group.add_argument(option.flag, action="store_const", const=True, help=text)
         else:
-            shown = "" if option.default is None else f" (default {option.default})"
+            is_explained = option.default is None or "; default: " in text
+            shown = "" if is_explained else f" (default {option.default})"
             group.add_argument(option.flag, metavar=option.kind.metavar, help=text + shown)
 
 
@@ -244,7 +273,10 @@ def _parsers(
         complete: returns whether to add the options of the named command.
     """
     parser = argparse.ArgumentParser(
-        prog="gradsum", description="Sums the gradients of torch training jobs.", allow_abbrev=False
+        prog="gradsum",
+        description=OVERVIEW,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
     )
     parser.add_argument("--version", action="version", version=f"gradsum {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -403,10 +435,8 @@ def _count_nodes(text: str) -> object:
 
 def _run_options(parser: argparse.ArgumentParser) -> None:
     parser.usage = "gradsum run [options] [torchrun's options] train.py [arguments]"
-    parser.epilog = (
-        "All other options are torchrun's, and torchrun --help lists them. Several machines need "
-        "keys: run gradsum keygen keys once, and copy that directory to each."
-    )
+    parser.epilog = _RUN_EXAMPLE
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
     _add_flags(parser, ("keys", "insecure", "compare", "collectives", "divide_last"))
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
@@ -420,6 +450,8 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
 def _launch_options(parser: argparse.ArgumentParser) -> None:
     number, index, port = checked(count(1)), checked(count(0)), checked(count(1))
     parser.usage = "gradsum launch [options] -- python train.py [arguments]"
+    parser.epilog = _LAUNCH_EXAMPLE
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
     add = parser.add_argument
     add(
         "--standalone",
@@ -669,8 +701,8 @@ def _files_options(parser: argparse.ArgumentParser) -> None:
 
 _COMMANDS: dict[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "run": ("Run a script as torchrun does, and sum its gradients in a service.", _run_options),
+    "launch": ("Start the workers of a job, which can survive lost machines.", _launch_options),
     "keygen": ("Create the keys of a service.", _keygen_options),
-    "launch": ("Run a training script on several workers.", _launch_options),
     "coordinator": ("Run the coordinator of a service.", _coordinator_options),
     "server": ("Run summation servers that join a coordinator.", _server_options),
     "table-server": ("Run a server that hosts embedding tables.", _table_server_options),

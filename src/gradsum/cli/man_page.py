@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from gradsum.cli.arguments import OVERVIEW
 from gradsum.cli.command_tree import Argument, Command
 
 INTRODUCTION: Final = """\
-gradsum sums the gradients of data-parallel PyTorch training on CPU servers. Training processes \
-push their gradients and get the sums back. A job has a coordinator, one or more servers, and the \
-workers, which are the training processes."""
+A job has a coordinator, one or more CPU servers, and the workers, which are the training \
+processes. Workers push their gradients to the servers, and get the sums back."""
 
 EXAMPLES: Final = (
     (
@@ -41,7 +41,10 @@ def _lines(commands: Sequence[Command], version: str, codes: Mapping[int, str]) 
     yield f'.TH GRADSUM 1 "" "gradsum {_text(version)}" "User Commands"'
     yield from (".SH NAME", r"gradsum \- sum the gradients of PyTorch training jobs")
     yield from (".SH SYNOPSIS", ".B gradsum", r".I COMMAND", "[options]")
-    yield from (".SH DESCRIPTION", _text(INTRODUCTION), ".SH COMMANDS")
+    yield ".SH DESCRIPTION"
+    for paragraph in OVERVIEW.split("\n\n"):
+        yield from (_text(paragraph), ".PP")
+    yield from (_text(INTRODUCTION), ".SH COMMANDS")
     for command in commands:
         yield from _command(command)
     yield from (".SH SETTINGS", "Commands take these as options. They can also be set by")

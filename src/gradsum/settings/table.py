@@ -86,7 +86,12 @@ class Settings:
         0, count(0), "number of restarts by the launcher", "TORCHELASTIC_RESTART_COUNT"
     )
     launcher: str | None = _option(None, TEXT, "id of the gradsum launch that started this worker")
-    bind: str = _option("127.0.0.1", TEXT, "address to listen on")
+    bind: str = _option(
+        "127.0.0.1",
+        TEXT,
+        "address to listen on; default: for a job of several machines, the launcher chooses one "
+        "that the others can reach; otherwise 127.0.0.1",
+    )
     advertise: str | None = _option(
         None,
         TEXT,
