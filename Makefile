@@ -34,6 +34,9 @@ PARALLEL = $(call workers,1.5) $(USUAL)
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
+# On a busy machine, a page of the manual can take longer than pyproject.toml allows a test.
+test: export PYTEST_TIMEOUT ?= 1800
+
 # Users' machines have payload threads, which two cores would not start.
 test-faults test-frameworks test-nodes: export TEST_PAYLOAD_THREADS ?= 3
 

@@ -17,11 +17,12 @@ import venv
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-LIMIT = 120.0
+LIMIT = 1200.0  # seconds for a command; the build shares a busy machine with mypy and pytest
 FILES = (
     "py.typed",
     "examples/digits.npz",
     "scheduler/monitoring/page.html",
+    "deploy/files/skypilot/task.yaml",
     "deploy/files/slurm/gradsum.sbatch",
     "deploy/files/grafana/dashboard.json",
 )

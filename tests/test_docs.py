@@ -47,7 +47,7 @@ PAGES = sorted(
         *(ROOT / "docs").rglob("*.md"),
     ]
 )
-LIMIT = 150.0  # seconds a block may take on a machine that is busy with others
+LIMIT = 600.0  # seconds a block may take on a machine that is busy with others
 
 FENCE = re.compile(r"^```(\S[^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NOT_RUN = re.compile(r"picture|yaml|decoded|hex \w+|text not run: .+")

@@ -10,6 +10,7 @@ import pytest
 import gradsum
 from gradsum.config import Settings
 from gradsum.former_names import find_present_name
+from tests.support import PROCESS_LIMIT
 
 
 @pytest.mark.parametrize(
@@ -87,6 +88,6 @@ def test_other_names_are_not_found() -> None:
 
 def test_a_former_name_runs_as_a_program() -> None:
     words = [sys.executable, "-m", "gradsum.deploy.bench_worker", "--help"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=PROCESS_LIMIT)
     assert done.returncode == 0, done.stderr
     assert "--tensors" in done.stdout

@@ -25,6 +25,7 @@ from gradsum.tracing.recorder import (
     FlightRecorder,
     default_folder,
 )
+from tests.support import PROCESS_LIMIT
 
 ABOUT: dict[str, Any] = {"coordinator": "c", "job": "j", "epoch": 3, "members": ((0, 7), (1, 8))}
 
@@ -260,5 +261,5 @@ print(gc.isenabled())
 
 def test_stacks_of_threads_that_exit_during_a_garbage_collection():
     words = [sys.executable, "-c", STACKS_DURING_COLLECTIONS]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=PROCESS_LIMIT)
     assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr

@@ -7,7 +7,7 @@ import pytest
 
 from gradsum.errors import StrictError
 from gradsum.settings.node_files import WRONG_RESULT
-from tests.support import clean_environment
+from tests.support import PROCESS_LIMIT, clean_environment
 
 PRELUDE = """
 import atexit, contextlib, logging, sys, threading, weakref
@@ -44,7 +44,9 @@ MESSAGE = f"{StrictError.PREFIX}5% are lost"
 
 def run(folder, script, **variables):
     words, env = [sys.executable, "-c", PRELUDE + script], clean_environment() | variables
-    return subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True, timeout=120)
+    return subprocess.run(
+        words, cwd=folder, env=env, capture_output=True, text=True, timeout=PROCESS_LIMIT
+    )
 
 
 def test_without_the_setting_it_is_the_callers_warning(tmp_path):

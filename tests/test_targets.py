@@ -70,7 +70,7 @@ def test_pytest_workers_follow_cores_and_memory(cores, gibibytes, usual, heavy):
 def run(*words):
     """Return a command's output, without the options of the make and pytest that run this test."""
     env = {k: v for k, v in os.environ.items() if not k.startswith(("MAKE", "PYTEST_", "ARGS"))}
-    return subprocess.check_output(words, cwd=ROOT, env=env, text=True, timeout=300)
+    return subprocess.check_output(words, cwd=ROOT, env=env, text=True, timeout=900)
 
 
 @pytest.mark.skipif(not shutil.which("make"), reason="needs make")

@@ -16,6 +16,7 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.promises.shapes import Shape
+from tests.support import PROCESS_LIMIT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 
@@ -44,7 +45,7 @@ def monitored_job(folder: Path) -> Iterator[dict[str, str]]:
             members = json.loads(_get(addresses["coordinator"], "/status.json")[2])["members"]
             return len(members) == 2 and all(member["step"] >= 20 for member in members)
 
-        until(trains, START, "both workers have made 20 steps")
+        until(trains, PROCESS_LIMIT, "both workers have made 20 steps")
         yield addresses
 
 

@@ -20,8 +20,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from tests.support import warm
-from tests.support.daemons import START, running
+from tests.support import PROCESS_LIMIT, warm
+from tests.support.daemons import running
 from tests.support.polling import until
 
 PROGRAMS = "tests.promises.programs"
@@ -40,7 +40,7 @@ def run_programs(module: str, names: Iterable[str], folder: Path) -> dict[str, l
             daemons.gradsum("table-server", "--coordinator", daemons.address)
         job = {
             "GRADSUM_COORDINATOR": daemons.address,
-            "GRADSUM_STALL_TIMEOUT": str(START),
+            "GRADSUM_STALL_TIMEOUT": str(PROCESS_LIMIT),
             "GLOO_SOCKET_IFNAME": "lo",
             "PYTHONPATH": os.pathsep.join(paths),
             "WORLD_SIZE": "2",
@@ -52,7 +52,7 @@ def run_programs(module: str, names: Iterable[str], folder: Path) -> dict[str, l
             codes = [rank.poll() for rank in ranks]
             return any(codes) or None not in codes
 
-        until(has_ended, 4 * START, "the programs have ended")
+        until(has_ended, 3 * PROCESS_LIMIT, "the programs have ended")
         assert not any(rank.poll() for rank in ranks), "\n".join(r.err[-4000:] for r in ranks)
     results = [json.loads((folder / f"results.{rank}").read_text()) for rank in "01"]
     return {name: [of_rank[name] for of_rank in results] for name in names}

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.harness.links import Lab, Unavailable
 from gradsum.proto import kernels
 from tests.kernels.payloads import needs_kernels
-from tests.support import ROOT
+from tests.support import PROCESS_LIMIT, ROOT
 
 pytestmark = needs_kernels
 
@@ -24,7 +24,9 @@ def test_both_ends_retry_with_either_poller_and_leave_other_sockets_alone():
             pytest.skip(str(why))
         command = lab.command("a", [sys.executable, "-m", "tests.proto.dropped_sends"])
         env = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")])}
-        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=90)
+        done = subprocess.run(
+            command, env=env, capture_output=True, text=True, timeout=PROCESS_LIMIT
+        )
     assert done.returncode == 0, done.stderr
 
 

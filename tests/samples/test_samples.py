@@ -27,7 +27,8 @@ from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tuner import Setting
 from tests.samples.successor import Successor
 from tests.scheduler.driver import CoreDriver, spec
-from tests.support.daemons import START, running
+from tests.support import PROCESS_LIMIT
+from tests.support.daemons import running
 
 SAMPLES = Path(__file__).parent
 
@@ -130,7 +131,7 @@ def test_training_resumes_exactly_from_compression_residuals(
     with running(tmp_path, 2, 1) as daemons:
         job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2"}
         for worker in [daemons.spawn(words, RANK=rank, **job) for rank in "01"]:
-            assert worker.wait(START) == 0, worker.err
+            assert worker.wait(PROCESS_LIMIT) == 0, worker.err
 
 
 def test_findings_of_tuning_are_shown_and_used(say: Say) -> None:

@@ -148,6 +148,7 @@ def test_once_ends_with_0_after_a_good_job(start: Any, tmp_path: Path) -> None:
     assert coordinator.wait() == 0
 
 
+@pytest.mark.alone
 def test_a_closed_connection_is_noticed_within_a_second(start: Any) -> None:
     coordinator = start(2, 1, once=True)
     server, workers = begin(coordinator)
@@ -202,6 +203,7 @@ def test_junk_and_other_protocols_harm_nobody(start: Any) -> None:
     assert "ignored (1 so far)" in log and "Traceback" not in log
 
 
+@pytest.mark.alone
 def test_sigterm_when_idle_is_a_quick_exit_0(start: Any) -> None:
     coordinator = start(2, 1)
     begun = time.monotonic()

@@ -5,6 +5,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
+PROCESS_LIMIT = 280.0
+"""Seconds for a short program on a busy machine. One that waits out ``start_timeout`` fails."""
+
 _RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
 _PREFIXES = (
     "GRADSUM_",

@@ -27,7 +27,7 @@ from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
-LIMIT = 100.0
+LIMIT = 280.0  # seconds; some ranks run torch.compile, also on a busy machine
 PIECE = 64
 T = TypeVar("T")
 

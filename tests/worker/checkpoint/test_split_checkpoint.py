@@ -28,6 +28,7 @@ from gradsum.worker.model_parallel.split.guards import guard_state_dicts
 from gradsum.worker.model_parallel.split.marking import mark_split
 from gradsum.worker.steps.parts import PROCESS_ITEMS
 from gradsum.worker.tensors.holders import Holders, set_holders
+from tests.support import PROCESS_LIMIT
 from tests.worker.sharded_experts import run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -256,7 +257,7 @@ for point in range(3):  # before the data, the metadata and the rename reach the
 @pytest.mark.long
 def test_a_kill_during_a_save_leaves_a_whole_checkpoint(tmp_path):
     output = subprocess.check_output(
-        [sys.executable, "-c", KILLED, tmp_path], text=True, timeout=90
+        [sys.executable, "-c", KILLED, tmp_path], text=True, timeout=PROCESS_LIMIT
     )
     assert output.splitlines() == [f"{signal.SIGKILL:d} {step} {step}" for step in (1, 1, 2)]
 

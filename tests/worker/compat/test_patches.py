@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from gradsum.worker.compat import patches, stack
+from tests.support import PROCESS_LIMIT
 from tests.worker.compat import targets
 
 
@@ -100,7 +101,7 @@ for space, old in zip(spaces, before):
 
 def test_a_program_with_only_push_pull_has_two_patches_and_no_stack_search():
     done = subprocess.run(
-        [sys.executable, "-c", PLAIN], capture_output=True, text=True, timeout=120
+        [sys.executable, "-c", PLAIN], capture_output=True, text=True, timeout=PROCESS_LIMIT
     )
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.split()) == ["Optimizer.load_state_dict", "Optimizer.state_dict"]

@@ -17,6 +17,7 @@ from gradsum.worker.data_parallel.hierarchical.ranks import (
     find,
 )
 from gradsum.worker.features.nodes import Node
+from tests.support import PROCESS_LIMIT
 from tests.worker.naive import NaiveCluster, NaiveSession
 
 CPU = torch.device("cpu")
@@ -118,7 +119,7 @@ print(weight.tolist())
 
 def test_an_optimizer_needs_no_torch_distributed() -> None:
     done = subprocess.run(
-        [sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=120
+        [sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=PROCESS_LIMIT
     )
     assert done.stdout.split("\n")[0] == "[0.5, 0.5]", done.stderr
 

@@ -21,6 +21,7 @@ from gradsum.worker.freezing.feature_cache import FeatureCache
 from gradsum.worker.freezing.fingerprint import _hash_class
 from gradsum.worker.freezing.samples import hash_tokens
 from gradsum.worker.freezing.store import Store
+from tests.support import PROCESS_LIMIT
 from tests.worker import pipelines
 from tests.worker.freezing.cache_runs import ROWS, Encoder, compare, make_batches
 from tests.worker.naive import NaiveCluster
@@ -375,7 +376,9 @@ def test_the_store_keeps_its_memory_limit(tmp_path):
         assert all(len(store.read(keys)) == 16 for keys in batches)
         print((psutil.Process().memory_info().rss - before) / (64 << 20))
     """
-    output = subprocess.check_output([sys.executable, "-c", script, tmp_path], timeout=120)
+    output = subprocess.check_output(
+        [sys.executable, "-c", script, tmp_path], timeout=PROCESS_LIMIT
+    )
     assert 0.5 < float(output) <= 1.05
 
 
@@ -463,7 +466,7 @@ def test_another_process_hits(attach, tmp_path, repository):
         "FeatureCache(model, sys.argv[1]); compare(model, make_batches(0))"
     )
     command = [sys.executable, "-c", script, tmp_path]
-    subprocess.run(command, cwd=repository, check=True, timeout=180)
+    subprocess.run(command, cwd=repository, check=True, timeout=PROCESS_LIMIT)
     compare(model, make_batches(1))
     assert (stats.hits, stats.misses) == (12, 0)
 

@@ -21,6 +21,7 @@ from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from gradsum.worker.tensors import foreign
 from gradsum.worker.tensors.compression import Compression
+from tests.support import PROCESS_LIMIT
 from tests.worker.pipelines import make_points, make_sgd
 from tests.worker.sharded_experts import run_ranks
 
@@ -285,7 +286,9 @@ print(model[0].weight)
 
 def test_a_new_process_recognizes_a_stages_file(stages, tmp_path):
     torch.save(stages[1].state_dict(), file := tmp_path / "stage.pt")
-    output = subprocess.check_output([sys.executable, "-c", RESUME, file], text=True, timeout=120)
+    output = subprocess.check_output(
+        [sys.executable, "-c", RESUME, file], text=True, timeout=PROCESS_LIMIT
+    )
     assert output == "ForeignTensor([4, 4], from '0.weight')\n"
 
 

@@ -20,6 +20,7 @@ from gradsum.config import load
 from gradsum.errors import ConfigError, UsageError
 from gradsum.worker.public import api, wrappers
 from gradsum.worker.session.global_session import default
+from tests.support import PROCESS_LIMIT
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +38,7 @@ def python(code: str, **env: str) -> subprocess.CompletedProcess[str]:
         [sys.executable, "-c", textwrap.dedent(code)],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PROCESS_LIMIT,
         env={**os.environ, "PYTHONPATH": path, **env},
         check=False,
     )

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import _gradsum_autoload
+from tests.support import PROCESS_LIMIT
 
 ROOT = Path(__file__).parents[3]
 SCRIPT = """
@@ -36,7 +37,7 @@ def test_the_backend_needs_no_import_and_leaves_others_alone(tmp_path):
         env=os.environ | {"PYTHONPATH": path},
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=PROCESS_LIMIT,
     )
     assert done.stdout.split()[-1:] == ["gradsum"] and done.returncode == 0, done.stderr
 

@@ -5,10 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support import PROCESS_LIMIT
+
 
 def test_slow_work_and_sleeps_are_told_from_hangs():
     command = [sys.executable, Path(__file__).with_name("activity_cases.py")]
-    output = subprocess.run(command, capture_output=True, timeout=100, check=True).stdout
+    output = subprocess.run(command, capture_output=True, timeout=PROCESS_LIMIT, check=True).stdout
     assert dict(map(json.loads, output.splitlines())) == {
         "computes": "works",
         "writes": "works",

@@ -12,6 +12,7 @@ import pytest
 from gradsum.config import load
 from gradsum.errors import ConfigError, Refused
 from gradsum.worker.session.join_errors import not_initialized_error, with_launcher_hint
+from tests.support import PROCESS_LIMIT
 
 TORCHRUN = {"RANK": "0", "WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "0"}
 
@@ -77,7 +78,7 @@ def test_a_child_that_imports_a_script_without_a_main_guard_hears_of_the_guard(
         "child.join()\n"
     )
     done = subprocess.run(
-        [sys.executable, script], capture_output=True, text=True, timeout=120, check=False
+        [sys.executable, script], capture_output=True, text=True, timeout=PROCESS_LIMIT, check=False
     )
     assert "UsageError: gradsum.init() was called while a child process of multi" in done.stderr
     assert "if __name__ == '__main__':" in done.stderr

@@ -15,6 +15,7 @@ import pytest
 
 from gradsum.tracing.trace import Span, Trace, WaitArgs
 from gradsum.worker.session.signals import leave_on_sigterm, write_on_sigterm
+from tests.support import PROCESS_LIMIT
 
 
 class Asked:
@@ -51,7 +52,7 @@ kill = lambda: os.kill(os.getpid(), signal.SIGUSR1)
 def run_program(act: str) -> None:
     """Run a program that is asked for its record; it fails by an assertion, or by the signal."""
     words = [sys.executable, "-c", PROGRAM + act]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=PROCESS_LIMIT, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -188,5 +189,5 @@ def test_the_second_sigterm_ends_process_1_of_a_container() -> None:
     if subprocess.run([*inside, "true"], capture_output=True, check=False).returncode:
         pytest.skip("needs the right to make a namespace of processes")
     words = [*inside, sys.executable, "-c", FIRST]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=PROCESS_LIMIT, check=False)
     assert (done.returncode, done.stdout) == (143, "leaving as 1\n"), done.stderr
