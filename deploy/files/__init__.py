@@ -1,1 +1,1 @@
-"""``gradsum files``: templates for containers, Kubernetes, Slurm, systemd and Grafana."""
+"""``gradsum files``: templates for containers, Kubernetes, Slurm, systemd, SkyPilot and Grafana."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 
-FOLDERS: Final = ("container", "grafana", "kubernetes", "slurm", "systemd")
+FOLDERS: Final = ("container", "grafana", "kubernetes", "slurm", "systemd", "skypilot")
 
 
 def run(name: str) -> int:

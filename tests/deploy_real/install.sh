@@ -19,6 +19,10 @@ site=$(.venv-deploy/bin/python -c 'import sysconfig; print(sysconfig.get_path("p
 [ -d .venv-deploy/deepspeed ] || DS_BUILD_OPS=0 "$python" -m pip install -qq --disable-pip-version-check \
     --no-compile --no-deps --target .venv-deploy/deepspeed deepspeed einops hjson ninja py-cpuinfo
 
+# Only what SkyPilot's schemas need.
+[ -d .venv-deploy/skypilot ] || "$python" -m pip install -qq --disable-pip-version-check --no-compile \
+    --no-deps --target .venv-deploy/skypilot skypilot jsonschema jsonschema-specifications referencing rpds-py attrs
+
 if command -v micromamba >/dev/null && [ ! -x .venv-deploy/compose/bin/docker-compose ]; then
     micromamba create -q -y -p .venv-deploy/compose -c conda-forge docker-compose >/dev/null
 fi

@@ -695,7 +695,7 @@ def _man_options(parser: argparse.ArgumentParser) -> None:
 
 def _files_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "name", metavar="NAME", help="container, grafana, kubernetes, slurm or systemd"
+        "name", metavar="NAME", help="container, grafana, kubernetes, slurm, systemd or skypilot"
     )
 
 
