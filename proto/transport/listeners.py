@@ -37,6 +37,8 @@ LINGER: Final = 500  # milliseconds to flush pending messages on close
 Redeem = Callable[[bytes, str], bool]
 """Returns whether the ticket of a connection from a host is valid, and consumes it."""
 
+_PAUSE: Final = 1.0  # seconds of delay that show a stopped process, or a call that held the GIL
+
 
 class TicketGate:
     """Authenticates connections to a data port by single-use ticket (ZAP, RFC 27)."""
@@ -143,6 +145,8 @@ class Listeners:
 
     def serve(self, ready: Collection[Any], redeem: Redeem, now: float) -> None:
         """Answer new data connections, log failed handshakes, and close those of strangers."""
+        if (delay := now - self.guard.due) > _PAUSE:
+            self.guard.discount_pause(delay)
         if ready:
             if self.gate.socket in ready:
                 self.gate.answer(redeem)

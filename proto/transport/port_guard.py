@@ -77,6 +77,11 @@ class PortGuard:
                 self._watched[descriptor] = ends, now + TIMEOUT, math.inf
                 self.due = min(self.due, now + INTERVAL)
 
+    def discount_pause(self, seconds: float) -> None:
+        """Extend the lifetimes by the seconds for which no proof could be read."""
+        for descriptor, (ends, deadline, limit) in self._watched.items():
+            self._watched[descriptor] = ends, deadline + seconds, limit
+
     def check(self, now: float) -> None:
         """Close the connections that have exceeded a limit, and forget the closed ones."""
         watched, self._watched = self._watched, {}

@@ -2,6 +2,8 @@
 
 import errno
 import socket
+import time
+from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -11,9 +13,10 @@ import zmq
 
 from gradsum.errors import ConfigError, MismatchError, PeerLost, Unreachable
 from gradsum.proto.address import Address
+from gradsum.settings.table import Settings
 from gradsum.worker.data_parallel.sharded.job import list_partners
 from gradsum.worker.exchange import open_exchange
-from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
+from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND, Mailbox
 from tests.support.polling import until
 from tests.worker.naive import LIMIT, NaiveCluster
 
@@ -120,3 +123,26 @@ def test_a_lack_of_files_on_either_side_fails_the_job(rank):
 
     with pytest.raises(ConfigError, match=f"(?s)rank {2 - rank}: Too many open files.*ulimit"):
         run(work)
+
+
+def test_a_first_message_outlasts_a_pause_of_its_receiver_after_the_ticket():
+    got, settings = [], Settings(collectives="all")
+    boxes = (Mailbox("127.0.0.1", settings, lambda *message: got.append(message)) for _ in "ab")
+    with closing(next(boxes)) as sender, closing(next(boxes)) as receiver:
+        for box, rank, peer in (sender, 1, receiver), (receiver, 0, sender):
+            box.admit({rank: peer.identity}, 0)
+            box.connect({rank: peer.address}, ())
+        redeem = receiver._redeem_ticket = Mock(wraps=receiver._redeem_ticket)
+        sender.send(1, "first")
+        until(lambda: receiver.guard_port(0.05) or redeem.called, LIMIT, "the ticket arrives")
+        receiver._listeners.serve((), redeem, time.monotonic() + 3600)
+
+        def has_arrived():
+            for box in receiver, sender:
+                box.guard_port(0.01)
+                box.read(bool, 0)
+                box.check_connections()
+            return got
+
+        until(has_arrived, LIMIT, "the message arrives")
+        assert [message[:2] for message in got] == [(0, "first")]
