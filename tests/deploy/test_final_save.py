@@ -70,3 +70,28 @@ def test_a_wrapper_repeats_its_own_export_but_not_the_scripts(job, how, code):
     first, second = (job.gradsum(*words.replace("N", n).split(), *script) for n in "01")
     assert (first.wait(LIMIT), second.wait(LIMIT)) == (code, 0), first.tail + second.tail
     assert list_files(job) == ["exported"] and ("check the final model" in first.err) == (not code)
+
+
+BREAK = """
+import os, sys, time, torch, gradsum
+gradsum.init()
+for step in gradsum.State().steps(9):
+    if step == 2 and gradsum.rank() == 0 and sys.argv[1] == "before":
+        os._exit(7)
+    gradsum.push_pull(torch.ones(1), name="loss")
+    while step == 2 and gradsum.rank() == 1 and gradsum.size() == 2:
+        open("summed", "w").close()
+        time.sleep(0.01)
+    if step == 2:
+        break
+while gradsum.rank() == 0 and not os.path.exists("summed"):
+    time.sleep(0.01)
+assert gradsum.rank() == 1
+"""
+
+
+@pytest.mark.parametrize(("lost", "code", "files"), [("before", 0, ["saved"]), ("after", 1, [])])
+def test_a_break_takes_over_only_from_a_leader_that_missed_the_last_sum(job, lost, code, files):
+    words = "launch --standalone --nproc-per-node=2 --min-workers=1 --saved-file=saved.mark --"
+    launcher = job.gradsum(*words.split(), sys.executable, "-c", BREAK, lost)
+    assert (launcher.wait(LIMIT), list_files(job)) == (code, files), launcher.tail

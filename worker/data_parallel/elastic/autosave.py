@@ -251,6 +251,9 @@ class Autosave(Resource):
 
     def abandon_loop(self, step: int) -> None:
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""
+        leader = self._client.features.find(Leader)
+        if leader is not None and not is_job_lost(self._client):
+            leader.leave_loop()
         if self._checkpoints is None:
             return
         if self.tracker is not None and not is_job_lost(self._client):

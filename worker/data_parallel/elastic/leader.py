@@ -96,6 +96,15 @@ class Leader(Component):
         if self.find_rank() == session.rank:
             self.note_answer(True)
 
+    def leave_loop(self) -> None:
+        """Take over after a ``break``, if the leader was lost before this rank's last collective.
+
+        A leader that was lost later may have left the loop first, and failed in its save.
+        """
+        job = self._session.job
+        if self._session.rank in (min(job.summed, default=None), min(job.gathered, default=None)):
+            self.end_last_step()
+
     def end_training(self, checkpoint: str) -> None:
         """Note that the last step is over, and where its checkpoint is, if there is one."""
         self._skipped_at = -1
