@@ -41,6 +41,7 @@ from gradsum.proto.transport.liveness import is_greeting
 from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
+    MORE,
     bind_also,
     bind_router,
     new_context,
@@ -102,7 +103,6 @@ member is declared unresponsive.
 """
 
 LINGER_MS: Final = 1000  # time allowed for flushing messages at exit
-_FIRST_FRAME: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
 def run(
@@ -512,7 +512,7 @@ class CoordinatorDaemon:
                 self._deflated[data] = deflation.deflate(data)
             data = self._deflated[data]
         try:
-            self._router.send(peer, _FIRST_FRAME)  # send_multipart takes twice as long
+            self._router.send(peer, MORE)  # send_multipart is slower
             self._router.send(data, zmq.NOBLOCK)
         except zmq.Again:
             self._limited.log(logging.WARNING, "full", "a peer's queue is full; message dropped")
