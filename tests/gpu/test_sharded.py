@@ -63,7 +63,8 @@ def test_carried_calls_give_the_weights_of_stock_fsdp(tmp_path, mode):
     from tests.gpu.sharded_checks import TOLERANCES
 
     for rank in run_ranks(tmp_path, mode):
-        assert rank["nccl"] and 0 < rank["memory"] <= STAGING_BYTES
+        assert rank["nccl"] and rank["memory"] <= STAGING_BYTES
+        assert (rank["memory"] > 0) == (GPUS > 1)  # a rank without neighbors needs no scratch
         for policy, tolerance in TOLERANCES.items():
             assert rank[policy]["has_equal_bits"] or mode == "all"
             assert rank[policy]["error"] <= tolerance
