@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
@@ -63,7 +63,7 @@ class JobState:
         self.awaits: int | None = None  # the rank that this one stands by for
         self._blocked: dict[object, float] = {}  # since when each wait for other ranks has lasted
         self.gathered: tuple[int, ...] = ()  # the ranks that took part in the last gather
-        self.summed: tuple[int, ...] = ()  # the job's ranks when a sum was last in progress
+        self.summed: Iterable[int] = ()  # the ranks of the plan under which the last sum has ended
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
         self.waited = WaitTimer(time.monotonic)
         self.step_gate = StepGate()
@@ -99,8 +99,6 @@ class JobState:
         if self._coordinator_protocol.welcome is not None:
             self.rank = self._coordinator_protocol.welcome.rank
         self.ranks = tuple(rank for rank, _ in plan.members)
-        if not all(handle.done() for handle in list(self.handles)):
-            self.summed = self.ranks
         self.servers = plan.servers
         self.size = len(self.ranks)
         # Ranks pass an immediate fence at different points of the program, so it must not show.

@@ -152,6 +152,8 @@ class ServerIO:
         while self.outcomes and self._poller.finish_writes():
             action = self.outcomes.popleft()
             if type(action) is protocol.Complete:
+                if (plan := self.plan) is not None:
+                    self._job.summed = plan.members
                 self._completions.complete(action.op)
             elif type(action) is protocol.Fail:
                 self._job.finish(action.op.handle, action.error)

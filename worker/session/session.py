@@ -478,7 +478,7 @@ class Session:
             )
         job, timeout = self.job, self.settings.stall_timeout
         handle = op.handle = make_handle(op, timeout, self.timeline, job.waited)
-        job.called, job.summed = time.monotonic(), job.ranks
+        job.called = time.monotonic()
         self.io_thread.submit(op)
         if job.failure is not None:  # the I/O thread may have exited before seeing this handle
             handle.finish(job.failure)

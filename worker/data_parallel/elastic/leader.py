@@ -89,8 +89,11 @@ class Leader(Component):
 
     def end_last_step(self) -> None:
         """Take over from a leader that was lost in the last step, which no fence follows."""
+        self._follow_plan(min(self._session.job.gathered, default=0))
+
+    def _follow_plan(self, lowest: int) -> None:
+        """Wait for the plan without ranks below ``lowest``, and take over if this one leads."""
         session, deadline = self._session, time.monotonic() + _PLAN_DELAY
-        lowest = min(session.job.gathered, default=0)
         while min(session.ranks, default=lowest) < lowest and time.monotonic() < deadline:
             time.sleep(0.01)
         if self.find_rank() == session.rank:
@@ -103,7 +106,7 @@ class Leader(Component):
         """
         job = self._session.job
         if self._session.rank in (min(job.summed, default=None), min(job.gathered, default=None)):
-            self.end_last_step()
+            self._follow_plan(self._session.rank)
 
     def end_training(self, checkpoint: str) -> None:
         """Note that the last step is over, and where its checkpoint is, if there is one."""
