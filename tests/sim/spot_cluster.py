@@ -47,7 +47,7 @@ class Coordinator:
     """The members and the job of one coordinator. It stands in for its ``Membership``."""
 
     stopped, servers, server_count = False, (0,), 1
-    relays = Values(describe_missing=lambda workers: ())
+    relays = Values(list_served=list)
 
     def __init__(self, machine):
         self.machine, self.cluster, self.workers = machine, machine.cluster, {}
