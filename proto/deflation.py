@@ -17,7 +17,7 @@ _MARK: Final = b"\xc1z"  # no msgpack value begins with the byte c1
 
 
 def deflate(data: bytes) -> bytes:
-    """Return the compressed form of a message, or the message if that is no longer."""
+    """Return the compressed form of a message if it is shorter, and otherwise the message."""
     return min(data, _MARK + zlib.compress(data, 1), key=len)
 
 

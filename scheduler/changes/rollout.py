@@ -2,7 +2,7 @@
 
 - A plan is sent to all servers, with the workers' tokens, and resent until each has acknowledged
   its epoch. Only then do workers get it.
-- A withheld plan is journaled, but nobody gets it. So the next one can take its epoch (E2a).
+- A withheld plan is journaled but not sent, so the next plan can reuse its epoch (E2a).
 - A live server that does not acknowledge a plan is dropped.
 - Epochs increase over all jobs of a coordinator, so that a server that missed the end of a job does
   not mistake the next job's plan for an old one.
