@@ -1,11 +1,14 @@
 """A record by which a machine of a run's first start is recognized if its command is run again.
 
-It is in the working directory, or else in the temporary one, until the run has chosen a checkpoint.
-It is an empty directory, so that a script which requires a clean git tree does not notice it.
+It is on the working directory, or else on the temporary one, until the run has chosen a checkpoint.
+It is an extended attribute, so that a script which lists that directory does not notice it. On a
+file system without such attributes, it is an empty directory, which at least git does not show.
 """
 
 from __future__ import annotations
 
+import fnmatch
+import os
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,6 +20,7 @@ from gradsum.system.durability import sync_directory
 from gradsum.system.run_notes import Identity
 
 PREFIX: Final = ".gradsum-first-start"
+_NAMESPACE: Final = "user"  # of the attributes that need no privilege
 
 
 class FounderRecord:
@@ -43,8 +47,7 @@ class FounderRecord:
         self.remove()
         if has_chosen:
             for path in (*self._find(f"*-{run}-*"), *self._find(f"{self._command}-*-{self._host}")):
-                with suppress(OSError):
-                    path.rmdir()
+                _delete_record(path)
         elif identity.is_founder:
             self._write(f"{self._command}-{run}-{self._host}")
         elif self._find(f"*-{run}-{self._host}"):
@@ -56,8 +59,7 @@ class FounderRecord:
     def remove(self) -> None:
         """Delete the record that this launcher has written."""
         if self._own is not None:
-            with suppress(OSError):
-                self._own.rmdir()
+            _delete_record(self._own)
         self._own = None
 
     def _find(self, pattern: str) -> list[Path]:
@@ -65,6 +67,9 @@ class FounderRecord:
         for folder in self._folders:
             with suppress(OSError):
                 found += folder.glob(f"{PREFIX}-{pattern}")
+            with suppress(OSError):
+                names = fnmatch.filter(os.listxattr(folder), f"{_NAMESPACE}{PREFIX}-{pattern}")
+                found += [folder / name.removeprefix(_NAMESPACE) for name in names]
         return found
 
     def _write(self, name: str) -> None:
@@ -73,9 +78,19 @@ class FounderRecord:
                 return
             path = folder / f"{PREFIX}-{name}"
             with suppress(OSError):
-                path.mkdir()
+                os.setxattr(folder, _NAMESPACE + path.name, b"1")
+            with suppress(OSError):
+                if not self._find(name):  # a mounted bucket may drop an attribute without an error
+                    path.mkdir()
                 self._own = path
                 sync_directory(folder)
+
+
+def _delete_record(path: Path) -> None:
+    with suppress(OSError):
+        os.removexattr(path.parent, _NAMESPACE + path.name)
+    with suppress(OSError):
+        path.rmdir()
 
 
 def _shorten(text: str) -> str:
