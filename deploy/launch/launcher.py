@@ -413,13 +413,19 @@ class Launcher:
             return 1
         if (failure := self._find_failed_save()) is not None:
             is_final = self._launch.preload or self._launch.unsaved_exit_code
-            if is_final or not self._final_save.may_be_repeated():
+            if self._launch.unsaved_exit_code == 0:
+                self._console.note(
+                    "warning: the leader has failed after training, which --unsaved-exit-code 0 "
+                    "does not count as a failure; check the final model"
+                )
+            elif is_final or not self._final_save.may_be_repeated():
                 return self._report_failed_save(failure)
-            self._console.note(
-                "warning: the leader's command has failed after training, and its restart has "
-                "repeated only what follows the script; check the final model, or pass "
-                "--unsaved-exit-code to count this as a failure"
-            )
+            else:
+                self._console.note(
+                    "warning: the leader's command has failed after training, and its restart has "
+                    "repeated only what follows the script; check the final model, or pass "
+                    "--unsaved-exit-code to count this as a failure"
+                )
         if not self._failed:
             envs = [child.env for child in self._monitor.children]
             override = self._launch.override_backend

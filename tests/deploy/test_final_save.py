@@ -95,3 +95,75 @@ def test_a_break_takes_over_only_from_a_leader_that_missed_the_last_sum(job, los
     words = "launch --standalone --nproc-per-node=2 --min-workers=1 --saved-file=saved.mark --"
     launcher = job.gradsum(*words.split(), sys.executable, "-c", BREAK, lost)
     assert (launcher.wait(LIMIT), list_files(job)) == (code, files), launcher.tail
+
+
+LOSE_LEADER = """
+import os, gradsum
+from tests.support.polling import until
+gradsum.init()
+state = gradsum.State()
+def lose_leader():
+    if gradsum.rank() == 0:
+        until(lambda: os.path.exists("asked"), 120, "the other rank has asked")
+        os._exit(7)
+    open("asked", "w").close()
+    until(lambda: gradsum.size() == 1, 120, "the leader is lost")
+"""
+EARLY_STOP = """
+for step in state.steps(9):
+    gradsum.is_leader()
+    gradsum.barrier()
+    break
+lose_leader()
+"""
+LIMITED_BATCHES = """
+import torch
+sampler = gradsum.ElasticSampler(range(8))
+state = gradsum.State(sampler=sampler)
+for batch in state.batches(torch.utils.data.DataLoader(range(8), sampler=sampler)):
+    gradsum.is_leader()
+    gradsum.barrier()
+    break
+lose_leader()
+"""
+STORED_ANSWER = """
+for step in state.steps(2):
+    gradsum.barrier()
+saves = gradsum.is_leader()
+gradsum.barrier()
+lose_leader()
+"""
+LAST_STEP = """
+for step in state.steps(3):
+    gradsum.barrier()
+    if step == {}:
+        gradsum.is_leader()
+    if step == 2:
+        lose_leader()
+"""
+
+
+def lose_leader(job, loop, *flags):
+    """Run a loop whose leader is lost, and then the leader's last task."""
+    words = "launch --standalone --nproc-per-node=2 --min-workers=1 --finished-file=finished.mark"
+    script = LOSE_LEADER + loop + 'if gradsum.is_leader(): open("task.mark", "w").close()'
+    return job.gradsum(*words.split(), *flags, "--", sys.executable, "-c", script)
+
+
+@pytest.mark.parametrize("loop", [EARLY_STOP, LIMITED_BATCHES], ids=["steps", "batches"])
+def test_a_successor_leads_after_a_break_and_the_user_may_accept_its_save(job, loop):
+    launcher = lose_leader(job, loop, "--unsaved-exit-code=0")
+    assert (launcher.wait(LIMIT), list_files(job)) == (0, ["finished", "task"]), launcher.tail
+    assert "check the final model" in launcher.err
+
+
+def test_a_barrier_does_not_show_that_the_leader_has_saved(job):
+    launcher = lose_leader(job, STORED_ANSWER)
+    assert (launcher.wait(LIMIT), list_files(job)) == (7, ["task"]), launcher.tail
+
+
+@pytest.mark.parametrize(("asks_at", "warns"), [(1, False), (2, True)])
+def test_a_successor_warns_if_it_has_skipped_the_leaders_work_of_the_last_step(job, asks_at, warns):
+    launcher = lose_leader(job, LAST_STEP.format(asks_at))
+    assert (launcher.wait(LIMIT), list_files(job)) == (0, ["finished", "task"]), launcher.tail
+    assert ("it may be missing" in launcher.err) == warns

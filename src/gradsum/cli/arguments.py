@@ -545,7 +545,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--unsaved-exit-code",
-        type=checked(count(1, 255)),
+        type=checked(count(0, 255)),
         metavar="N",
         help="exit code if the leader fails here after the last step (default: the script's)",
     )

@@ -48,10 +48,11 @@ class Turn(Enum):
 
 
 class Loop(Protocol):
-    """Whether a State's loop has ever begun an iteration, and whether it is inside one."""
+    """Whether a State's loop has ever begun an iteration, is inside one, and was left in it."""
 
     has_begun: bool
     running: bool
+    is_left: bool
 
 
 class Leader(Component):
@@ -70,10 +71,12 @@ class Leader(Component):
         self._finished: dict[int, int] = {}  # the last step by rank
         self._notes = LeaderNotes(os.environ)
         self._skipped_at = -1  # the last step at which this rank was told that it does not lead
+        self._has_skipped_last_step = False
 
     def follow_loop(self, loop: Loop, ranks: tuple[int, ...]) -> None:
         """Note the loop that has just passed a fence, and log which ranks have."""
         self._loop, self._answer = loop, (-1, False)
+        self._has_skipped_last_step = False
         before, self._ranks = self._ranks, ranks
         self._note_leader(min(ranks))
         if before != ranks and self._session.rank == min({*before} & {*ranks}, default=None):
@@ -89,7 +92,20 @@ class Leader(Component):
 
     def end_last_step(self) -> None:
         """Take over from a leader that was lost in the last step, which no fence follows."""
+        last_step = max(self._session.job.step_gate.step - 1, 0)
+        self._has_skipped_last_step = self._skipped_at >= last_step
         self._follow_plan(min(self._session.job.gathered, default=0))
+        if self._session.protocol.leads:
+            self._warn_of_skipped_save()
+
+    def _warn_of_skipped_save(self) -> None:
+        if self._has_skipped_last_step:
+            self._client.warn_once(
+                "rank %d leads now, but gradsum.is_leader() was false on it in the loop's last "
+                "iteration. If the script saves the final model there, it may be missing: save it "
+                "after the loop",
+                self._session.rank,
+            )
 
     def _follow_plan(self, lowest: int) -> None:
         """Wait for the plan without ranks below ``lowest``, and take over if this one leads."""
@@ -125,6 +141,7 @@ class Leader(Component):
         """Make this rank the one that has to save the final model of a loop."""
         if self._loop is not None and not self._session.protocol.leads:
             self._note_leader(self._session.rank)
+            self._warn_of_skipped_save()
 
     def is_own(self) -> bool:
         """Return whether this rank leads."""
@@ -132,7 +149,8 @@ class Leader(Component):
         if session.protocol.gone or self._is_absent():
             return False
         step = session.job.step_gate.step
-        if step != self._answer[0] or (loop is not None and loop.has_begun and not loop.running):
+        is_outside_step = loop is not None and loop.has_begun and (loop.is_left or not loop.running)
+        if step != self._answer[0] or is_outside_step:
             self._answer = step, self.find_rank() == session.rank
         return self._answer[1]
 

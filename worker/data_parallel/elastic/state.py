@@ -82,6 +82,8 @@ class _Iteration(StepListener):
         """False outside of the loop's body, and after a checkpoint was loaded inside."""
         self.stepped = False
         self.has_begun = False
+        self.is_left = False
+        """Whether the script has left the loop since. After a ``break``, ``running`` stays set."""
         self._trackers = [
             StepTracker(self, client.session, optimizer=part) for part in parts.optimizers.values()
         ]
@@ -89,7 +91,7 @@ class _Iteration(StepListener):
     def begin(self) -> None:
         """Record the start of a loop iteration."""
         self.running, self.stepped = True, not self._trackers
-        self.has_begun = True
+        self.has_begun, self.is_left = True, False
 
     def end(self) -> bool:
         """Record the end of an iteration, and return whether to increment the loop counter."""
@@ -302,6 +304,7 @@ class State:
                 yield from self._run_batches(feed)
                 self._has_ended_steps = True
             finally:
+                self._step.is_left = True
                 self._autosave.rescue_if_failed()
                 feed.close()
 
@@ -357,6 +360,7 @@ class State:
         try:
             yield number
         except GeneratorExit:  # break, or an error of this rank alone: a save might hang
+            self._step.is_left = True
             if is_outermost and not self._is_between_steps:
                 self._autosave.abandon_loop(self.step)
             raise
