@@ -12,7 +12,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tests.support import ROOT, clean_environment, warm
+from tests.support import ROOT, clean_environment, forks
 from tests.support.frozen_heap import freezing_imports, frozen_heap
 from tests.support.held_port import held_port
 from tests.support.open_files import list_open_files
@@ -30,19 +30,13 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("shared machine")
 
+pytest_plugins = ["tests.support.costs", "tests.support.stages"]
 collect_ignore = ["cuda"]  # unless it is named: it needs the environment of make test-cuda
-
-LONGEST = (
-    "tests/e2e/test_scenarios.py",
-    "tests/combinations/",
-    "tests/oracle/",
-    "tests/device/test_clusters.py",
-)
-"""Started first under xdist, so that no worker is left with a long file at the end."""
 
 # Idle OpenMP threads of torch would spin, on cores that other tests need.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # so would numpy's, after every import
+os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -51,15 +45,16 @@ def pytest_collection():
         return (yield)
 
 
+def pytest_collection_finish():
+    forks.read_environment()
+
+
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol():
-    with freezing_imports():
+def pytest_runtest_protocol(item):
+    with freezing_imports(), pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("fresh"):  # here, so that it also holds for a file's fixtures
+            patch.setenv(forks.SWITCH, "0")
         return (yield)
-
-
-def pytest_collection_modifyitems(config, items):
-    if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: [not item.nodeid.startswith(path) for path in LONGEST])
 
 
 @pytest.fixture(scope="session")
@@ -107,20 +102,6 @@ def _no_earlier_split_models() -> None:
     """Copied slices are matched by name and shape, so uncollected models would match as well."""
     if (split_state := sys.modules.get("gradsum.worker.steps.split_state")) is not None:
         split_state.split_modules.clear()
-
-
-@pytest.fixture
-def forked_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Opt in: jobs share their imports. It is not for tests of how a process starts or exits."""
-    monkeypatch.setenv(warm.WHOLE_JOBS, "1")
-
-
-@pytest.fixture(scope="module")
-def forked_jobs() -> Iterator[None]:
-    """Apply ``forked_job`` to a whole file and its fixtures. Use it only in ``pytestmark``."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.WHOLE_JOBS, "1")
-        yield
 
 
 @pytest.fixture

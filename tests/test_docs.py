@@ -34,7 +34,7 @@ from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings.runs import NAME_VARIABLE
 from gradsum.settings.table import options
 from tests.device.budgets import format_table
-from tests.support import warm
+from tests.support import forks
 
 ROOT = Path(__file__).parent.parent
 PAGES = sorted(
@@ -78,6 +78,12 @@ LONG = {"freezing.md", "moe.md"}  # every rank imports transformers
 LONG |= {"maintenance.md"}  # tests/e2e/test_maintenance.py runs its blocks against a service
 
 
+def choose_marks(page: Path) -> list[pytest.MarkDecorator]:
+    if page == ROOT / "README.md":
+        return [pytest.mark.fresh]
+    return [pytest.mark.long] if page.name in LONG else []
+
+
 class Reader:
     """Does what a page says, in a folder that starts with the examples and nothing else."""
 
@@ -90,7 +96,7 @@ class Reader:
         self.port = self._held.getsockname()[1]
         (folder / "examples").symlink_to(ROOT / "examples")
         bin_folder = str(Path(sys.executable).parent)
-        self.environment = warm.extend_environment(
+        self.environment = forks.extend_environment(
             os.environ
             | {"PATH": os.pathsep.join((bin_folder, os.environ["PATH"])), "OMP_NUM_THREADS": "1"}
         )
@@ -165,10 +171,9 @@ class Reader:
 
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(p, marks=[pytest.mark.long] if p.name in LONG else []) for p in PROGRAMS],
+    [pytest.param(p, marks=choose_marks(p)) for p in PROGRAMS],
     ids=title,
 )
-@pytest.mark.usefixtures("forked_job")
 def test_every_block_of_the_page_runs(page: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, page)
     try:

@@ -27,6 +27,7 @@ from gradsum.proto.transport.keys import Keys, generate
 from tests.chaos.faults import Rule
 from tests.chaos.proxy import REAL, ROOT, TOLD, Proxy
 from tests.chaos.verdict import Life, Line, judge
+from tests.support import forks
 from tests.support.daemons import START, Daemons
 from tests.support.held_port import held_port
 from tests.support.polling import until
@@ -40,6 +41,7 @@ SETTINGS: Final = {
     "GRADSUM_STALL_WARNING": "2",
     "GRADSUM_SLICE_BYTES": "65536",
     "GRADSUM_CHECKSUM": "1",
+    **forks.WITHOUT_TORCH,
     "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "src"))),
 }
 GO_ON: Final = 12.0

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from tests.chaos.proxy import ROOT, TOLD, Proxy
+from tests.support import forks
 from tests.support.daemons import Daemons
 
 SLICE = 16 << 10
@@ -20,6 +21,7 @@ def behind(proxy: Proxy, folder: Path, **env: str) -> Daemons:
         GRADSUM_SLICE_BYTES=str(SLICE),
         GRADSUM_TRANSPORT="tcp",
         PYTHONPATH=f"{ROOT}:{ROOT / 'src'}",
+        **forks.WITHOUT_TORCH,
         **env,
     ).start(workers=2, servers=0, expected_servers=2)
     for _ in range(2):

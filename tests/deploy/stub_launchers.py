@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.support import forks
 from tests.support.processes import Process, Processes
 
 DRIVER = Path(__file__).with_name("stub_launch.py")
@@ -13,6 +14,9 @@ DRIVER = Path(__file__).with_name("stub_launch.py")
 
 class StubLaunchers(Processes):
     """Starts launchers with stub daemons."""
+
+    def __init__(self, folder: Path, **env: str) -> None:
+        super().__init__(folder, **forks.WITHOUT_TORCH, **forks.WITHOUT_STAND_INS, **env)
 
     def words(
         self, *command: str, workers: int = 1, servers: int = 0, grace: float = 5.0

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import psutil
+import pytest
 
 from gradsum.deploy.launch import leftovers
 from tests.support.polling import until
@@ -42,6 +43,7 @@ def run_script(processes, words):
     return pids, sorted(line for line in err.splitlines() if "of the script" in line)
 
 
+@pytest.mark.fresh
 def test_run_kills_what_has_its_variables_and_leaves_the_rest(processes: Processes):
     (killed, spared), lines = run_script(processes, "run --standalone --no-python")
     assert lines == [
@@ -53,6 +55,7 @@ def test_run_kills_what_has_its_variables_and_leaves_the_rest(processes: Process
     until(lambda: not processes.find_pids(), LIMIT)
 
 
+@pytest.mark.fresh
 def test_launch_terminates_all(processes: Processes):
     pids, lines = run_script(processes, "launch --")
     assert lines == sorted(

@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 SCRIPT = """
 import gc, os, sys
 before = gc.get_threshold()[2]
@@ -11,6 +13,7 @@ sys.exit(os.environ.get("GRADSUM_RESTART_COUNT", "0") == "0")
 """
 
 
+@pytest.mark.fresh
 def test_the_usual_threshold_returns(processes):
     words = "launch --standalone --min-workers 1 --max-restarts 1 --".split()
     code, out, err = processes.gradsum(*words, sys.executable, "-c", SCRIPT, PYTHONPATH="").finish()

@@ -1,12 +1,8 @@
 """Under ``gradsum run``, a script may choose the port of torch's store."""
 
-import pytest
-
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6
 from tests.support.daemons import START, Daemons
-
-pytestmark = pytest.mark.usefixtures("forked_jobs")
 
 SCRIPT = """
 import os, socket, sys, time, torch, torch.distributed as dist

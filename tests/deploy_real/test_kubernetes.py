@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import signal
@@ -173,8 +172,7 @@ class Pods:
 
     def __init__(self, folder: Path, file: str, network: str) -> None:
         self.keys = folder / "all"
-        # without tests/support/warm, whose forks would run outside the namespaces
-        self.daemons = Daemons(folder, PYTHONPATH=os.environ.get("PYTHONPATH", ""))
+        self.daemons = Daemons(folder)
         self.machines = Machines(folder, "eth0")
         self._folder = folder
         self._network = network

@@ -6,15 +6,7 @@ import pytest
 
 from tests.device.habits import HABITS
 from tests.e2e.runner import ScenarioRunner
-
-PRELOAD = (
-    "tests.device.simulator.nccl",
-    "torch._dynamo",
-    "torch.distributed.fsdp",
-    "pytest",
-    "gradsum.worker.data_parallel.backend.override",
-    "gradsum.worker.public.wrappers",
-)
+from tests.support import forks
 
 
 def group_habit(habit, *, forked=True):
@@ -25,6 +17,6 @@ def group_habit(habit, *, forked=True):
 
 def create_runner(folder, habit, *, forked=True):
     """Return a runner for the habit of this name."""
-    variables = {"SIM_HABIT": habit, "SIM_DEVICE": HABITS[habit].device_type}
+    variables = {"SIM_HABIT": habit, "SIM_DEVICE": HABITS[habit].device_type} | forks.WITH_DEVICE
     script = Path(__file__).with_name("play.py")
-    return ScenarioRunner(folder, PRELOAD if forked else (), script=script, variables=variables)
+    return ScenarioRunner(folder, forked=forked, script=script, variables=variables)

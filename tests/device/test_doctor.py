@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 import gradsum
-from tests.device.warm import start_servers
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.launch import run
 
 CHECKS = "copies optimizer cross-barrier compression attach backend diloco pipeline experts".split()
@@ -19,8 +18,8 @@ SITE = os.pathsep.join(map(str, [Path(__file__).with_name("site"), ROOT, ROOT / 
 
 def run_doctor(*words, **variables):
     command = [sys.executable, "-m", "gradsum", "doctor", "--device", "--deadline", "400", *words]
-    if variables.get("SIM_DEVICE", "cuda") == "cuda":  # the NPU's workers are new interpreters
-        variables |= start_servers()
+    if variables.get("SIM_DEVICE", "cuda") != "cuda":  # the NPU's workers are new interpreters
+        variables |= forks.FRESH
     return run(command, 450, **{"PYTHONPATH": SITE} | variables)
 
 

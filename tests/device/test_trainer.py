@@ -6,16 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.device.warm import start_servers
 from tests.nodes.survivors import EVALUATING, check_survivor
 from tests.nodes.trainers import require_equal, run_trainers
-from tests.support import ROOT, warm
+from tests.support import ROOT
 
 SITE = os.pathsep.join(map(str, [Path(__file__).with_name("site"), ROOT, ROOT / "src"]))
-WITHOUT_DEVICE = os.pathsep.join(map(str, [warm.FOLDER, ROOT / "src"]))
+WITHOUT_DEVICE = str(ROOT / "src")
 FSDP = {"fsdp": True, "load_best_model_at_end": True, "greater_is_better": True}
 LONG = pytest.mark.long
-LIBRARIES = ("transformers.trainer", "transformers.models.llama.modeling_llama")
 
 pytestmark = pytest.mark.xdist_group("trainer")
 
@@ -33,7 +31,6 @@ pytestmark = pytest.mark.xdist_group("trainer")
 def test_a_drain_and_a_join(tmp_path, words, size, arguments, tolerance):
     (faults := tmp_path / "faults").touch()
     env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults), "SIM_LATENCY_US": "200"}
-    env |= start_servers(*LIBRARIES)
     with run_trainers(tmp_path, words, 2, size, env, max_steps=20, **arguments) as run:
         run.train_to(2)
         run.drain(0)
@@ -48,5 +45,5 @@ def test_a_drain_and_a_join(tmp_path, words, size, arguments, tolerance):
 @pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs transformers")
 def test_a_sharded_node_saves_and_uploads_without_the_coordinator(tmp_path):
     (faults := tmp_path / "faults").touch()
-    env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults)} | start_servers(*LIBRARIES)
+    env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults)}
     check_survivor(tmp_path, "step 6", 2, EVALUATING | {"fsdp": True}, **env)

@@ -21,7 +21,7 @@ import psutil
 from tests.e2e.doorbell import Doorbell
 from tests.e2e.services import start_service, to_variables
 from tests.e2e.stage import DUMP_STACKS, Place, Scenario, publish
-from tests.support import clean_environment
+from tests.support import clean_environment, forks
 from tests.support.daemons import Daemons
 from tests.support.polling import until
 from tests.support.processes import Process
@@ -39,7 +39,7 @@ class Worker(Process):
     """The process of one rank."""
 
     def __init__(
-        self, folder: Path, rank: int, preload: tuple[str, ...], script: Path, env: dict[str, str]
+        self, folder: Path, rank: int, forked: bool, script: Path, env: dict[str, str]
     ) -> None:
         self.rank = rank
         self.task = folder / f"task.{rank}"
@@ -47,18 +47,12 @@ class Worker(Process):
         self.progress = folder / f"progress.{rank}"
         self.task_bell = Doorbell(folder / f"task.{rank}.bell")
         self.result_bell = Doorbell(folder / f"result.{rank}.bell")
-        env = (
-            clean_environment()
-            | env
-            | {
-                "RANK": str(rank),
-                "PYTHONHASHSEED": str(rank + 1),  # ranks must agree although hashes differ
-                "OMP_NUM_THREADS": "1",
-            }
-        )
+        env = clean_environment() | env | {"RANK": str(rank), "OMP_NUM_THREADS": "1"}
+        if not forked:  # ranks must agree although all their hashes differ
+            env |= forks.FRESH | {"PYTHONHASHSEED": str(rank + 1)}
         words = [sys.executable, str(script), str(folder), str(os.getpid())]
         log = folder / f"worker.{rank}"
-        super().__init__(f"rank {rank}", words, folder, env, log=log, preload=preload)
+        super().__init__(f"rank {rank}", words, folder, env, log=log)
 
     def read_processor_time(self) -> float:
         """Return the processor seconds of the main thread and of child processes."""
@@ -103,22 +97,21 @@ class Progress:
 class ScenarioRunner:
     """Workers and services, each started when a scenario first needs it.
 
-    With ``preload``, workers are forked from a process that has imported these modules. They start
-    quickly, but share a hash seed and skip the interpreter's shutdown.
+    Workers are new processes with a hash seed each, unless they are ``forked``.
     Workers run ``script``, with ``variables`` and ``settings`` in their environment.
     """
 
     def __init__(
         self,
         folder: Path,
-        preload: tuple[str, ...] = (),
         *,
+        forked: bool = False,
         script: Path = WORKER,
         variables=None,
         **settings: str,
     ) -> None:
         self._script, self._env = script, to_variables(settings) | (variables or {})
-        self._preload = preload
+        self._forked = forked
         self._complaints: list[str] = []
         self._root = folder
         self._folder = self._make_folder("workers")
@@ -181,7 +174,7 @@ class ScenarioRunner:
 
     def _start_workers(self, ranks: int) -> list[Worker]:
         for rank in range(len(self._workers), ranks):
-            self._workers.append(Worker(self._folder, rank, self._preload, self._script, self._env))
+            self._workers.append(Worker(self._folder, rank, self._forked, self._script, self._env))
         workers = self._workers[:ranks]
 
         def have_started() -> bool:

@@ -19,7 +19,6 @@ from tests.support.launch import LIMIT, results
 pytestmark = pytest.mark.netns
 
 PRETRAINED = "distilbert/distilgpt2"
-# As a module, the worker is forked only with ``forked_job``, which keeps it in its namespace.
 WORKER = "-m", "tests.e2e.autocast_worker"
 ENVIRONMENT = {
     "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
@@ -72,7 +71,6 @@ def check_weights_and_bytes(gloo, ours):
     assert (sent <= 0.53 * theirs).all(), sent / theirs
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_a_tiny_model_gets_the_weights_of_gloo_with_half_of_its_bytes(lab, tmp_path):
     check_weights_and_bytes(*train_twice(lab, tmp_path, "tiny"))
 

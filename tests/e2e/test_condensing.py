@@ -43,8 +43,7 @@ def run_job(folder, levels, protection, *, is_relayed=False):
 
     def start(name, *words, **more):
         more |= variables[levels.get(name, ALL)] | {"GRADSUM_COORDINATOR": daemons.address}
-        cold = ["-B"] if levels.get(name) == ZERO_ROWS else []  # a warm process has the extension
-        return daemons.spawn([sys.executable, *cold, *words], **more)
+        return daemons.spawn([sys.executable, *words], **more)
 
     def read_server():
         (server,) = ask(daemons.address, 20.0, keys_of(settings, "worker"))["servers"]

@@ -158,7 +158,6 @@ def run_job(folder, size, autocast):
 
 @needs_kernels
 @pytest.mark.parametrize(("machines", "autocast"), [(2, False), (4, True)])
-@pytest.mark.usefixtures("forked_job")
 def test_a_real_job_reports_the_same_bytes(tmp_path, machines, autocast):
     """Within 0.2%: neither counts headers, but DDP may order a bucket differently.
 

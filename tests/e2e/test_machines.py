@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.links import Lab, Unavailable
-from tests.support import warm
+from tests.support import forks
 
 pytestmark = pytest.mark.netns
 
@@ -56,9 +56,7 @@ def test_machines_that_sum_first_send_one_copy_of_the_gradients(tmp_path: Path) 
         workers = []
         for rank, node in enumerate("aabb"):
             words = [sys.executable, str(WORKER), lab.space(node), str(rank), coordinator, address]
-            ready = {k: v for k, v in warm.variables(words).items() if k != "PYTHONPATH"}
-            path = os.pathsep.join([str(warm.FOLDER), env["PYTHONPATH"]])
-            workers.append(start(f"worker {rank}", words, **ready, PYTHONPATH=path))
+            workers.append(start(f"worker {rank}", words, **forks.extend_environment(env)))
         said = [worker.communicate(timeout=LIMIT)[0] for worker in workers]
         logs = "\n".join(file.read_text() for file in tmp_path.glob("*.log"))
         assert [worker.returncode for worker in workers] == [0] * 4, logs

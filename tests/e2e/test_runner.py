@@ -53,7 +53,7 @@ def hangs(stage):
 
 @pytest.fixture(scope="module")
 def runner(tmp_path_factory):
-    runner = ScenarioRunner(tmp_path_factory.mktemp("runner"), preload=("torch._dynamo", "pytest"))
+    runner = ScenarioRunner(tmp_path_factory.mktemp("runner"), forked=True)
     yield runner
     assert not runner.close()
 

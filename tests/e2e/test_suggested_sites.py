@@ -18,7 +18,6 @@ pytestmark = [pytest.mark.netns, pytest.mark.long]
 SITES = {"gpu1": 0, "gpu2": 0, "gpu3": 1, "gpu4": 1}
 MBIT, SLOW_MBIT = 400.0, 40.0
 ENVIRONMENT = {
-    # With this path, no process is forked from a warm one outside the namespace.
     "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "eth0",

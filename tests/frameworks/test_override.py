@@ -2,18 +2,17 @@
 
 from pathlib import Path
 
-import pytest
 import torch
 
+from tests.support import forks
 from tests.support.unmodified import NOTE, count_sums, launch
 
 WORKER = Path(__file__).with_name("override_worker.py")
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_five_frameworks_give_the_weights_that_gloo_gives(tmp_path):
     options = ("--standalone", "--nproc-per-node", 2, "--trace", tmp_path, "--override-backend")
-    code, out, err = launch(tmp_path, *options, "--", WORKER, HF_HUB_OFFLINE="1")
+    code, out, err = launch(tmp_path, *options, "--", WORKER, **forks.WITH_TRAINER)
     assert code == 0 and NOTE not in err, out + err
     expected, sums = torch.load(tmp_path / "gloo0.pt"), count_sums(tmp_path)
     assert [sums[weights.nbytes] for weights in expected.values()] == [3] * 5

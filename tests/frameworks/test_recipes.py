@@ -51,14 +51,12 @@ def compare(folder, framework, usual, recipe, workers=1):
     return outputs
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_accelerate(tmp_path):
     outputs = compare(tmp_path, "accelerate", ACCELERATE_LAUNCH, read_recipe("accelerate", 1))
     assert all("bytes went through the service" in output for output in outputs), outputs
 
 
 @pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.long)])
-@pytest.mark.usefixtures("forked_job")
 def test_lightning(tmp_path, devices):
     compare(tmp_path, "lightning", LIGHTNING, read_recipe("lightning", devices), devices)
 

@@ -4,8 +4,9 @@ import pytest
 
 from tests.frameworks import sharded_jobs as jobs
 from tests.frameworks.sharded_model import MATRIX_PARAMETERS, PARAMETERS, STEPS
+from tests.support import forks
 
-pytestmark = [pytest.mark.timeout(jobs.TIMEOUT), pytest.mark.usefixtures("forked_jobs")]
+pytestmark = pytest.mark.timeout(jobs.TIMEOUT)
 
 # A rank's bytes if each step passes its half of the model in bfloat16, or of the float32 matrices.
 PASS = STEPS * PARAMETERS
@@ -34,12 +35,14 @@ CASES = {
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sharded") / "gradsum"
-    return jobs.run_job(folder, "sharded_worker", *CASES, collectives="all")
+    return jobs.run_job(folder, "sharded_worker", *CASES, collectives="all", **forks.WITH_TRAINER)
 
 
 @pytest.fixture(scope="module")
 def stock(tmp_path_factory):
-    return jobs.run_job(tmp_path_factory.mktemp("sharded") / "stock", "sharded_worker", *CASES)
+    return jobs.run_job(
+        tmp_path_factory.mktemp("sharded") / "stock", "sharded_worker", *CASES, **forks.WITH_TRAINER
+    )
 
 
 @pytest.mark.parametrize("case", CASES)

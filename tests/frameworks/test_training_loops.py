@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.services import start_service
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.daemons import Daemons
 from tests.support.launch import launch, result_of, run
 
@@ -58,7 +58,7 @@ def test_fsdp_inside_of_nodes_and_the_service_between_them(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("framework", ["lightning", "accelerate", "trainer"])
 def test_frameworks_train_the_digits(framework: str, tmp_path: Path) -> None:
-    done = launch(2, script(framework), GRADSUM_TRACE=str(tmp_path), HF_HUB_OFFLINE="1")
+    done = launch(2, script(framework), GRADSUM_TRACE=str(tmp_path), **forks.WITH_TRAINER)
     assert done.returncode == 0, done.stdout + done.stderr
     assert result_of(done)["accuracy"] > 0.94
     summed(tmp_path)
@@ -67,7 +67,7 @@ def test_frameworks_train_the_digits(framework: str, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_expert_parallelism_of_transformers_runs_on_the_backend(tmp_path: Path) -> None:
     worker = str(ROOT / "tests/e2e/transformers_experts_worker.py")
-    done = launch(4, worker, servers=1, GRADSUM_TRACE=str(tmp_path), HF_HUB_OFFLINE="1")
+    done = launch(4, worker, servers=1, GRADSUM_TRACE=str(tmp_path), **forks.WITH_TRAINER)
     assert done.returncode == 0, done.stdout + done.stderr
     summed(tmp_path, 10)
 
@@ -75,7 +75,7 @@ def test_expert_parallelism_of_transformers_runs_on_the_backend(tmp_path: Path) 
 def test_trainer_with_sharded_experts_equals_a_single_process(tmp_path: Path) -> None:
     worker = str(ROOT / "tests/e2e/trainer_experts_worker.py")
     for ranks in (1, 2):
-        done = launch(ranks, worker, str(tmp_path), servers=1, HF_HUB_OFFLINE="1")
+        done = launch(ranks, worker, str(tmp_path), servers=1, **forks.WITH_TRAINER)
         assert done.returncode == 0, done.stdout + done.stderr
     print(done.stdout)
 
@@ -83,7 +83,7 @@ def test_trainer_with_sharded_experts_equals_a_single_process(tmp_path: Path) ->
 def test_trainer_saves_and_resumes_sharded_experts(tmp_path: Path) -> None:
     worker = str(ROOT / "tests/e2e/trainer_checkpoint_worker.py")
     for ranks in (2, 1):
-        done = launch(ranks, worker, str(tmp_path), servers=1, HF_HUB_OFFLINE="1")
+        done = launch(ranks, worker, str(tmp_path), servers=1, **forks.WITH_TRAINER)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -109,7 +109,7 @@ gradsum.assert_in_sync(model)
 
 def test_trainer_needs_no_callback_on_the_backend(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PLAIN_TRAINER)
-    done = launch(2, str(tmp_path / "train.py"), GRADSUM_TRACE=str(tmp_path), HF_HUB_OFFLINE="1")
+    done = launch(2, str(tmp_path / "train.py"), GRADSUM_TRACE=str(tmp_path), **forks.WITH_TRAINER)
     assert done.returncode == 0, done.stdout + done.stderr
     summed(tmp_path, 20)
 
@@ -144,7 +144,7 @@ def test_under_torchrun_the_coordinators_address_is_all_it_takes(
         [*words, script(name)],
         GRADSUM_COORDINATOR=coordinator,
         GRADSUM_TRACE=str(tmp_path),
-        HF_HUB_OFFLINE="1",
+        **forks.WITH_TRAINER,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert result_of(done)["accuracy"] > 0.94

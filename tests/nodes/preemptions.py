@@ -18,8 +18,7 @@ import psutil
 
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.e2e.nodes import LIMIT, NodeJob
-from tests.support import ROOT, warm
-from tests.support.unmodified import PATH
+from tests.support import ROOT
 
 WORKER = ROOT / "tests/nodes/preempted_worker.py"
 SAMPLES, PLACES = 240, 3
@@ -51,9 +50,6 @@ class PreemptedJob(NodeJob):
     def add_node(self, *options, **env):
         self.live.append(len(self.launchers))
         command = [sys.executable, *self.script]
-        if "--serve" in options:  # a warm coordinator would not see the signal that it holds
-            command = ["env", f"PYTHONPATH={warm.variables(command)['PYTHONPATH']}", *command]
-            env["PYTHONPATH"] = PATH
         options += f"--coordinator={self.address}", f"--nproc-per-node={self.size}"
         words = "launch", f"--grace={self._grace}", *options, "--", *command
         self.launchers.append(self.gradsum(*words, LAUNCHER=str(self.live[-1]), **env))
@@ -69,7 +65,7 @@ class PreemptedJob(NodeJob):
         launcher = self.launchers[number].pid
         pids = {"worker": workers[-1:], "launcher": [launcher], "machine": [launcher]}[target]
         for parent in (launcher, *workers) if target == "machine" else ():
-            with suppress(psutil.NoSuchProcess):  # a warm worker gets it from its stand-in
+            with suppress(psutil.NoSuchProcess):  # a forked worker gets it from its stand-in
                 pids += [child.pid for child in psutil.Process(parent).children(recursive=True)]
         for pid in pids:
             with suppress(ProcessLookupError):

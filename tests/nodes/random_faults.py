@@ -34,7 +34,7 @@ class FaultyJob(NodeJob):
     def add_node(self, *options):
         options += (f"--min-workers={SIZE}", "--max-restarts=1000")
         env = {"LAUNCHER": str(len(self.launchers))}
-        if self._preload:  # not forked from the tests' warm process, which would skip it
+        if self._preload:
             options += ("--preload=torch._dynamo,torch.distributed.fsdp,gradsum.torch",)
             env["PYTHONPATH"] = PATH
         return self.launch(*options, **env)

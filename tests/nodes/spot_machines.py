@@ -14,7 +14,8 @@ import pytest
 
 from benchmarks.harness.links import Lab, Unavailable
 from gradsum.proto.transport.keys import generate
-from tests.support import ROOT, warm
+from tests.nodes.trainers import OFFLINE
+from tests.support import ROOT
 from tests.support.daemons import Daemons
 from tests.support.polling import until
 
@@ -23,7 +24,6 @@ LEASE = float(os.environ.get("SPOT_LEASE", 3))
 LIMIT = float(os.environ.get("SPOT_LIMIT", 150))
 PATH = os.pathsep.join([str(ROOT / "src"), str(ROOT)])
 SETTINGS = {"GRADSUM_HEARTBEAT": "0.2", "GRADSUM_SUSPECT": "1", "GRADSUM_LEASE": str(LEASE)}
-OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
 class SpotJob:
@@ -58,9 +58,8 @@ class SpotJob:
         words += (
             ["--join"] if rank is None else ["--nnodes=3", f"--node-rank={rank}", *self._options]
         )
-        forked = warm.variables([self._script]) | {"WARM_NAMESPACES": "net uts"}  # only the workers
-        script = [*(f"{k}={v}" for k, v in forked.items()), sys.executable, self._script]
-        command = ["env", "-C", str(disk), sys.executable, "-m", "gradsum", *words, "--", "env"]
+        script = [sys.executable, self._script]
+        command = ["env", "-C", str(disk), sys.executable, "-m", "gradsum", *words, "--"]
         command = self.lab.command(machine, command + script)
         self.launchers[machine] = self.processes.spawn(command, name=machine, SPOT_MACHINE=machine)
         self.ranks[machine] = rank

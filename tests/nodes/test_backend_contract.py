@@ -28,6 +28,7 @@ def daemons(tmp_path):
     daemons.kill()
 
 
+@pytest.mark.fresh
 def test_timeouts_errors_storages_and_exit_handlers(tmp_path):
     worker = Path(__file__).with_name("contract_worker.py")
     options = ("--standalone", "--nproc-per-node", 2, FLAG)
@@ -37,7 +38,6 @@ def test_timeouts_errors_storages_and_exit_handlers(tmp_path):
 
 
 @pytest.mark.parametrize("backend, flags", [("gloo", [FLAG]), ("gradsum", [])])
-@pytest.mark.usefixtures("forked_job")
 def test_the_service_tells_the_master_address(backend, flags, daemons, tmp_path):
     def run(node):
         (folder := tmp_path / str(node)).mkdir()

@@ -3,14 +3,10 @@
 import json
 import sys
 
-import pytest
-
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.nodes.fast_interfaces import MOCK
 from tests.support.processes import LIMIT, Processes
-
-pytestmark = pytest.mark.usefixtures("forked_jobs")
 
 SCRIPT = """
 import json, os, torch, torch.distributed as dist

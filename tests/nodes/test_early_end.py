@@ -10,6 +10,7 @@ import pytest
 from gradsum.deploy.torchrun.agent import may_admit_machines
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
+from tests.support import forks
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 
@@ -52,7 +53,7 @@ def end_one(machines, folder, options, victim, number, joins):
     for rank in range(2):
         words = options.format(rank=rank, port=port, is_host=1 - rank)
         words = f"run --nnodes 2 --keys keys {words} train.py {victim} {joins}"
-        nodes.append(machines.gradsum(*words.split(), NODE=str(rank)))
+        nodes.append(machines.gradsum(*words.split(), NODE=str(rank), **forks.WITHOUT_STAND_INS))
     until(lambda: (folder / "victim").exists() and (folder / "survivor").exists(), LIMIT)
     if joins == "before":
         (folder / "join").touch()
@@ -128,7 +129,6 @@ dist.destroy_process_group()
         pytest.param("--nnodes 2:2 " + C10D, marks=long),
     ],
 )
-@pytest.mark.usefixtures("forked_job")
 def test_a_script_finds_torchruns_store_before_it_has_a_group(machines, tmp_path, options):
     (tmp_path / "train.py").write_text(STORE)
     port, count = find_lasting_port(), 2 if "2:2" in options else 1

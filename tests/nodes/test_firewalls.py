@@ -8,8 +8,6 @@ import pytest
 from tests.nodes.rented import ip, rent
 from tests.support.polling import until
 
-pytestmark = pytest.mark.usefixtures("forked_jobs")
-
 WORKER = Path(__file__).with_name("firewalls_worker.py")
 LIMIT = 180
 

@@ -7,8 +7,6 @@ import pytest
 from tests.nodes.rented import rent
 from tests.support.polling import until
 
-pytestmark = pytest.mark.usefixtures("forked_jobs")
-
 WORKER = Path(__file__).with_name("idle_worker.py")
 MEMORY = 7  # seconds for which the firewall knows an idle connection
 NODES = "--nnodes 2 --master-addr 10.82.0.2 --node-rank"

@@ -9,8 +9,6 @@ from tests.nodes.rented import rent
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 
-pytestmark = pytest.mark.usefixtures("forked_jobs")
-
 SCRIPT = """
 import sys, time, torch, torch.distributed as dist
 from datetime import timedelta

@@ -21,7 +21,7 @@ from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 from tests.support.processes import Process
 
-pytestmark = [pytest.mark.netns, pytest.mark.usefixtures("forked_jobs")]
+pytestmark = pytest.mark.netns
 
 SERVER_PORTS = range(17710, 17718)  # as the sites see them
 DATA_PORTS = SERVER_PORTS[::2]
@@ -73,7 +73,6 @@ def test_a_job_outlasts_idle_and_expired_mappings(
         gateway.machine, f"server --shards 2 --jobs 2 {mapped}:17710-17717 --port-range 7710-7717"
     )
     start(gateway.machine, f"table-server {mapped}:17720 --port-range 7720-7721")
-    # As a module, the worker is not forked from a warm process outside the namespace.
     launch = f"--nnodes 2 --nproc-per-node 2 --local {local} -m tests.nodes.nat_worker"
     launchers = [
         start(site.machine, f"launch --node-rank {number} {launch}")

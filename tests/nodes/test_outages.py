@@ -80,7 +80,6 @@ def job(tmp_path):
         yield Job(lab, stack.enter_context(closing(Daemons(tmp_path, **env))), tmp_path)
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_an_outage_beyond_the_lease_and_the_first_timeout_is_survived(job):
     job.start(arguments="20")
     job.cut_off("b", 22)

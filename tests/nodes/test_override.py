@@ -49,6 +49,7 @@ def daemons(tmp_path):
     daemons.kill()
 
 
+@pytest.mark.fresh
 def test_every_way_to_ask_for_a_group_sums_on_the_servers(tmp_path):
     replace_path = f"PYTHONPATH={PATH} " if torch.__version__ >= "2.5" else ""
     (tmp_path / "run.sh").write_text(f"{replace_path}{sys.executable} {WORKER} || exit 1\n")
@@ -61,6 +62,7 @@ def test_every_way_to_ask_for_a_group_sums_on_the_servers(tmp_path):
     assert [sums[4 * width] for width in widths] == [3] * len(widths)
 
 
+@pytest.mark.fresh
 def test_one_worker_without_entry_points_keeps_its_sitecustomize_and_nccl(tmp_path):
     (site := tmp_path / "site").mkdir()
     (site / "sitecustomize.py").write_text("MINE = True")
@@ -74,6 +76,7 @@ def test_one_worker_without_entry_points_keeps_its_sitecustomize_and_nccl(tmp_pa
 
 
 @pytest.mark.parametrize("autoload", ["1", pytest.param("0", marks=pytest.mark.long)])
+@pytest.mark.fresh
 def test_without_the_flag_nothing_is_patched_and_the_launcher_says_so(autoload, daemons, tmp_path):
     daemons.start(1, 1)
     words = ("--coordinator", daemons.address, "--", "python", "-c", PLAIN)
@@ -99,7 +102,6 @@ def test_the_note_is_no_false_alarm(options, script, code, notes, tmp_path):
 
 
 @pytest.mark.parametrize("options", [(), pytest.param(("--join",), marks=pytest.mark.long)])
-@pytest.mark.usefixtures("forked_job")
 def test_an_elastic_job_is_refused(options, daemons, tmp_path):
     daemons.start(1, 1, None, "--min-workers", "1")
     words = ("--coordinator", daemons.address, FLAG, *options, "--", "python", "-c", PLAIN)
@@ -107,7 +109,6 @@ def test_an_elastic_job_is_refused(options, daemons, tmp_path):
     assert code and f"UsageError: {FLAG} needs fixed members" in err and "init_node_group" in err
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_an_elastic_job_keeps_a_group_of_nccl2(daemons, tmp_path):
     script = """
 import gradsum, torch, torch.distributed as dist
@@ -123,7 +124,6 @@ print(type(dist.group.WORLD).__name__, gradsum.push_pull(torch.ones(1), name="x"
     assert "leaves a 'nccl2' process group alone: the job is elastic" in err
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_a_rank_that_waits_for_gloo_hears_that_the_job_has_failed(daemons, tmp_path):
     script = """
 import sys, gradsum, torch.distributed as dist
@@ -144,7 +144,6 @@ dist.init_process_group("gradsum", store=store, rank=gradsum.rank(), world_size=
     assert "PeerLost: worker rank 0" in second.err and "ValueError: no route" in second.err
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_the_launcher_names_its_flag_for_a_missing_master_address(daemons, tmp_path):
     daemons.start(2, 1)
     options = ("--coordinator", daemons.address, "--nnodes", 2, "--node-rank", 0)
@@ -161,7 +160,6 @@ def test_a_failed_connection_to_loopback_names_the_remedy(monkeypatch):
         gloo.connect(None, 0, 2, None)
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_the_group_of_a_node_is_not_overridden(tmp_path):
     script = """
 import gradsum.torch, torch.distributed as dist
@@ -173,6 +171,7 @@ assert dist.group.WORLD.name() == dist.new_group().name() == "gloo"
     assert code == 0 and NOTE not in err, err
 
 
+@pytest.mark.fresh
 def test_preloading_keeps_the_override(tmp_path):
     options = ("--standalone", "--nproc-per-node", 2, FLAG, "--max-restarts=1")
     code, out, err = launch(tmp_path, *options, "--preload=torch", "--", "python", "-c", PLAIN)

@@ -15,7 +15,7 @@ from tests.support.daemons import QUICK
 from tests.support.polling import until
 from tests.support.processes import LIMIT
 
-pytestmark = [pytest.mark.netns, pytest.mark.usefixtures("forked_jobs")]
+pytestmark = pytest.mark.netns
 long = pytest.mark.long
 
 WORKER = Path(__file__).with_name("rented_worker.py")

@@ -56,7 +56,6 @@ def test_unequal_machines_train_as_one_process_through_a_restart(machines, tmp_p
     check_results(tmp_path, 3, first_step=2)
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_the_service_grows_with_a_range_of_nodes(machines, tmp_path):
     words = f"run --nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{find_lasting_port()}"
     words += " --rdzv-conf last_call_timeout=1 --keys keys --no-python"
@@ -71,6 +70,7 @@ def test_the_service_grows_with_a_range_of_nodes(machines, tmp_path):
 @pytest.mark.parametrize(
     "command", ["run", "launch --serve --override-backend --grace 60 --coordinator 127.0.0.1:{}"]
 )
+@pytest.mark.fresh
 def test_sigterm_to_every_process_lets_all_ranks_finish(machines, tmp_path, command):
     shared = f"{command.format(find_lasting_port())} --nnodes 2 --keys keys --local relay"
     shared += f" --master-port {find_lasting_port()}"
@@ -82,6 +82,7 @@ def test_sigterm_to_every_process_lets_all_ranks_finish(machines, tmp_path, comm
     check_results(tmp_path, 2)
 
 
+@pytest.mark.fresh
 def test_a_taken_port_is_avoided_and_sigkill_leaves_no_process(machines, tmp_path):
     script = 'setsid sleep 600 & echo "$GRADSUM_COORDINATOR" > new; mv new address; sleep 600'
     with socket.socket() as other:
@@ -98,7 +99,6 @@ def test_a_taken_port_is_avoided_and_sigkill_leaves_no_process(machines, tmp_pat
     until(lambda: not machines.find_pids(), LIMIT)
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_different_keys_are_named_on_both_machines(machines, tmp_path):
     generate(tmp_path / "other")
     shared = f"run --nnodes 2 --master-port {find_lasting_port()}"
@@ -124,7 +124,6 @@ def test_different_keys_are_named_on_both_machines(machines, tmp_path):
         ("launch --standalone --max-restarts 2", 1, "use gradsum run"),
     ],
 )
-@pytest.mark.usefixtures("forked_job")
 def test_mistakes_are_named_with_their_remedy(machines, words, code, remedy):
     with socket.create_server(("127.0.0.1", 0)) as other:
         words = words.format(taken=other.getsockname()[1], free=find_lasting_port())

@@ -48,7 +48,6 @@ def run(tmp_path):
     processes.close()
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_a_new_machine_raises_no_alarm_and_gets_the_verdict(run, tmp_path):
     options = f"--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{find_lasting_port()}"
     options += " --rdzv-conf last_call_timeout=1 --compare --verbose"
@@ -63,7 +62,6 @@ def test_a_new_machine_raises_no_alarm_and_gets_the_verdict(run, tmp_path):
     assert len(verdicts) == 1 and "is over: stopped, its launcher restarts" in out + err
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_ranks_from_spawn_get_the_remedy_at_once_and_at_the_end(run):
     code, _, err = run("--standalone", SPAWN).finish(3 * LIMIT)
     assert code == 0 and "gradsum run leaves a 'gloo' process group alone" in err, err
@@ -71,7 +69,6 @@ def test_ranks_from_spawn_get_the_remedy_at_once_and_at_the_end(run):
     assert err.endswith("let gradsum run start them with --nproc-per-node\n"), err
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_torchruns_report_precedes_the_summary(run):
     code, _, err = run("--standalone", FAIL).finish(3 * LIMIT)
     assert code == 1 and "waiting for worker" not in err, err

@@ -1,10 +1,6 @@
 """Gradients that a script reduce-scatters itself are reported; activations and metrics are not."""
 
-import pytest
-
 from tests.support.unmodified import launch
-
-pytestmark = pytest.mark.usefixtures("forked_jobs")
 
 
 def test_only_a_reduce_scatter_of_gradients_is_reported(tmp_path):

@@ -10,8 +10,6 @@ from gradsum.proto.transport.ports import find_lasting_port
 from tests.support import ROOT
 from tests.support.processes import LIMIT, Processes
 
-pytestmark = pytest.mark.usefixtures("forked_jobs")
-
 SCRIPT = """
 import time, torch, torch.distributed as dist
 from gradsum.worker.session.global_session import default

@@ -14,8 +14,6 @@ from tests.nodes.fast_interfaces import MOCK
 from tests.support import ROOT
 from tests.support.processes import LIMIT, Processes
 
-pytestmark = pytest.mark.usefixtures("forked_jobs")
-
 
 def run_machines(folder, words, script, values=("all", "all"), **env):
     """Return the launchers' exit codes and logs, and the ranks' results."""

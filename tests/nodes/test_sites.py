@@ -25,7 +25,6 @@ from tests.support.processes import LIMIT
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.timeout(6 * LIMIT),
-    pytest.mark.usefixtures("forked_jobs"),
 ]
 long = pytest.mark.long
 SITES = {"a": "east", "b": "east", "c": "east", "d": "west"}

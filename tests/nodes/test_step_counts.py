@@ -2,13 +2,9 @@
 
 import re
 
-import pytest
-
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.processes import Processes
 from tests.support.unmodified import PATH
-
-pytestmark = pytest.mark.usefixtures("forked_jobs")
 
 LIMIT = 400
 SCRIPT = """

@@ -88,7 +88,6 @@ def test_replicas_may_differ_with_drift_off():
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_gradsum_run_does_not_restart_an_unmodified_script(tmp_path):
     processes = Processes(tmp_path, PYTHONPATH=PATH, GRADSUM_STRICT="1", OMP_NUM_THREADS="1")
     words = "run --standalone --nproc-per-node 2 --max-restarts 2 --no-python"

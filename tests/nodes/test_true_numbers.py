@@ -2,21 +2,17 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.unmodified import NOTE, launch
 
 OPTIONS = ("--standalone", "--nproc-per-node", 2)
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_front_ends_report_their_steps_and_only_a_bypass_warns(tmp_path):
     worker = Path(__file__).with_name("true_numbers_worker.py")
     code, out, err = launch(tmp_path, *OPTIONS, "--override-backend", "--", "python", worker)
     assert code == 0, out + err
 
 
-@pytest.mark.usefixtures("forked_job")
 def test_a_forgotten_flag_is_named_once_during_training(tmp_path):
     script = """
 import torch

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.nodes import LIMIT, run_nodes
+from tests.support import forks
 from tests.support.launch import run
 from tests.support.polling import until
 
 WORKER = Path(__file__).with_name("trainer_worker.py")
-OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+OFFLINE = forks.WITH_TRAINER | {"HF_HUB_DISABLE_TELEMETRY": "1"}
 EXACT = "step loss eval_loss train_loss grad_norm learning_rate num_tokens num_input_tokens_seen"
 
 

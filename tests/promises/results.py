@@ -20,7 +20,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from tests.support import PROCESS_LIMIT, warm
+from tests.support import PROCESS_LIMIT
 from tests.support.daemons import running
 from tests.support.polling import until
 
@@ -34,7 +34,7 @@ def run_programs(module: str, names: Iterable[str], folder: Path) -> dict[str, l
     """Call functions of a module on two ranks, and return each function's results by rank."""
     names = list(names)
     words = [sys.executable, str(RANK_SCRIPT), module, *names]
-    paths = [warm.variables(words)["PYTHONPATH"], str(Path(__file__).parents[2])]
+    paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])])
     with running(folder, 2, 2) as daemons:
         for _ in range(2):
             daemons.gradsum("table-server", "--coordinator", daemons.address)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from gradsum import config
 from gradsum.settings.table import Settings
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.polling import until
 from tests.support.processes import Process, Processes
 
@@ -67,7 +67,7 @@ class Daemons(Processes):
         """A plain_worker process."""
         script = str(ROOT / "tests/e2e/plain_worker.py")
         place = {"GRADSUM_COORDINATOR": self.address, "RANK": str(rank), "WORLD_SIZE": str(size)}
-        return self.spawn([sys.executable, script, *acts], **place, **env)
+        return self.spawn([sys.executable, script, *acts], **forks.WITHOUT_TORCH, **place, **env)
 
     def settings(self, rank: int | None, size: int | None, **more: object) -> Settings:
         """What a worker inside the test itself is started with."""

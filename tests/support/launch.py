@@ -10,7 +10,6 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.support import warm
 from tests.support.processes import Process
 
 LIMIT = 400  # seconds
@@ -20,7 +19,7 @@ def run(
     words: list[str], limit: float = LIMIT, /, **variables: str
 ) -> subprocess.CompletedProcess[str]:
     """Run a command to its end, in a temporary directory."""
-    env = os.environ | {"OMP_NUM_THREADS": "1"} | warm.variables(words) | variables
+    env = os.environ | {"OMP_NUM_THREADS": "1"} | variables
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         process = Process(" ".join(words), words, Path(folder), env)
         return subprocess.CompletedProcess(words, *process.finish(limit))

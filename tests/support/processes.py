@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import signal
 import subprocess
 import sys
-import threading
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import psutil
 
-from tests.support import clean_environment, warm
+from tests.support import clean_environment, forks
 from tests.support.polling import until
-from tests.support.warm import commands
 
 LIMIT = 200.0
 """Seconds for a command to finish on a busy machine."""
+
+_EXECUTE_CHILD = inspect.signature(subprocess.Popen._execute_child)
 
 
 def interruptible() -> None:
@@ -28,11 +29,10 @@ def interruptible() -> None:
 
 
 class Process(subprocess.Popen):
-    """A child in a session of its own.
+    """A child in a session of its own. It and the Python processes below it are forks.
 
-    With ``log``, its output goes to files of that name, so that it can be read while it runs, and
-    it is forked from a warm process if it is a daemon or if ``preload`` names modules to import
-    there. Otherwise it starts as from a shell, with its output in pipes.
+    With ``log``, its output goes to files of that name, so that it can be read while it runs.
+    Otherwise its output is in pipes.
     """
 
     def __init__(
@@ -43,11 +43,10 @@ class Process(subprocess.Popen):
         env: Mapping[str, str],
         *,
         log: Path | None = None,
-        preload: tuple[str, ...] = (),
         stdin: int | None = subprocess.DEVNULL,
     ) -> None:
         self.name, self._log = name, log
-        env = warm.extend_environment(env)
+        env = forks.extend_environment(env)
         options = {"stdin": stdin, "cwd": folder, "env": env, "start_new_session": True}
         if log is None:
             if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a shell
@@ -56,17 +55,21 @@ class Process(subprocess.Popen):
             super().__init__(words, stdout=pipe, stderr=pipe, text=True, **options)
             return
         with open(f"{log}.out", "wb") as out, open(f"{log}.err", "wb") as err:
-            if preload or commands.can_fork(words):
-                self._adopt(words, commands.fork(words, out, err, folder, env, preload))
-            else:
-                super().__init__(words, stdout=out, stderr=err, **options)
+            super().__init__(words, stdout=out, stderr=err, **options)
 
-    def _adopt(self, words: Sequence[str], pid: int) -> None:
-        """Set what Popen needs to wait for and signal a child that it has not started."""
-        self.args, self.pid, self.returncode = words, pid, None
-        self.stdin = self.stdout = self.stderr = None
-        self._child_created = True
-        self._waitpid_lock = threading.Lock()
+    def _execute_child(self, *arguments) -> None:
+        """Start a fork where Popen starts its child, so that Popen still manages the pipes."""
+        given = _EXECUTE_CHILD.bind(self, *arguments).arguments
+        ends = [
+            given[f"{pipe}{end}"] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")
+        ]
+        files = [max(given["p2cread"], 0), given["c2pwrite"], given["errwrite"]]  # -1: inherited
+        self.pid = forks.fork_child(given["args"], given["cwd"], given["env"], files)
+        if self.pid is None:
+            super()._execute_child(*arguments)
+        else:
+            self._child_created = True
+            self._close_pipe_fds(*ends)
 
     @property
     def out(self) -> str:
@@ -166,7 +169,7 @@ class Processes:
         number = len(self._started)
         name = name or f"{_name_command(words)}-{number}"
         log = self.folder / f"{number}-{name}" if self.logs_to_files else None
-        env = clean_environment() | self.marker | warm.variables(words) | self._env | env
+        env = clean_environment() | self.marker | self._env | env
         self._started.append(Process(name, words, self.folder, env, log=log, stdin=stdin))
         return self._started[-1]
 

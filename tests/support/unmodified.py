@@ -16,7 +16,7 @@ _held_ports = ExitStack()  # until the worker exits
 
 
 def launch(folder, *words, **variables):
-    """Run ``gradsum launch`` without a warm process. Return its exit code, stdout and stderr."""
+    """Run ``gradsum launch``. Return its exit code, stdout and stderr."""
     env = clean_environment() | {"OMP_NUM_THREADS": "1", "PYTHONPATH": PATH}
     env |= {"GLOO_SOCKET_IFNAME": "lo"} | variables  # Gloo warns if the host name does not resolve
     command = [sys.executable, "-m", "gradsum", "launch", *map(str, words)]

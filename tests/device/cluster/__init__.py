@@ -15,8 +15,7 @@ from typing import NamedTuple
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.device.build import build_library
-from tests.device.warm import start_servers
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.polling import until
 from tests.support.processes import Processes
 
@@ -81,7 +80,7 @@ def run_job(folder, launcher, gpus, cases, limit=500.0):
         GRADSUM_STAGING_BYTES=str(STAGING_BYTES),
         GRADSUM_SLICE_BYTES=str(256 << 10),  # all ranks wait for a change of the size
         GRADSUM_LEASE="120",  # the ranks share few cores
-        **start_servers(),
+        **forks.WITH_DEVICE,
     )
     processes.logs_to_files = True
     values = {"port": find_lasting_port(), "gpus": gpus, "python": sys.executable}

@@ -1,7 +1,7 @@
 """With this folder on PYTHONPATH, all Python processes but gradsum's own have the simulated device.
 
 At its exit, a process appends its faults to the file that SIM_FAULTS names. SIM_PLUGIN names a
-module to import after the simulator. For SIM_SERVERS, see warm/.
+module to import after the simulator.
 """
 
 import atexit
@@ -19,9 +19,6 @@ def report(faults):
 
 if "gradsum" not in sys.orig_argv[1:4]:
     try:
-        if "SIM_SERVERS" in os.environ:
-            importlib.import_module("tests.device.warm").run_in_fork()
-            del os.environ["SIM_SERVERS"]  # a rank's own children start as usual
         from tests.device import simulator
         from tests.device.simulator import nccl  # noqa: F401 (the device's collectives)
 

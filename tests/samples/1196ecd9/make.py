@@ -11,14 +11,12 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
-from unittest import mock
 
 from gradsum.scheduler.journal import encoding
 from tests.samples.v0_5_0.make import LOST_STEP, run_until_lost
 from tests.support import ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
-from tests.support.warm import commands
 
 FOLDER = Path(__file__).parent
 SITES = ("east", "east", "west")
@@ -32,7 +30,6 @@ def write_saves():
             shutil.copytree(Path(folder, saved), FOLDER / name, ignore=ignored)
 
 
-@mock.patch.object(commands, "can_fork", lambda _: False)  # a fork would skip sitecustomize.py
 def run_with_sites(folder):
     """Return the journal of a running job, with a worker and a relay on each simulated machine."""
     paths = os.pathsep.join(str(ROOT / each) for each in ("tests/device/cluster/site", "src", ""))

@@ -13,7 +13,7 @@ from pathlib import Path
 import gradsum
 from tests.promises.results import format_results, run_programs
 from tests.promises.v0_4_0.data import programs
-from tests.support import ROOT, warm
+from tests.support import ROOT
 from tests.support.daemons import running
 from tests.support.launch import results
 
@@ -24,7 +24,7 @@ def run_on_two_nodes(folder):
     """Run two_nodes.py, and return the results of each of its programs by rank."""
     script = [sys.executable, str(TWO_NODES)]
     variables = {
-        "PYTHONPATH": os.pathsep.join([warm.variables(script)["PYTHONPATH"], str(ROOT)]),
+        "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])),
         "GRADSUM_DETERMINISTIC": "1",
         "GRADSUM_TRANSPORT": "tcp",
         "GLOO_SOCKET_IFNAME": "lo",

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.launch import launch, result_of
 
 pytestmark = [
@@ -19,9 +19,10 @@ pytestmark = [
 
 
 def run_on_gpus(script, count, **variables):
-    """Run a script that loads the simulator before torch, and so cannot be a warm fork."""
+    """Run a script that loads the simulator before torch."""
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
     variables |= {"SIM_DEVICES": str(count), "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": path}
+    variables |= forks.WITH_DEVICE
     return result_of(launch(count, str(Path(__file__).with_name(script)), servers=1, **variables))
 
 

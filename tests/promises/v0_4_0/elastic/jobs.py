@@ -11,7 +11,7 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support import ROOT, warm
+from tests.support import ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 
@@ -52,19 +52,19 @@ def run_rank(programs):
     programs[sys.argv[1]]()
 
 
-def run_job(script, name, job, folder):
+def run_job(script, name, job, folder, **env):
     """Return the exit code and the reported values of each rank, for each run."""
-    return [_run_once(script, name, job, folder, run) for run in range(job.runs)]
+    return [_run_once(script, name, job, folder, run, env) for run in range(job.runs)]
 
 
-def _run_once(script, name, job, folder, run):
+def _run_once(script, name, job, folder, run, env):
     words = [sys.executable, str(script), name]
-    paths = [warm.variables(words)["PYTHONPATH"], str(ROOT)]
+    paths = list(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
     options = [] if job.min_workers is None else ["--min-workers", str(job.min_workers)]
     if job.joins:
         options += ["--max-workers", "2"]
     files = [folder / f"result.{run}.{rank}" for rank in range(2)]
-    daemons = Daemons(folder, **job.variables)
+    daemons = Daemons(folder, **job.variables, **env)
     try:
         daemons.start(1 if job.joins else 2, 1, None, *options)
         ranks = []

@@ -11,6 +11,7 @@ import pytest
 
 from tests.promises.results import list_differences, run_programs
 from tests.promises.v0_4_0.elastic.jobs import Job, run_job
+from tests.support import forks
 
 FOLDER = Path(__file__).parent
 RECORDED = json.loads((FOLDER / "0.4.0.json").read_text())
@@ -82,4 +83,6 @@ def test_a_job_with_its_own_loop(name, tmp_path):
 @pytest.mark.parametrize("name", TRAINER_PROGRAMS)
 def test_a_job_with_the_trainer(name, tmp_path):
     script = FOLDER / "trainer_programs.py"
-    assert_as_recorded(name, run_job(script, name, TRAINER_PROGRAMS[name], tmp_path))
+    assert_as_recorded(
+        name, run_job(script, name, TRAINER_PROGRAMS[name], tmp_path, **forks.WITH_TRAINER)
+    )

@@ -1,0 +1,12 @@
+"""What a fork server imports for processes on the fake CUDA."""
+
+import fake_cuda
+import torch
+
+FULL_EXIT = True  # tests check how NCCL is shut down
+
+fake_cuda.load()
+
+
+def after_fork():
+    assert not torch.cuda.is_initialized()
