@@ -389,6 +389,10 @@ class StatusQuery(NamedTuple):
     job: str = ""  # selects one job of a multi-job service; "" for all
 
 
+NODE: Final = "node"
+"""The key under which the status shows the ranks of a worker's node."""
+
+
 class StatusReply(NamedTuple):
     """The reply to StatusQuery, with a JSON-serializable status."""
 

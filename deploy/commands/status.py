@@ -13,12 +13,11 @@ from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import format_count, join_printable
 from gradsum.errors import GradsumError, ProtocolError, Unreachable, UsageError
 from gradsum.proto.address import parse_address, parse_addresses
-from gradsum.proto.control import Failed, Moved, StatusQuery, StatusReply
+from gradsum.proto.control import NODE, Failed, Moved, StatusQuery, StatusReply
 from gradsum.proto.transport.client import KeysRefused, request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import format_bytes, format_ranges, named
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
-from gradsum.scheduler.members.nodes import NODE
 from gradsum.settings.table import Settings
 
 Reply = TypeVar("Reply")

@@ -7,12 +7,12 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from gradsum.proto.control import NODE
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.nodes import NODE
 from gradsum.scheduler.members.waits import waits
 from gradsum.scheduler.monitoring.network_traffic import (
     BYTE_COUNTERS,

@@ -17,9 +17,6 @@ from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.waits import waits
 
-NODE: Final = "node"
-"""The key under which the status shows the ranks of a worker's node."""
-
 HANDOVER: Final = "handover: "
 """The prefix of the tags of the gathers in which ranks hand over their state."""
 
