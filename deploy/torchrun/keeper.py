@@ -34,6 +34,7 @@ from gradsum.deploy.torchrun.early_end import Will, execute_will
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.address import AddressUnavailable
 from gradsum.system.blas_threads import without_blas_threads
+from gradsum.system.frozen_imports import freeze_imported
 
 STOP_TIMEOUT: Final = 5.0  # seconds for the daemons to exit
 _ERRORS: Final = {2: ConfigError, 5: AddressUnavailable}  # by a daemon's exit code
@@ -186,5 +187,6 @@ def main(order: str) -> None:
 
 
 if __name__ == "__main__":
+    freeze_imported()
     with without_blas_threads():
         main(sys.argv[1])  # the kernel kills the remaining daemons with this process
