@@ -30,7 +30,6 @@ from benchmarks.driver import Options, measure_rows
 from benchmarks.guards import check_guards, name_processor, update_guards
 from benchmarks.harness.checkout import check_out
 from benchmarks.harness.errors import Failed, Unavailable
-from benchmarks.harness.links import remove_dead
 from benchmarks.harness.results import (
     Result,
     describe_run,
@@ -92,7 +91,6 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     add("results", type=Path, metavar="FILE", nargs="*", default=[manual.RESULTS])
     summary = "why this row, or the rows of this pattern, lost a guard; the manual shows it"
     add("--reason", nargs=2, action="append", default=[], metavar=("ROW", "TEXT"), help=summary)
-    commands.add_parser("clean", help="remove network namespaces that killed runs have left")
     return parser.parse_args(words)
 
 
@@ -206,9 +204,6 @@ def main(words: Sequence[str]) -> int:
     """Run the command and return its exit code."""
     args = parse_arguments(words)
     try:
-        if args.command == "clean":
-            print("removed:", *remove_dead())
-            return 0
         if args.command == "publish":
             _publish([read_results(path) for path in args.results], args.reason)
             return 0

@@ -7,12 +7,12 @@ from typing import Final
 
 from benchmarks.harness.errors import Unavailable
 
-_WITHIN: Final = 20.0  # seconds for a command
+WITHIN: Final = 60.0  # seconds for a command
 
 
-def run(*words: str, check: bool = True) -> str:
-    """Run a command and return its output. With ``check``, raise Unavailable if it fails."""
-    done = subprocess.run(words, capture_output=True, text=True, timeout=_WITHIN)
-    if check and done.returncode:
-        raise Unavailable(f"{' '.join(words)}: {done.stderr.strip()}")
+def run(*words: str, stdin: str = "") -> str:
+    """Run a command and return its output. Raise Unavailable if it fails."""
+    done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=WITHIN)
+    if done.returncode:
+        raise Unavailable(f"{' '.join(words)}: {stdin}{done.stderr.strip()}")
     return done.stdout

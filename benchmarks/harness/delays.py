@@ -18,8 +18,8 @@ from collections import deque
 from contextlib import ExitStack, suppress
 from typing import Final
 
-from benchmarks.harness.commands import run
 from benchmarks.harness.errors import Unavailable
+from benchmarks.harness.namespaces import Namespace
 from benchmarks.harness.spec import ROOT
 
 _WITHIN: Final = 30.0  # seconds for a wire to start or end
@@ -40,15 +40,17 @@ class Delays:
         self._delay = milliseconds
         self._wires: list[subprocess.Popen[bytes]] = []
 
-    def insert(self, name: str, bridge: str) -> str:
+    def insert(self, switch: Namespace, name: str, bridge: str) -> str:
         """Create a bridge with a delayed connection to an existing one, and return its name."""
-        run("ip", "link", "add", name, "up", "type", "bridge")
+        ends = {f"{name}n": name, f"{name}f": bridge}
         with ExitStack() as stack:
-            taps = []
-            for tap, port in ((f"{name}n", name), (f"{name}f", bridge)):
-                taps.append(_create_tap(tap, stack))
-                run("ip", "link", "set", tap, "master", port, "txqueuelen", str(_QUEUE), "up")
-            words = [sys.executable, "-m", __name__, str(self._delay / 1e3), *map(str, taps)]
+            taps = switch.run_function(lambda: [_create_tap(tap, stack) for tap in ends])
+            switch.run_ip(
+                f"link add name {name} up type bridge",
+                *(f"link set dev {tap} master {ends[tap]} txqueuelen {_QUEUE} up" for tap in ends),
+            )
+            arguments = self._delay / 1e3, *taps, os.getpid()
+            words = [sys.executable, "-m", __name__, *map(str, arguments)]
             pipe = subprocess.PIPE
             wire = subprocess.Popen(words, stdin=pipe, stdout=pipe, pass_fds=taps, cwd=ROOT)
         self._wires.append(wire)
@@ -77,13 +79,13 @@ def _create_tap(name: str, stack: ExitStack) -> int:
     return tap
 
 
-def _carry_frames(delay: float, near: int, far: int) -> None:
+def _carry_frames(delay: float, near: int, far: int, owner: int) -> None:
     """Write each frame of one interface to the other after ``delay`` seconds, until stdin ends."""
     frames: deque[tuple[float, int, bytes]] = deque()
     parent = sys.stdin.fileno()
     print("ready", flush=True)
-    while True:
-        timeout = max(0.0, frames[0][0] - time.monotonic()) if frames else None
+    while frames or os.getppid() == owner:  # a fork of the owner can keep stdin open
+        timeout = max(0.0, frames[0][0] - time.monotonic()) if frames else 1.0
         for source in select.select([near, far, parent], [], [], timeout)[0]:
             if source == parent:
                 return
@@ -97,4 +99,4 @@ def _carry_frames(delay: float, near: int, far: int) -> None:
 
 
 if __name__ == "__main__":
-    _carry_frames(float(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    _carry_frames(float(sys.argv[1]), *map(int, sys.argv[2:]))

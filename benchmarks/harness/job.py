@@ -287,7 +287,7 @@ class Job:
         if tenant:
             env["GRADSUM_JOB"] = tenant
         node = f"w{index // spec.per_machine}"
-        place = (self._lab.space(node), node) if self._lab else None
+        place = (self._lab.space(node).pid, node) if self._lab else None
         args = spec, env, self._folder, place, theirs
         process = context.Process(target=run_rank, args=args)
         with theirs:

@@ -2,25 +2,25 @@
 
 Each node is a namespace with one interface, connected to a common bridge. Token buckets limit its
 link in both directions: one at the node's interface, one at the bridge's end. The nodes of a site
-have a bridge of their own, with such a link to the common one. The lab is removed when the ``with``
-block ends. Names contain the process id, so that the remains of a killed run can be found and
-removed. Needs root and the tools ``ip`` and ``tc``, and ``nft`` to lose packets.
+have a bridge of their own, with such a link to the common one. All bridges are in the namespace
+``switch``. The lab is removed when the ``with`` block ends or its process dies. Needs root and the
+tools ``ip`` and ``tc``, and ``nft`` to lose packets.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
+import shlex
 from collections.abc import Mapping, Sequence
-from pathlib import Path
+from contextlib import ExitStack
 from typing import Any, Final
 
-from benchmarks.harness.commands import run
 from benchmarks.harness.delays import Delays
 from benchmarks.harness.errors import Unavailable
+from benchmarks.harness.namespaces import Namespace, require_tools
 from benchmarks.harness.spec import EQUAL_LINKS, USUAL_TCP, Network, Tcp
 
-PREFIX: Final = "gsl"  # of all names; names of interfaces have at most 15 characters
+_BRIDGE: Final = "common"
 _HZ: Final = 250  # timer ticks of the kernel per second
 _SEGMENT: Final = 64 << 10  # bytes of the largest packet that TCP passes to an interface
 _QUEUE_MS: Final = 50  # milliseconds that a packet can wait in the switch before it is dropped
@@ -37,9 +37,7 @@ def require() -> None:
     """Raise Unavailable if namespaces cannot be created here."""
     if os.geteuid() != 0:
         raise Unavailable("network namespaces need root")
-    for tool in ("ip", "tc", "unshare"):
-        if shutil.which(tool) is None:
-            raise Unavailable(f"the tool {tool!r} is not installed")
+    require_tools("ip", "tc")
 
 
 def burst(mbit: float) -> int:
@@ -50,24 +48,22 @@ def burst(mbit: float) -> int:
     return max(int(2 * mbit * 1e6 / 8 / _HZ), 2 * _SEGMENT)
 
 
-def _limit_rate(
-    device: str, mbit: float, queue_ms: int, space: str | None = None, size: int = 0
+def limit_rate(
+    space: Namespace, device: str, mbit: float, queue_ms: int = _QUEUE_MS, size: int = 0
 ) -> None:
-    size = size or burst(mbit)
-    bucket = "tbf", "rate", f"{mbit}mbit", "burst", str(size), "latency", f"{queue_ms}ms"
-    run("tc", *(("-n", space) if space else ()), "qdisc", "add", "dev", device, "root", *bucket)
+    """Limit what an interface sends with a token bucket, by default of ``burst(mbit)`` bytes."""
+    bucket = f"tbf rate {mbit}mbit burst {size or burst(mbit)} latency {queue_ms}ms"
+    space.run_script(f"tc qdisc add dev {device} root {bucket}")
 
 
-def _drop_packets(space: str, fraction: float) -> None:
-    if shutil.which("nft") is None:
-        raise Unavailable("the tool 'nft' is not installed")
-    rules = (
+def _drop_packets(space: Namespace, fraction: float) -> None:
+    require_tools("nft")
+    space.run_nft(
         "add table inet lab",
         "add chain inet lab loss { type filter hook input priority 0; }",
         f"add rule inet lab loss iifname eth0 numgen random mod {_LOTS} "
         f"< {round(fraction * _LOTS)} counter drop",
     )
-    run("ip", "netns", "exec", space, "nft", "; ".join(rules))
 
 
 class Lab:
@@ -94,14 +90,17 @@ class Lab:
         trip = network.site_round_trip  # crosses the links of two sites, each twice
         self._site_delays = Delays(trip / 4) if trip else None
         self.nodes = list(nodes)
-        self._tag = f"{PREFIX}{os.getpid()}"
-        self._bridge = f"{self._tag}b"
+        self._spaces: dict[str, Namespace] = {}
+        self._stack = ExitStack()
         self.mbit = mbit
 
     def __enter__(self) -> Lab:
         try:
-            run("ip", "link", "add", self._bridge, "type", "bridge")
-            run("ip", "link", "set", self._bridge, "up")
+            self.switch = self._stack.enter_context(Namespace("switch"))
+            self.switch.run_ip(f"link add name {_BRIDGE} up type bridge")
+            for delays in (self._delays, self._site_delays):
+                if delays is not None:
+                    self._stack.callback(delays.close)
             for site in range(self._network.sites):
                 self._add_site(site)
             for number, node in enumerate(self.nodes):
@@ -114,99 +113,64 @@ class Lab:
     def __exit__(self, *_: Any) -> None:
         self.close()
 
-    def space(self, node: str) -> str:
-        """Return the name of a node's namespace."""
-        return f"{self._tag}-{node}"
+    def space(self, node: str) -> Namespace:
+        """Return a node's namespace."""
+        return self._spaces[node]
+
+    def add_namespace(self, name: str) -> Namespace:
+        """Add a machine without a link, which is removed with the lab."""
+        self._spaces[name] = self._stack.enter_context(Namespace(name))
+        return self._spaces[name]
 
     def address(self, node: str) -> str:
         """Return the IPv4 address of a node."""
         return f"10.213.0.{self.nodes.index(node) + 1}"
 
     def _add_site(self, site: int) -> None:
-        bridge, up, down = (f"{self._tag}{letter}{site}" for letter in "suv")
-        run("ip", "link", "add", bridge, "up", "type", "bridge")
-        run("ip", "link", "add", up, "type", "veth", "peer", "name", down)
-        port = self._bridge
+        bridge, up, down = (f"{letter}{site}" for letter in "suv")
+        port = _BRIDGE
         if self._site_delays is not None:
-            port = self._site_delays.insert(f"{self._tag}w{site}", self._bridge)
-        for end, master in (up, bridge), (down, port):
-            run("ip", "link", "set", end, "master", master, "up")
-            _limit_rate(end, self._network.site_mbit, _QUEUE_MS)
+            port = self._site_delays.insert(self.switch, f"w{site}", _BRIDGE)
+        self.switch.run_ip(
+            f"link add name {bridge} up type bridge",
+            f"link add name {up} up master {bridge} type veth peer name {down}",
+            f"link set dev {down} master {port} up",
+        )
+        for end in up, down:
+            limit_rate(self.switch, end, self._network.site_mbit)
 
     def _find_bridge(self, node: str) -> str:
-        return f"{self._tag}s{self._sites[node]}" if node in self._sites else self._bridge
+        return f"s{self._sites[node]}" if node in self._sites else _BRIDGE
 
     def _add(self, number: int, node: str) -> None:
-        space, outside = self.space(node), f"{self._tag}n{number}"
-        run("ip", "netns", "add", space)
-        run("ip", "link", "add", outside, "type", "veth", "peer", "name", "eth0", "netns", space)
-        port = self._find_bridge(node)
+        space = self.add_namespace(node)
+        port = f"n{number}"
+        bridge = self._find_bridge(node)
         if self._delays is not None:
-            port = self._delays.insert(f"{self._tag}d{number}", port)
-        run("ip", "link", "set", outside, "master", port, "up")
-        inside = ("ip", "-n", space)
-        run(*inside, "addr", "add", f"10.213.0.{number + 1}/24", "dev", "eth0")
-        run(*inside, "link", "set", "eth0", "up")
-        run(*inside, "link", "set", "lo", "up")
+            bridge = self._delays.insert(self.switch, f"d{number}", bridge)
+        space.add_link("eth0", self.address(node), self.switch, port, bridge)
         # A namespace's own default is limited to the algorithms that the host allows its users.
-        route = ("10.213.0.0/24", "dev", "eth0", "congctl", self._tcp.congestion_control)
-        run(*inside, "route", "replace", *route)
+        space.run_ip(f"route replace 10.213.0.0/24 dev eth0 congctl {self._tcp.congestion_control}")
         settings = dict(_BUFFERS) if self._tcp.small_buffers else {}
         if self._delays is not None or self._site_delays is not None:
             settings["net.ipv4.tcp_slow_start_after_idle"] = "0"
         if words := [f"{name}={value}" for name, value in settings.items()]:
-            run("ip", "netns", "exec", space, "sysctl", "-qw", *words)
+            space.run_script(shlex.join(["sysctl", "-qw", *words]))
         mbit = dict(self._network.rates).get(node, self.mbit)
-        _limit_rate("eth0", mbit, self._tcp.send_queue_ms, space, self._network.burst)
-        _limit_rate(outside, mbit, _QUEUE_MS)
+        limit_rate(space, "eth0", mbit, self._tcp.send_queue_ms, self._network.burst)
+        limit_rate(self.switch, port, mbit)
         if self._network.loss:
             _drop_packets(space, self._network.loss)
 
     def set_connected(self, node: str, is_connected: bool) -> None:
         """Let the switch forward a node's packets, or drop them without a sign."""
-        port = f"{self._tag}n{self.nodes.index(node)}"
-        run(
-            "ip",
-            "link",
-            "set",
-            port,
-            *(("master", self._find_bridge(node)) if is_connected else ("nomaster",)),
-        )
+        master = f"master {self._find_bridge(node)}" if is_connected else "nomaster"
+        self.switch.run_ip(f"link set dev n{self.nodes.index(node)} {master}")
 
     def command(self, node: str, words: Sequence[str], host: str = "") -> list[str]:
         """Return the command line that runs ``words`` on a node, by default under its name."""
-        name = 'hostname "$0" && exec "$@"'
-        entering = ["ip", "netns", "exec", self.space(node), "unshare", "--uts"]
-        return [*entering, "sh", "-c", name, host or node, *words]
+        return self.space(node).command(words, host=host)
 
     def close(self) -> None:
         """Remove the network's namespaces and interfaces."""
-        for delays in (self._delays, self._site_delays):
-            if delays is not None:
-                delays.close()
-        remove(self._tag)
-
-
-def remove(tag: str) -> None:
-    """Remove the namespaces and interfaces whose names begin with a tag."""
-    for line in run("ip", "netns", "list").splitlines():
-        if line.startswith(f"{tag}-"):
-            run("ip", "netns", "delete", line.split()[0], check=False)
-    for line in run("ip", "-o", "link", "show").splitlines():
-        name = line.split(": ")[1].split("@")[0]
-        if name.startswith(tag) and not name.removeprefix(tag)[:1].isdigit():  # not a longer PID
-            run("ip", "link", "delete", name, check=False)
-
-
-def remove_dead() -> list[str]:
-    """Remove emulated networks left by exited processes, and return their name prefixes."""
-    require()
-    tags = set()
-    for line in run("ip", "netns", "list").splitlines():
-        tag = line.split("-")[0]
-        pid = tag.removeprefix(PREFIX)
-        if tag.startswith(PREFIX) and pid.isdigit() and not Path("/proc", pid).exists():
-            tags.add(tag)
-    for tag in tags:
-        remove(tag)
-    return sorted(tags)
+        self._stack.close()

@@ -6,9 +6,7 @@ must not import gradsum at the top, because the job decides which checkout to im
 
 from __future__ import annotations
 
-import ctypes
 import os
-import socket
 import sys
 from collections.abc import Mapping
 from importlib import import_module
@@ -17,10 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.cores import choose_cores
+from benchmarks.harness.namespaces import enter_network
 from benchmarks.harness.spec import Spec
 
-_CLONE_NEWUTS: Final = 0x04000000
-_CLONE_NEWNET: Final = 0x40000000
 _IDLE: Final = 1800.0  # seconds without a command after which the rank exits
 
 
@@ -28,10 +25,10 @@ def run_rank(
     spec: Spec,
     env: Mapping[str, str],
     folder: Path,
-    place: tuple[str, str] | None,
+    place: tuple[int, str] | None,
     driver: Connection,
 ) -> None:
-    """Join the job and answer the driver's commands. ``place`` is a namespace and a host name."""
+    """Join the job and answer the driver's commands. ``place`` is passed to ``enter_network``."""
     with (folder / "log").open("ab") as log:
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
@@ -39,7 +36,7 @@ def run_rank(
     if spec.reserves_core:
         os.sched_setaffinity(0, choose_cores()[1:])
     if place:
-        _enter_namespace(*place)
+        enter_network(*place)
     sys.path.insert(0, str(spec.tree / "src"))
     import gradsum
 
@@ -71,11 +68,3 @@ def _alias_former_modules(tree: Path) -> None:
         sys.modules["gradsum.deploy.commands.status"] = status
         profiles = import_module("gradsum.scheduler.simulator.profiles")
         sys.modules["gradsum.scheduler.estimator.profiles"] = profiles
-
-
-def _enter_namespace(name: str, host: str) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    with Path("/run/netns", name).open("rb") as file:
-        if libc.setns(file.fileno(), _CLONE_NEWNET) or libc.unshare(_CLONE_NEWUTS):
-            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
-    socket.sethostname(host)

@@ -6,15 +6,25 @@ import json
 import os
 import re
 import shutil
+import signal
+import socket
+import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
-from benchmarks.harness.links import PREFIX, Lab, Unavailable, burst, remove_dead, require, run
+from benchmarks.harness.commands import run
+from benchmarks.harness.links import Lab, Unavailable, burst, require
+from benchmarks.harness.namespaces import Namespace
 from benchmarks.harness.spec import Network
 from tests.benchmarks.streams import run_streams
+from tests.support import ROOT
+from tests.support.polling import until
+from tests.support.processes import LIMIT, Processes
 
 pytestmark = [pytest.mark.alone, pytest.mark.netns]
 
@@ -25,35 +35,57 @@ print(min(timeit.repeat(knock, number=1, repeat=10)))
 """
 """Prints the shortest time in which a node of the lab refuses a connection."""
 
+OWNER = """
+import os, time
+from benchmarks.harness.links import Lab
+with Lab(["a", "b"], 200.0, latency=float(os.path.exists("/dev/net/tun"))):
+    if fork := os.fork():
+        print(fork, flush=True)
+    time.sleep(600)
+"""
+"""Builds a lab, and prints the ID of a fork that has inherited its pipes."""
+
 
 @pytest.fixture(autouse=True)
 def possible() -> Iterator[None]:
     try:
         require()
-        run("ip", "netns", "add", f"{PREFIX}{os.getpid()}-try")
-        run("ip", "netns", "delete", f"{PREFIX}{os.getpid()}-try")
+        Namespace("probe").close()
     except Unavailable as why:
         pytest.skip(str(why))
     yield
 
 
-def left_over() -> list[str]:
-    mine = f"{PREFIX}{os.getpid()}"
-    shown = run("ip", "netns", "list") + run("ip", "-o", "link", "show")
-    return [line for line in shown.splitlines() if mine in line]
+@pytest.fixture
+def left_over():
+    """A function that lists what is new on the host and could keep a part of a lab."""
+
+    def list_resources():
+        found = {*psutil.Process().children(), *socket.if_nameindex()}
+        found.update(re.findall(r"net:\[\d+\]", Path("/proc/self/mountinfo").read_text()))
+        return found
+
+    before = list_resources()
+    return lambda: list(list_resources() - before)
 
 
-def read_bucket(device, *options):
-    (bucket,) = json.loads(run("tc", *options, "-json", "-stats", "qdisc", "show", "dev", device))
+def has_exited(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+def read_bucket(space, device):
+    (bucket,) = json.loads(space.run_script(f"tc -json -stats qdisc show dev {device}"))
     return bucket
 
 
-def test_links_are_shaped_in_both_directions_and_a_lab_leaves_nothing() -> None:
+def test_links_are_shaped_in_both_directions_and_a_lab_leaves_nothing(left_over) -> None:
     with Lab(["a", "b", "c"], 200.0) as lab:
         streams = run_streams(lab, [("a", "b"), ("b", "a")], 0.6)
         for number, (sent, received) in enumerate((streams, streams[::-1])):
-            up = read_bucket("eth0", "-n", lab.space(lab.nodes[number]))
-            down = read_bucket(f"{PREFIX}{os.getpid()}n{number}")
+            up = read_bucket(lab.space(lab.nodes[number]), "eth0")
+            down = read_bucket(lab.switch, f"n{number}")
             for bucket, stream in (up, sent), (down, received):
                 assert (bucket["kind"], bucket["options"]["rate"]) == ("tbf", 200e6 / 8)
                 assert bucket["bytes"] >= stream.nbytes > 0
@@ -62,17 +94,17 @@ def test_links_are_shaped_in_both_directions_and_a_lab_leaves_nothing() -> None:
     assert left_over() == []
 
 
-def test_only_traffic_between_sites_crosses_their_links() -> None:
+def test_only_traffic_between_sites_crosses_their_links(left_over) -> None:
     network = Network(rates=(("b", 300),), sites=2, site_mbit=100)
-    tag = f"{PREFIX}{os.getpid()}"
     with Lab(["a", "b", "c"], 400.0, network=network, sites={"a": 0, "b": 0, "c": 1}) as lab:
-        rates = [read_bucket(f"{tag}{end}")["options"]["rate"] for end in ("n0", "n1", "u0", "v1")]
+        ends = "n0", "n1", "u0", "v1"
+        rates = [read_bucket(lab.switch, end)["options"]["rate"] for end in ends]
         assert rates == [400e6 / 8, 300e6 / 8, 100e6 / 8, 100e6 / 8]
-        assert read_bucket("eth0", "-n", lab.space("b"))["options"]["rate"] == 300e6 / 8
+        assert read_bucket(lab.space("b"), "eth0")["options"]["rate"] == 300e6 / 8
         (near,) = run_streams(lab, [("a", "b")], 0.3)
-        assert read_bucket(f"{tag}u0")["bytes"] < near.nbytes / 10
+        assert read_bucket(lab.switch, "u0")["bytes"] < near.nbytes / 10
         (far,) = run_streams(lab, [("a", "c")], 0.3)
-        assert all(read_bucket(f"{tag}{end}")["bytes"] >= far.nbytes > 0 for end in ("u0", "v1"))
+        assert all(read_bucket(lab.switch, end)["bytes"] >= far.nbytes > 0 for end in ("u0", "v1"))
     assert left_over() == []
 
 
@@ -85,7 +117,7 @@ def test_only_traffic_between_sites_crosses_their_links() -> None:
     ],
     ids=["links", "sites"],
 )
-def test_a_delayed_link_has_its_round_trip(options) -> None:
+def test_a_delayed_link_has_its_round_trip(options, left_over) -> None:
     with Lab(["a", "b"], 200.0, **options) as lab:
         shown = run(*lab.command("a", [sys.executable, "-c", KNOCK, lab.address("b")]))
         assert 0.06 <= float(shown) < 0.12
@@ -108,13 +140,42 @@ def test_a_lossy_link_drops_packets() -> None:
     assert 100 < int(dropped) < 300
 
 
-def test_the_namespaces_of_a_killed_run_are_removed() -> None:
-    dead = f"{PREFIX}{2**22 + 1}"  # beyond the highest process id
-    run("ip", "netns", "add", f"{dead}-x")
-    run("ip", "link", "add", f"{dead}b", "type", "bridge")
-    assert not Path("/proc", dead.removeprefix(PREFIX)).exists()
-    assert dead in remove_dead()
-    assert dead not in run("ip", "netns", "list") + run("ip", "-o", "link", "show")
+def test_the_namespaces_of_a_killed_run_are_removed(tmp_path, left_over) -> None:
+    with closing(Processes(tmp_path, PYTHONPATH=f"{ROOT / 'src'}:{ROOT}")) as processes:
+        processes.logs_to_files = True
+        owner = processes.spawn([sys.executable, "-c", OWNER])
+        until(lambda: owner.out.endswith("\n"), LIMIT, lambda: owner.tail)
+        fork = psutil.Process(int(owner.out))
+        try:
+            helpers = set(psutil.Process(owner.pid).children()) - {fork}
+            assert len(helpers) >= 3
+            os.kill(owner.pid, signal.SIGKILL)
+            until(lambda: all(map(has_exited, helpers)), LIMIT, "the end of holders and wires")
+            assert not has_exited(fork)
+        finally:
+            fork.kill()
+    assert left_over() == []
+
+
+def test_a_machine_outlasts_the_kill_of_its_processes() -> None:
+    with Lab(["a", "b"], 200.0) as lab:
+        space = lab.space("a")
+        with subprocess.Popen(space.command(["cat"]), stdin=subprocess.PIPE) as process:
+            until(space.list_processes, LIMIT, "the start of the process")
+            assert lab.space("b").list_processes() == []
+            assert space.signal_processes(signal.SIGKILL) == [process.pid]
+            assert process.wait(LIMIT) == -signal.SIGKILL
+        assert space.run_script("hostname") == "a\n"
+
+
+def test_a_command_keeps_its_directory_and_sees_its_own_interfaces(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with Lab(["a"], 200.0) as lab:
+        lab.space("a").run_ip("link add name own type bridge")
+        script = "pwd -P; hostname; ls -d /sys/class/net/own"
+        shown = run(*lab.command("a", ["sh", "-ec", script], "other"))
+        assert shown.splitlines() == [str(tmp_path), "other", "/sys/class/net/own"]
+        assert run(*lab.command("a", ["hostname"])) == "a\n"
 
 
 def test_a_bucket_holds_two_ticks_of_traffic() -> None:

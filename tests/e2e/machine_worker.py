@@ -7,7 +7,6 @@ a fork of one that has imported torch already.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import sys
@@ -18,19 +17,12 @@ import torch.distributed as dist
 from torch import nn
 
 import gradsum
+from benchmarks.harness.namespaces import enter_network
 from tests.e2e.stage import digest
 
-NEW_NET = 0x40000000  # CLONE_NEWNET
 RANKS = 4
 STEPS = 6
 ELEMENTS = 500_001
-
-
-def enter(space: str) -> None:
-    """Continue in a network namespace; threads that begin later are there, too."""
-    with Path("/run/netns", space).open() as file:
-        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), NEW_NET):
-            raise OSError(ctypes.get_errno(), f"setns {space}")
 
 
 def passed() -> int:
@@ -58,9 +50,9 @@ def train(rank: int) -> tuple[int, str]:
     return min(taken), digest(weight)
 
 
-def main(space: str, rank: int, coordinator: str, address: str) -> None:
+def main(holder: int, rank: int, coordinator: str, address: str) -> None:
     """address: where rank 0 listens for torch.distributed."""
-    enter(space)
+    enter_network(holder)
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     dist.init_process_group("gloo", init_method=address, rank=rank, world_size=RANKS)
@@ -80,4 +72,4 @@ def main(space: str, rank: int, coordinator: str, address: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4])
+    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4])

@@ -55,7 +55,8 @@ def test_machines_that_sum_first_send_one_copy_of_the_gradients(tmp_path: Path) 
         address = f"tcp://{lab.address('a')}:29500"
         workers = []
         for rank, node in enumerate("aabb"):
-            words = [sys.executable, str(WORKER), lab.space(node), str(rank), coordinator, address]
+            holder = str(lab.space(node).pid)
+            words = [sys.executable, str(WORKER), holder, str(rank), coordinator, address]
             workers.append(start(f"worker {rank}", words, **forks.extend_environment(env)))
         said = [worker.communicate(timeout=LIMIT)[0] for worker in workers]
         logs = "\n".join(file.read_text() for file in tmp_path.glob("*.log"))

@@ -7,7 +7,6 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from benchmarks.harness.commands import run
 from benchmarks.harness.links import Lab, Unavailable, burst
 from gradsum.proto.transport.keys import generate
 from tests.support import ROOT
@@ -36,8 +35,8 @@ def test_a_slow_spare_gets_its_share_once_it_has_recovered(tmp_path):
             return processes.spawn(command, **env)
 
         def limit_spare(mbit):
-            bucket = "tbf", "rate", f"{mbit}mbit", "burst", str(burst(mbit)), "latency", "10ms"
-            run("tc", "-n", lab.space("x"), "qdisc", "change", "dev", "eth0", "root", *bucket)
+            bucket = f"tbf rate {mbit}mbit burst {burst(mbit)} latency 10ms"
+            lab.space("x").run_script(f"tc qdisc change dev eth0 root {bucket}")
 
         def describe_spare():
             status = start("a", "gradsum", "status", "--json")

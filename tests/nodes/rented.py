@@ -6,26 +6,21 @@ the gateways do: "routed" forwards private addresses, "nat" also gives machine `
 tunnel with an MTU of 1280.
 """
 
-import os
 import shlex
 import shutil
 import signal
-import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from benchmarks.harness import links
+from benchmarks.harness.namespaces import Namespace
 from gradsum.proto.transport.keys import generate
 from tests.support import ROOT
 from tests.support.daemons import Daemons
 from tests.support.polling import until
 
-_ENTER = (
-    'hostname "$0" && mount --bind "$0.hosts" /etc/hosts && '
-    'mount --bind resolv.conf /etc/resolv.conf && exec "$@"'
-)
 _CHAINS = """
 table ip gateway {
     chain inward { type nat hook prerouting priority dstnat; }
@@ -43,11 +38,6 @@ def tunneled(machine):
     return f"10.99.0.{machine + 1}"
 
 
-def ip(words, text=None):
-    options = {"input": text, "text": True, "timeout": 60, "stdout": subprocess.PIPE}
-    return subprocess.run(["ip", *words.split()], check=True, **options).stdout
-
-
 @contextmanager
 def rent(folder, sites=(0, 1), link="routed", *, overlap=False, hairpin=True):
     """Yield the Machines, with keys in GRADSUM_KEYS. Skip the test if they cannot be created.
@@ -57,41 +47,40 @@ def rent(folder, sites=(0, 1), link="routed", *, overlap=False, hairpin=True):
     """
     if shutil.which("nft") is None:
         pytest.skip("the tool 'nft' is not installed")
-    machines = Machines(folder, sites, link, overlap, hairpin)
-    try:
-        links.require()
-        ip(f"netns add {machines.hub}")
-    except (links.Unavailable, subprocess.CalledProcessError) as why:
-        pytest.skip(f"cannot create network namespaces: {why}")
-    try:
+    with ExitStack() as stack:
         try:
-            ip(f"netns exec {machines.hub} nft -f -", _CHAINS)
-        except subprocess.CalledProcessError:
+            links.require()
+            hub = stack.enter_context(Namespace("hub"))
+        except links.Unavailable as why:
+            pytest.skip(f"cannot create network namespaces: {why}")
+        try:
+            hub.run_nft(_CHAINS)
+        except links.Unavailable:
             pytest.skip("this kernel has no NAT")
-        machines.build()
+        machines = Machines(folder, hub, sites, link, overlap, hairpin)
+        machines.build(stack)
         try:
             yield machines
         finally:
             for machine in range(len(sites)):
                 machines.kill(machine)
             machines.processes.kill()
-    finally:
-        links.remove(machines.tag)
 
 
 class Machines:
-    def __init__(self, folder, sites, link, overlap, hairpin):
+    def __init__(self, folder, hub, sites, link, overlap, hairpin):
         self.folder, self.sites = folder, sites
-        self.tag = f"{links.PREFIX}{os.getpid()}"
-        self.hub = f"{self.tag}-hub"
+        self._hub = hub
+        self._gateways = {}
+        self._spaces = {}
         self._link, self._overlap, self._hairpin = link, overlap, hairpin
         self.processes = Daemons(folder, GRADSUM_KEYS=str(folder / "keys"), OMP_NUM_THREADS="1")
 
     def space(self, machine):
-        return f"{self.tag}-host{machine}"
+        return self._spaces[machine]
 
     def gateway(self, site):
-        return f"{self.tag}-gateway{site}"
+        return self._gateways[site]
 
     def private(self, machine):
         site = self.sites[machine]
@@ -100,53 +89,48 @@ class Machines:
     def _subnet(self, site):
         return f"10.82.{0 if self._overlap else site}"
 
-    def build(self):
+    def build(self, stack):
         generate(self.folder / "keys")
         (self.folder / "resolv.conf").write_text("nameserver 127.0.0.1\n")  # fails at once
-        for switch in "world", "mesh":
-            ip(f"-n {self.hub} link add {switch} up type bridge")
+        self._hub.run_ip("link add world up type bridge", "link add mesh up type bridge")
         for site in set(self.sites):
+            self._gateways[site] = stack.enter_context(Namespace(f"gateway{site}"))
             self._add_gateway(site)
         for machine in range(len(self.sites)):
+            self._spaces[machine] = stack.enter_context(Namespace(f"host{machine}"))
             self._add_machine(machine)
-
-    def _plug(self, outer, switch, port, inner, device, address, mtu=1500):
-        ip(f"-n {outer} link add {port} up master {switch} type veth peer {device} netns {inner}")
-        lines = f"addr add {address}/24 dev {device}\nlink set {device} up mtu {mtu}\n"
-        ip(f"-n {inner} -b -", lines + "link set lo up\n")
 
     def _add_gateway(self, site):
         gateway = self.gateway(site)
-        ip(f"netns add {gateway}")
-        self._plug(self.hub, "world", f"site{site}", gateway, "wan", public(100 + site))
-        ip(f"-n {gateway} link add lan up type bridge")
-        ip(f"-n {gateway} addr add {self._subnet(site)}.1/24 dev lan")
-        ip(f"netns exec {gateway} sysctl -qw net.ipv4.ip_forward=1")
-        ip(f"netns exec {gateway} nft -f -", _CHAINS)
+        gateway.add_link("wan", public(100 + site), self._hub, f"site{site}", "world")
+        gateway.run_ip("link add lan up type bridge", f"addr add {self._subnet(site)}.1/24 dev lan")
+        gateway.run_script("sysctl -qw net.ipv4.ip_forward=1")
+        gateway.run_nft(_CHAINS)
         for other in set(self.sites) - {site} if self._link == "routed" else ():
-            ip(f"-n {gateway} route add {self._subnet(other)}.0/24 via {public(100 + other)}")
+            gateway.run_ip(f"route add {self._subnet(other)}.0/24 via {public(100 + other)}")
         if not self._hairpin:
             self.add_rule(site, "inward", "iifname lan accept")
 
     def _add_machine(self, machine):
         site, space, own = self.sites[machine], self.space(machine), self.private(machine)
-        ip(f"netns add {space}")
-        self._plug(self.gateway(site), "lan", f"port{machine}", space, "eth0", own)
-        self._plug(self.hub, "mesh", f"peer{machine}", space, "wg0", tunneled(machine), 1280)
-        ip(f"-n {self.gateway(site)} link set port{machine} type bridge_slave hairpin on")
-        ip(f"-n {space} route add default via {self._subnet(site)}.1")
+        space.add_link("eth0", own, self.gateway(site), f"port{machine}", "lan")
+        space.add_link("wg0", tunneled(machine), self._hub, f"peer{machine}", "mesh", "mtu 1280")
+        self.gateway(site).run_ip(f"link set port{machine} type bridge_slave hairpin on")
+        space.run_ip(f"route add default via {self._subnet(site)}.1")
         if self._link != "routed":
-            ip(f"-n {self.gateway(site)} addr add {public(machine)}/24 dev wan")
+            self.gateway(site).run_ip(f"addr add {public(machine)}/24 dev wan")
             for way in "oifname wan", "ct status dnat":
                 self.add_rule(site, "outward", f"ip saddr {own} {way} snat to {public(machine)}")
         if self._link == "nat":
             self.add_rule(site, "inward", f"ip daddr {public(machine)} dnat to {own}")
         hosts = f"127.0.0.1 localhost\n{own} host{machine}\n"
         (self.folder / f"host{machine}.hosts").write_text(hosts)
+        space.mount_file(self.folder / f"host{machine}.hosts", "/etc/hosts")
+        space.mount_file(self.folder / "resolv.conf", "/etc/resolv.conf")
 
     def add_rule(self, site, chain, rule):
         """Add a rule of nftables to a gateway's chain "inward", "outward" or "through"."""
-        ip(f"netns exec {self.gateway(site)} nft -f -", f"add rule ip gateway {chain} {rule}\n")
+        self.gateway(site).run_nft(f"add rule ip gateway {chain} {rule}")
 
     def map_ports(self, machine, ports, address=None):
         """Lead each outer port of the machine's public address, or another, to an inner one."""
@@ -158,39 +142,31 @@ class Machines:
         """Let a machine's own firewall admit connections only to the ports ``but``."""
         rule = f"iifname {device} tcp flags & (syn | ack) == syn tcp dport != {{ {but} }} {action}"
         chain = f"chain input {{ type filter hook input priority filter; {rule}; }}"
-        ip(f"netns exec {self.space(machine)} nft -f -", f"table ip firewall {{\n{chain}\n}}\n")
+        self.space(machine).run_nft(f"table ip firewall {{\n{chain}\n}}")
 
     def remove_tunnel(self):
         for machine in range(len(self.sites)):
-            ip(f"-n {self.space(machine)} link del wg0")
+            self.space(machine).run_ip("link del wg0")
 
     def forget_idle(self, site, seconds, action="drop"):
         """Let a gateway forget idle connections, as a stateful firewall does."""
         self.add_rule(site, "through", f"meta l4proto tcp ct state invalid {action}")
         for value in f"timeout_established={seconds}", "loose=0", "be_liberal=1":
-            ip(f"netns exec {self.gateway(site)} sysctl -qw net.netfilter.nf_conntrack_tcp_{value}")
+            self.gateway(site).run_script(f"sysctl -qw net.netfilter.nf_conntrack_tcp_{value}")
 
     def count_sent(self, machine, device):
         """Return the bytes that a machine has sent on an interface."""
         path = f"/sys/class/net/{device}/statistics/tx_bytes"
-        return int(ip(f"netns exec {self.space(machine)} cat {path}"))
+        return int(self.space(machine).run_script(f"cat {path}"))
 
     def start(self, machine, command, **env):
         """Start ``gradsum COMMAND`` on a machine. The word "python" means this interpreter."""
         words = [sys.executable if word == "python" else word for word in shlex.split(command)]
-        enter = ["ip", "netns", "exec", self.space(machine), "unshare", "--uts", "--mount"]
-        enter += ["sh", "-c", _ENTER, f"host{machine}", sys.executable, "-m", "gradsum"]
+        words = self.space(machine).command([sys.executable, "-m", "gradsum", *words])
         env = {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "MACHINE": str(machine)} | env
-        return self.processes.spawn(enter + words, name=f"host{machine}", **env)
+        return self.processes.spawn(words, name=f"host{machine}", **env)
 
     def kill(self, machine):
         """Kill all processes of a machine."""
-
-        def is_empty():
-            pids = ip(f"netns pids {self.space(machine)}").split()
-            for pid in pids:
-                with suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
-            return not pids
-
-        until(is_empty, 60, f"the end of host{machine}")
+        space = self.space(machine)
+        until(lambda: not space.signal_processes(signal.SIGKILL), 60, f"the end of host{machine}")

@@ -4,10 +4,9 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -77,11 +76,7 @@ class SpotJob:
         return self.ranks.pop(machine)
 
     def signal_machine(self, machine, number):
-        pids = subprocess.check_output(["ip", "netns", "pids", self.lab.space(machine)]).split()
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), number)
-        return pids
+        return self.lab.space(machine).signal_processes(number)
 
     def read(self, event, since=0.0):
         with (self.folder / "records.jsonl").open("rb") as file:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.nodes.rented import ip, rent
+from tests.nodes.rented import rent
 from tests.support.polling import until
 
 WORKER = Path(__file__).with_name("firewalls_worker.py")
@@ -70,7 +70,7 @@ def test_a_firewall_closes_and_opens_while_relays_sum(tmp_path):
         close(net, 1)
         leave_out(launchers, launchers[0], 1)
         train(net, launchers, 4)
-        ip(f"netns exec {net.gateway(1)} nft flush chain ip gateway through")
+        net.gateway(1).run_nft("flush chain ip gateway through")
 
         def count_servers():
             query = net.start(0, f"status {where} --json")

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.nodes import idle_ends
-from tests.nodes.rented import ip, rent
+from tests.nodes.rented import rent
 from tests.support import ROOT
 from tests.support.polling import until
 
@@ -26,22 +26,22 @@ def net(tmp_path):
 def connect(net):
     """Start both ends, and return the near one."""
     for machine, end in (1, "far"), (0, "near"):
-        words = ["ip", "netns", "exec", net.space(machine), sys.executable, "-u"]
+        words = net.space(machine).command([sys.executable, "-u"])
         words += [idle_ends.__file__, end, net.private(0), net.private(1)]
         process = net.processes.spawn(words, name=end, PYTHONPATH=f"{ROOT / 'src'}:{ROOT}")
     until((net.folder / "ready").exists, 120, "the connections")
-    query = f"netns exec {net.space(1)} ss -Htni"
-    until(lambda: "unacked" not in ip(query), 60, "the last acknowledgment")
+    far = net.space(1)
+    until(lambda: "unacked" not in far.run_script("ss -Htni"), 60, "the last acknowledgment")
     return process
 
 
 @contextmanager
 def cut(net, space, kind):
     for n in 0, 1:
-        ip(f"-n {space(n)} route add {kind} {net.private(1 - n)}")
+        space(n).run_ip(f"route add {kind} {net.private(1 - n)}")
     yield
     for n in 0, 1:
-        ip(f"-n {space(n)} route del {kind} {net.private(1 - n)}")
+        space(n).run_ip(f"route del {kind} {net.private(1 - n)}")
 
 
 @contextmanager
@@ -67,10 +67,10 @@ def lose_packets_then_route(net):
 @contextmanager
 def block_output(net):
     chain = "chain output { type filter hook output priority filter; drop; }"
-    ip(f"netns exec {net.space(0)} nft -f -", f"table ip outage {{\n{chain}\n}}\n")
+    net.space(0).run_nft(f"table ip outage {{\n{chain}\n}}")
     (net.folder / "talk").touch()  # its retransmissions still arrive
     yield
-    ip(f"netns exec {net.space(0)} nft delete table ip outage")
+    net.space(0).run_nft("delete table ip outage")
 
 
 def send(net):
@@ -82,7 +82,7 @@ def expect_echoes(near, names):
 
 
 def test_probes_leave_a_send_its_attempts(net):
-    ip(f"netns exec {net.space(0)} sysctl -qw net.ipv4.tcp_retries2=5")
+    net.space(0).run_script("sysctl -qw net.ipv4.tcp_retries2=5")
     near = connect(net)
     with lose_route(net):
         time.sleep(13)
@@ -141,9 +141,9 @@ def test_all_connections_probe_once_their_host_is_heard(net):
 @pytest.mark.parametrize("outage", [lose_route, lose_packets])
 def test_a_lost_machine_is_dropped_at_the_deadline(net, outage):
     connect(net)
-    query = f"netns exec {net.space(0)} ss -Htn state established sport {idle_ends.PORTS['server']}"
+    query = f"ss -Htn state established sport {idle_ends.PORTS['server']}"
     with outage(net):
         time.sleep(35)
-        assert ip(query)
+        assert net.space(0).run_script(query)
         time.sleep(7)
-        assert not ip(query)
+        assert not net.space(0).run_script(query)

@@ -3,10 +3,9 @@
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -49,10 +48,7 @@ class Job:
         self.lab.set_connected(node, True)
 
     def signal_machine(self, node, number):
-        pids = subprocess.check_output(["ip", "netns", "pids", self.lab.space(node)])
-        for pid in pids.split():
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), number)
+        self.lab.space(node).signal_processes(number)
 
     def finish(self):
         """Check that the job ends with the weights of one process."""

@@ -13,7 +13,6 @@ import psutil
 import pytest
 import torch
 
-from benchmarks.harness.commands import run
 from benchmarks.harness.links import Lab, Unavailable
 from gradsum.proto.transport.keys import generate
 from tests.nodes import sites_worker, torchrun_worker
@@ -58,18 +57,18 @@ class Cluster:
     def lose(self, node):
         """Cut a machine off, and kill its processes."""
         self.lab.set_connected(node, False)
-        for pid in run("ip", "netns", "pids", self.lab.space(node)).split():
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
+        self.lab.space(node).signal_processes(signal.SIGKILL)
 
     def separate(self, node, other):
         for one, two in (node, other), (other, node):
-            run("ip", "-n", self.lab.space(one), "route", "add", "blackhole", self.lab.address(two))
+            self.lab.space(one).run_ip(f"route add blackhole {self.lab.address(two)}")
 
     @contextmanager
     def find_in_packets(self, node, *values):
         """Yield a set that gets each value that crosses a machine's link four times in a row."""
-        links = json.loads(run("ip", "-n", self.lab.space(node), "-j", "link", "show", "eth0"))
+        links = json.loads(self.lab.space(node).run_script("ip -j link show eth0"))
+        switch = self.lab.switch
+        port = switch.run_function(lambda: socket.if_indextoname(links[0]["link_index"]))
         found, is_over = set(), threading.Event()
 
         def read():
@@ -78,8 +77,9 @@ class Cluster:
                     packet = sniffer.recv(1 << 17)
                     found.update(it for it in values if struct.pack("f", it) * 4 in packet)
 
-        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sniffer:
-            sniffer.bind((socket.if_indextoname(links[0]["link_index"]), ETH_P_ALL))
+        sniffer = switch.run_function(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+        with sniffer:
+            sniffer.bind((port, ETH_P_ALL))
             with suppress(PermissionError):
                 sniffer.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 256 << 20)
             sniffer.settimeout(0.1)
@@ -167,7 +167,7 @@ def test_a_job_with_one_site_uses_sites_once_torchrun_admits_a_second(cluster):
         return cluster.start(node, f"{words} -m tests.nodes.outage_worker")
 
     def count_listeners(node):
-        sockets = run("ip", "netns", "exec", cluster.lab.space(node), "ss", "-Hltn")
+        sockets = cluster.lab.space(node).run_script("ss -Hltn")
         return sockets.count(f"{cluster.lab.address(node)}:771")
 
     machines = [start("a"), start("b")]
