@@ -96,3 +96,10 @@ def test_no_test_module_is_imported() -> None:
         for module, names in statement.findall(file.read_text()):
             if file.parent.name != "units":  # these repeat tests of the worker on a device
                 assert not re.search(r"\btest_", f"{module} {names}"), file
+
+
+def test_one_module_creates_network_namespaces() -> None:
+    creation = re.compile(r"netns\W+add\b|unshare\b[^\])]{0,80}[ \"'](--net|-r?n)\b|CLONE_NEW[N]ET")
+    files = [*(ROOT / "tests").rglob("*.py"), *(ROOT / "benchmarks").rglob("*.py")]
+    found = [file for file in files if creation.search(file.read_text())]
+    assert found == [ROOT / "benchmarks/harness/namespaces.py"]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.namespaces import ISOLATED
 from tests.deploy_real.ddp_reports import reports
 from tests.support.processes import Processes
 
@@ -21,7 +22,7 @@ def run(way: str, folder: Path) -> tuple[str, str]:
     script = Path(__file__).with_name("ray_digits.py")
     program = f"ip link set lo up && exec {ROOT}/.venv-deploy/bin/python {script} {way}"
     # Ray takes the machine's outer address where there is one: here only loopback exists
-    words = ["unshare", "--net", "--kill-child", "bash", "-c", program]
+    words = [*ISOLATED, "--kill-child", "bash", "-c", program]
     try:
         quiet = {"RAY_USAGE_STATS_ENABLED": "0", "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}"}
         quiet["RAY_worker_niceness"] = "0"  # at the default of 15, a busy machine starves the job

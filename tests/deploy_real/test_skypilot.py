@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from benchmarks.harness.namespaces import ISOLATED
 from gradsum.proto.transport.keys import generate
 from tests.deploy_real.machines import Machines
 from tests.support import ROOT, clean_environment
@@ -30,7 +31,7 @@ if [ "$1" = venv ]; then ln -s {sys.prefix} "${{@: -1}}"; else echo "uv $*"; fi
 
 
 def find_violations(task: str) -> list[str]:
-    words = ["unshare", "--net", sys.executable, str(HERE / "skypilot_schema.py")]
+    words = [*ISOLATED, sys.executable, str(HERE / "skypilot_schema.py")]
     env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT / ".venv-deploy/skypilot")}
     said = subprocess.check_output(words, input=task, env=env, text=True, timeout=LIMIT)
     return said.splitlines()

@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.namespaces import ISOLATED
 from gradsum.proto.transport.keys import generate
-
-ISOLATED = "unshare", "--net", *(["--map-root-user"] if os.getuid() else [])
 
 
 @pytest.mark.parametrize("has_keys", [True, pytest.param(False, marks=pytest.mark.long)])
