@@ -33,6 +33,7 @@ def test_machines_that_sum_first_send_one_copy_of_the_gradients(tmp_path: Path) 
         env = os.environ | {
             "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
             "OMP_NUM_THREADS": "1",
+            "GRADSUM_CONDENSE": "0",  # PAYLOAD counts unencoded bytes
         }
 
         def start(name: str, words: list[str], **more: str) -> subprocess.Popen[str]:
