@@ -37,7 +37,7 @@ atexit.register(report)
 """
 
 OBSERVER = """
-import atexit, gc, io, json, os, sys, types
+import atexit, gc, io, json, os, sys
 
 def report():
     is_frozen = not any(each is vars(os) for each in gc.get_objects())
@@ -50,7 +50,7 @@ def report():
         json.dump([gc.isenabled(), is_frozen, unclosed], file)
 
 atexit.register(report)
-sys.modules[__name__] = types.ModuleType(__name__)  # so that it does not count as a user's code
+__file__ = os.__file__  # so that it does not count as a user's code
 """
 
 SUM = "import gradsum, torch; gradsum.init(); gradsum.push_pull(torch.ones(2), name='loss')"

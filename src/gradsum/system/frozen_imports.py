@@ -8,11 +8,11 @@ changes in a process that runs a user's code.
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
-from pathlib import Path
 from types import ModuleType
 from typing import Final
 
@@ -21,6 +21,14 @@ _PLUGIN_OWNERS: Final = ("torch", "_gradsum_autoload")
 
 _INSTALLER_HOOKS: Final = ("__editable__", "_distutils_hack", "_virtualenv", "apport_python_hook")
 """The prefixes of the modules that packaging tools and Ubuntu load into every process."""
+
+_is_claimed = False
+
+
+def claim_process() -> None:
+    """Declare that this process exists only for gradsum's command."""
+    global _is_claimed
+    _is_claimed = True
 
 
 @contextmanager
@@ -57,23 +65,14 @@ def _may_run_user_code(plugin_groups: Sequence[str]) -> bool:
 
 def _is_own_program() -> bool:
     """Return whether Python was started for the command, and not for a program that calls it."""
+    if _is_claimed:
+        return True
     for before, word in pairwise(sys.orig_argv):
         if before == "-m":
             return word in _OWN_PROGRAMS
         if len(word) != 2 or not word.startswith("-"):  # not a switch such as -P
-            return _is_installed_script(Path(word))
+            break
     return False
-
-
-def _is_installed_script(path: Path) -> bool:
-    """Return whether the main module is the ``gradsum`` script that an installer generates."""
-    names = {name for name in dir(sys.modules["__main__"]) if not name.startswith("__")}
-    if path.name != "gradsum" or names - {"re"} != {"main", "sys"}:
-        return False
-    try:
-        return path.read_bytes().rstrip().endswith(b"sys.exit(main())")
-    except OSError:
-        return False
 
 
 def _has_startup_hook() -> bool:
@@ -83,14 +82,15 @@ def _has_startup_hook() -> bool:
             break
         if name == "__main__" or name.partition(".")[0] in sys.stdlib_module_names:
             continue
-        if not name.startswith(_INSTALLER_HOOKS) and not _is_empty(module):
+        if not name.startswith(_INSTALLER_HOOKS) and not _comes_with_python(module):
             return True
     return False
 
 
-def _is_empty(module: ModuleType) -> bool:
-    """Return whether a module defines and imports nothing, like Debian's ``sitecustomize``."""
-    return all(name.startswith(("__", *_INSTALLER_HOOKS)) for name in dir(module))
+def _comes_with_python(module: ModuleType) -> bool:
+    """Return whether a module lies in the standard library, like Debian's ``sitecustomize``."""
+    file = getattr(module, "__file__", None) or ""
+    return os.path.dirname(file) == os.path.dirname(os.__file__)
 
 
 def _has_plugin(groups: Sequence[str]) -> bool:
