@@ -7,27 +7,14 @@ Every rank calls it, and it returns a JSON value. Cases share jobs, since torch'
 import ast
 import json
 import math
-import os
 import re
-import signal
-import sys
-import tempfile
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from gradsum.proto.transport.keys import generate
-from tests.cuda.machines import emulate_machines
-from tests.support import ROOT
-from tests.support.polling import until
-from tests.support.processes import Processes
+from tests.support.cluster import LIMIT, Cluster
 
 CASES = Path(__file__).with_name("cases")
-LAUNCHERS = {"torchrun": "torch.distributed.run", "gradsum": "gradsum run --keys keys"}
-LIMIT = 900.0
-"""Seconds for a job on a busy machine."""
 
 
 def list_cases(*modules):
@@ -47,57 +34,23 @@ def select_cases(request, cases):
     return [case for case in cases if case in chosen] or cases
 
 
-@dataclass
-class Job:
-    """The launchers of a job, and the folder with their logs and the ranks' records."""
+class Job(Cluster):
+    """Emulated machines with fake GPUs, and the records that their ranks leave in the folder."""
 
-    folder: Path
-    gpus: int
-    machines: list
-    processes: Processes
-    launchers: list
-
-    @property
-    def logs(self):
-        """The output of each launcher and its ranks."""
-        return [launcher.out + launcher.err for launcher in self.launchers]
-
-    @property
-    def log(self):
-        return "".join(self.logs)
-
-    @property
-    def tail(self):
-        return "".join(f"\n--- {self.folder}, {each.name}\n{each.tail}" for each in self.launchers)
-
-    @property
-    def exit_codes(self):
-        """The exit code of each launcher, or None while it runs."""
-        return [launcher.poll() for launcher in self.launchers]
+    def __init__(self, folder, machines=2, gpus=2, mbit=0, variables=None):
+        usual = {
+            "FAKE_GPUS": str(gpus),
+            "MBIT": str(mbit),
+            "HF_HUB_OFFLINE": "1",
+            "GRADSUM_LEASE": "120",  # the ranks share few cores
+        }
+        variables = usual | (variables or {})
+        super().__init__(folder, machines, emulated=True, mbit=mbit, variables=variables)
+        self.gpus = gpus
 
     def launch(self, node, words, folder=None):
-        """Start ``python -m`` with these words on a machine."""
-        machine = self.machines[node]
-        command = machine.command([sys.executable, "-m", *words], folder or self.folder)
-        launcher = self.processes.spawn(command, name=machine.name, FAKE_MACHINE=str(node))
-        self.launchers.append(launcher)
-
-    def wait(self, limit=LIMIT):
-        until(lambda: None not in self.exit_codes, limit, lambda: f"the job ends{self.tail}")
-
-    def lose(self, node):
-        """Cut a machine's link, and kill its processes before they can react."""
-        self.machines[node].disconnect()
-        for number in signal.SIGSTOP, signal.SIGKILL:
-            for pid in self.processes.find_pids():
-                with suppress(OSError):  # it has exited
-                    if self.machines[node].has_process(pid):
-                        os.kill(pid, number)
-
-    def stop(self):
-        for launcher in self.launchers:
-            launcher.stop(45.0)  # torchrun kills its ranks after 30 s
-        self.processes.close()
+        shared = {"FAKE_DIR": self.temporary, "TRITON_CACHE_DIR": self.temporary}
+        return super().launch(node, words, folder, FAKE_MACHINE=str(node), **shared)
 
     def read_records(self, case):
         """Return what rank.py has recorded of a case on each rank, also if it has raised."""
@@ -115,32 +68,6 @@ class Job:
             if "error" in record:
                 pytest.fail(f"{self.folder}, rank {rank}: {record['error']}", pytrace=False)
         return [record[field] for record in records]
-
-
-@contextmanager
-def prepare_job(folder, machines=2, gpus=2, mbit=0, variables=None):
-    """Yield a job that has machines and keys, but no launchers yet."""
-    folder.mkdir(parents=True, exist_ok=True)
-    generate(folder / "keys")
-    with ExitStack() as stack:
-        temporary = stack.enter_context(tempfile.TemporaryDirectory())  # short, for Unix sockets
-        usual = {
-            "FAKE_DIR": temporary,
-            "FAKE_GPUS": str(gpus),
-            "MBIT": str(mbit),
-            "TMPDIR": temporary,
-            "TRITON_CACHE_DIR": temporary,
-            "PYTHONPATH": str(ROOT),
-            "OMP_NUM_THREADS": "1",
-            "HF_HUB_OFFLINE": "1",
-            "GRADSUM_LEASE": "120",  # the ranks share few cores
-        }
-        processes = Processes(folder, **usual | (variables or {}))
-        processes.logs_to_files = True
-        emulated = stack.enter_context(emulate_machines(folder, machines, mbit))
-        job = Job(folder, gpus, emulated, processes, [])
-        stack.callback(job.stop)
-        yield job
 
 
 def run_job(
@@ -164,11 +91,8 @@ def run_job(
         script.append(f"--backend={backend}")
     if device_id:
         script.append("--device-id")
-    with prepare_job(folder, **shape) as job:
-        command = f"{LAUNCHERS[launcher]} {flags} --master-addr {job.machines[0].address}"
-        command += f" --nnodes {len(job.machines)} --nproc-per-node {job.gpus}"
-        for node in range(len(job.machines)):
-            job.launch(node, [*command.split(), f"--node-rank={node}", *script])
+    with Job(folder, **shape) as job:
+        job.launch_all(launcher, script, ranks=job.gpus, flags=flags)
         job.wait(limit)
     return job
 

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 
 def test_a_killed_node_returns(tmp_path):
     case = "elastic.a_rank_is_killed_in_its_backward_pass"
-    with jobs.prepare_job(tmp_path) as job:
+    with jobs.Job(tmp_path) as job:
         command = f"gradsum launch --serve --coordinator {job.machines[0].address}:7700 --keys keys"
         command += " --nnodes 2 --nproc-per-node 2 --min-workers 2 --max-restarts 1"
         script = [sys.executable, "-m", "tests.cuda.rank", case]

@@ -35,7 +35,7 @@ def read_spot_recipe(machines):
 
 
 def test_the_spot_recipe_outlives_the_machine_of_its_coordinator(tmp_path):
-    with jobs.prepare_job(tmp_path, machines=3, variables={"GRADSUM_LEASE": "20"}) as job:
+    with jobs.Job(tmp_path, machines=3, variables={"GRADSUM_LEASE": "20"}) as job:
         script, commands = read_spot_recipe(job.machines)
         for node, command in enumerate(commands):
             disk = tmp_path / f"disk{node}"
