@@ -2,11 +2,10 @@
 
 import itertools
 import shutil
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
-import psutil
 import pytest
 import torch
 
@@ -21,23 +20,13 @@ from tests.e2e.runner import ScenarioRunner
 QUICK = cover_pairs()
 CASES_PER_LAUNCH = 250
 """Workers never free a process group (see process_groups.py), so they are replaced in time."""
-MAX_THREADS = 200
-"""Of a worker, or it is replaced sooner: each idle Gloo backend wakes up 100 times a second."""
-
-
-def count_threads():
-    counts = [0]
-    for child in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            counts.append(child.num_threads())
-    return max(counts)
 
 
 @pytest.fixture(scope="module")
 def run_scenario(tmp_path_factory):
     def run_scenario(scenario):
         number = next(played)
-        if number % CASES_PER_LAUNCH == 0 or (number % 10 == 0 and count_threads() > MAX_THREADS):
+        if number % CASES_PER_LAUNCH == 0:
             assert not runner.close()
         results = runner.run(scenario)
         assert not any(result.get("alarms") for result in results), results

@@ -29,6 +29,8 @@ from tests.support.processes import Process
 WORKER = Path(__file__).with_name("scenario_worker.py")
 START_LIMIT = 120.0
 END_LIMIT = 60.0
+MAX_THREADS = 150
+"""Of a worker. It never frees a process group, and each idle one wakes up 100 times a second."""
 
 
 class ScenarioFailed(AssertionError):
@@ -53,6 +55,10 @@ class Worker(Process):
         words = [sys.executable, str(script), str(folder), str(os.getpid())]
         log = folder / f"worker.{rank}"
         super().__init__(f"rank {rank}", words, folder, env, log=log)
+
+    def count_threads(self) -> int:
+        """Return the number of its threads, or 0 if it has exited."""
+        return psutil.Process(self.pid).num_threads() if self.running else 0
 
     def read_processor_time(self) -> float:
         """Return the processor seconds of the main thread and of child processes."""
@@ -97,7 +103,8 @@ class Progress:
 class ScenarioRunner:
     """Workers and services, each started when a scenario first needs it.
 
-    Workers are new processes with a hash seed each, unless they are ``forked``.
+    Workers are new processes with a hash seed each, unless they are ``forked``. Once they have
+    gathered too many threads, forks replace them.
     Workers run ``script``, with ``variables`` and ``settings`` in their environment.
     """
 
@@ -120,6 +127,9 @@ class ScenarioRunner:
 
     def run(self, what: Scenario) -> list[Any]:
         """Run a scenario and return each rank's value. Raises ScenarioFailed."""
+        if any(worker.count_threads() > MAX_THREADS for worker in self._workers):
+            self._stop_workers()
+            self._forked = True
         daemons, place = self._start_service((what.service, what.ranks))
         if what.fails_job:
             daemons.expected_errors.append(f"ERROR coordinator: job '{what.name} ")
@@ -146,18 +156,22 @@ class ScenarioRunner:
 
     def close(self) -> list[str]:
         """End all processes; return complaints about their exit codes and logs."""
-        complaints = []
+        self._stop_workers()
+        self.stop_services()
+        complaints = self._complaints
+        self._complaints = []
+        return complaints
+
+    def _stop_workers(self) -> None:
         (self._folder / "end").touch()
         for worker in self._workers:
             worker.task_bell.ring()
         for worker in self._workers:
             worker.exits_within(END_LIMIT)
             if code := worker.stop(END_LIMIT):
-                complaints.append(f"rank {worker.rank} ended with {code}: {worker.tail}")
-        self.stop_services()
-        complaints += self._complaints
-        self._workers, self._complaints, self._folder = [], [], self._make_folder("workers")
-        return complaints
+                self._complaints.append(f"rank {worker.rank} ended with {code}: {worker.tail}")
+        self._workers = []
+        self._folder = self._make_folder("workers")
 
     def _make_folder(self, kind: str) -> Path:
         return Path(tempfile.mkdtemp(prefix=f"{kind}-", dir=self._root))
