@@ -39,6 +39,13 @@ os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # so would numpy's, after
 os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
 
 
+def pytest_configure(config):
+    # Linux may share the cores equally among sessions. Each process of a job has its own, so the
+    # proxies and ranks within pytest's workers would starve if all of them shared one.
+    if hasattr(config, "workerinput"):
+        os.setsid()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     with frozen_heap():

@@ -22,7 +22,7 @@ from benchmarks.harness.links import Lab, Unavailable, burst, require
 from benchmarks.harness.namespaces import Namespace
 from benchmarks.harness.spec import Network
 from tests.benchmarks.streams import run_streams
-from tests.support import ROOT
+from tests.support import ROOT, forks
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 
@@ -143,7 +143,7 @@ def test_a_lossy_link_drops_packets() -> None:
 def test_the_namespaces_of_a_killed_run_are_removed(tmp_path, left_over) -> None:
     with closing(Processes(tmp_path, PYTHONPATH=f"{ROOT / 'src'}:{ROOT}")) as processes:
         processes.logs_to_files = True
-        owner = processes.spawn([sys.executable, "-c", OWNER])
+        owner = processes.spawn([sys.executable, "-c", OWNER], **forks.FRESH)
         until(lambda: owner.out.endswith("\n"), LIMIT, lambda: owner.tail)
         fork = psutil.Process(int(owner.out))
         try:

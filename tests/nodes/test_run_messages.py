@@ -7,6 +7,7 @@ import pytest
 
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
+from tests.support import forks
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 from tests.support.unmodified import PATH
@@ -42,8 +43,8 @@ def run(tmp_path):
     generate(tmp_path / "keys")
     processes = Processes(tmp_path, PYTHONPATH=PATH, OMP_NUM_THREADS="1")
     words = "run --keys keys {} --no-python"
-    yield lambda options, script: processes.gradsum(
-        *words.format(options).split(), sys.executable, "-c", script
+    yield lambda options, script, **env: processes.gradsum(
+        *words.format(options).split(), sys.executable, "-c", script, **env
     )
     processes.close()
 
@@ -51,7 +52,7 @@ def run(tmp_path):
 def test_a_new_machine_raises_no_alarm_and_gets_the_verdict(run, tmp_path):
     options = f"--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{find_lasting_port()}"
     options += " --rdzv-conf last_call_timeout=1 --compare --verbose"
-    first = run(options, GROW)
+    first = run(options, GROW, **forks.WITHOUT_STAND_INS)  # it announces its workers' PIDs
     until((tmp_path / "training").exists, 3 * LIMIT)
     verdicts = set()
     for node in run(options, GROW), first:
