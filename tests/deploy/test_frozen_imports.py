@@ -59,6 +59,7 @@ SUM = "import gradsum, torch; gradsum.init(); gradsum.push_pull(torch.ones(2), n
 @pytest.fixture
 def run(tmp_path):
     env = clean_environment() | {"PYTHONPATH": str(tmp_path)}
+    env.pop("COVERAGE_PROCESS_CONFIG", None)  # its startup hook would count as a user's code
 
     def run_command(*words, code=0):
         done = subprocess.run(
@@ -103,8 +104,9 @@ def test_run_and_its_keeper_freeze_and_close_their_files(tmp_path, run):
         "from gradsum.cli import main; sys.exit(main())",
         "from gradsum.cli import main; sys.exit(main(sys.argv[1:]))",
         "import runpy; runpy.run_module('gradsum', run_name='__main__', alter_sys=True)",
+        f"import runpy; runpy.run_path({SCRIPT!r}, run_name='__main__')",
     ],
-    ids=["main", "argv", "runpy"],
+    ids=["main", "argv", "runpy", "script"],
 )
 def test_a_program_that_calls_the_command_is_undisturbed(tmp_path, run, call):
     (tmp_path / "gradsum").write_text(f"{USER_CODE}\nimport sys\n{call}")

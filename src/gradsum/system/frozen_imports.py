@@ -22,14 +22,6 @@ _PLUGIN_OWNERS: Final = ("torch", "_gradsum_autoload")
 _INSTALLER_HOOKS: Final = ("__editable__", "_distutils_hack", "_virtualenv", "apport_python_hook")
 """The prefixes of the modules that packaging tools and Ubuntu load into every process."""
 
-_is_claimed = False
-
-
-def claim_process() -> None:
-    """Declare that this process exists only for gradsum's command."""
-    global _is_claimed
-    _is_claimed = True
-
 
 @contextmanager
 def frozen_imports(plugin_groups: Sequence[str] = ()) -> Iterator[None]:
@@ -65,14 +57,20 @@ def _may_run_user_code(plugin_groups: Sequence[str]) -> bool:
 
 def _is_own_program() -> bool:
     """Return whether Python was started for the command, and not for a program that calls it."""
-    if _is_claimed:
-        return True
     for before, word in pairwise(sys.orig_argv):
         if before == "-m":
             return word in _OWN_PROGRAMS
         if len(word) != 2 or not word.startswith("-"):  # not a switch such as -P
-            break
+            return _is_installed_script(word)
     return False
+
+
+def _is_installed_script(path: str) -> bool:
+    """Return whether a file is the ``gradsum`` command that is installed beside the interpreter."""
+    try:
+        return os.path.samefile(path, os.path.join(os.path.dirname(sys.executable), "gradsum"))
+    except OSError:
+        return False
 
 
 def _has_startup_hook() -> bool:
