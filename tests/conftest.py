@@ -59,7 +59,7 @@ def pytest_collection_finish():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     with freezing_imports(), pytest.MonkeyPatch.context() as patch:
-        if item.get_closest_marker("fresh"):  # here, so that it also holds for a file's fixtures
+        if item.get_closest_marker("fresh"):  # also for the fixtures that this test sets up
             patch.setenv(forks.SWITCH, "0")
         return (yield)
 

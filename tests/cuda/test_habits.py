@@ -6,6 +6,8 @@ from tests.cuda import jobs
 
 CASES = jobs.list_cases("habits")
 
+pytestmark = pytest.mark.fresh  # the contexts of imports and the exit are under test too
+
 
 @pytest.fixture(scope="module")
 def both(tmp_path_factory):

@@ -34,6 +34,7 @@ def read_spot_recipe(machines):
     return f"from tests.cuda.spot_observer import Observer\n{script}", [command] * len(machines)
 
 
+@pytest.mark.fresh
 def test_the_spot_recipe_outlives_the_machine_of_its_coordinator(tmp_path):
     with jobs.Job(tmp_path, machines=3, variables={"GRADSUM_LEASE": "20"}) as job:
         script, commands = read_spot_recipe(job.machines)

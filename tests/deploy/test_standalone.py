@@ -16,6 +16,8 @@ from tests.support.processes import Process, Processes
 
 MEMBER = str(Path(__file__).with_name("member.py"))
 
+pytestmark = pytest.mark.fresh  # these tests are about how processes start and end
+
 
 def standalone(
     processes: Processes, *acts: str, workers: int = 2, servers: int = 2, options: str = ""
@@ -42,7 +44,6 @@ def sums(out: str) -> set[str]:
     return {line.partition(" sum ")[2] for line in out.splitlines() if " sum " in line}
 
 
-@pytest.mark.fresh
 def test_a_good_job_ends_with_0_soon_after_the_last_worker(processes: Processes) -> None:
     process = standalone(processes, "sum:a:3", "sum:b:2")
     status, out, err = process.finish()
@@ -63,7 +64,6 @@ def test_workers_that_end_apart(processes: Processes) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.fresh
 def test_daemons_by_hand_stay_and_end_with_0_on_sigterm(processes: Processes) -> None:
     address, coordinator, server = service(processes, workers=1)
     for _ in range(2):
@@ -156,7 +156,6 @@ def test_a_crashed_server_fails_the_job(processes: Processes) -> None:
 @pytest.mark.parametrize(
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM]
 )
-@pytest.mark.fresh
 def test_a_signal_ends_everything(processes: Processes, number: signal.Signals) -> None:
     process = standalone(processes, "touch:ready", "await:never")
     until((processes.folder / "ready").exists, limit=60.0)
@@ -167,7 +166,6 @@ def test_a_signal_ends_everything(processes: Processes, number: signal.Signals) 
     assert not processes.find_pids()
 
 
-@pytest.mark.fresh
 def test_a_killed_launcher_takes_everything_along(processes: Processes) -> None:
     process = standalone(processes, "touch:ready", "await:never")
     until((processes.folder / "ready").exists, limit=60.0)
@@ -210,7 +208,6 @@ def test_twenty_launchers_at_once(processes: Processes) -> None:
         assert sums(out) == {"[1.0, 2.0]"}
 
 
-@pytest.mark.fresh
 def test_everything_listens_on_loopback_only(processes: Processes) -> None:
     process = standalone(processes, "touch:ready", "await:go")
     until((processes.folder / "ready").exists, limit=60.0)

@@ -29,7 +29,7 @@ from tests.support.processes import Process
 WORKER = Path(__file__).with_name("scenario_worker.py")
 START_LIMIT = 120.0
 END_LIMIT = 60.0
-MAX_THREADS = 150
+MAX_THREADS = 200
 """Of a worker. It never frees a process group, and each idle one wakes up 100 times a second."""
 
 
@@ -104,7 +104,7 @@ class ScenarioRunner:
     """Workers and services, each started when a scenario first needs it.
 
     Workers are new processes with a hash seed each, unless they are ``forked``. Once they have
-    gathered too many threads, forks replace them.
+    gathered too many threads, they are replaced.
     Workers run ``script``, with ``variables`` and ``settings`` in their environment.
     """
 
@@ -129,7 +129,6 @@ class ScenarioRunner:
         """Run a scenario and return each rank's value. Raises ScenarioFailed."""
         if any(worker.count_threads() > MAX_THREADS for worker in self._workers):
             self._stop_workers()
-            self._forked = True
         daemons, place = self._start_service((what.service, what.ranks))
         if what.fails_job:
             daemons.expected_errors.append(f"ERROR coordinator: job '{what.name} ")

@@ -13,7 +13,8 @@ from tests.support import ROOT
 from tests.support.daemons import START, running
 from tests.support.launch import run
 
-pytestmark = [pytest.mark.platforms, pytest.mark.timeout(1800)]
+# A fork would run on this machine's own processor and Python.
+pytestmark = [pytest.mark.platforms, pytest.mark.timeout(1800), pytest.mark.fresh]
 
 TOOLS = ROOT / ".venv-platforms"
 VERSIONS = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())

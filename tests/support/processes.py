@@ -157,6 +157,7 @@ class Processes:
         self.marker = {"TEST_MARKER": uuid.uuid4().hex}
         self._env = env
         self._started: list[Process] = []
+        forks.extend_environment(clean_environment() | env)  # its servers start outside time limits
 
     def spawn(
         self,

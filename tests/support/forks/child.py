@@ -27,6 +27,7 @@ from tests.support.forks.site.fork_client import CATCHABLE, split_path
 _PR_SET_PDEATHSIG = 1
 _PR_SET_MM = 35
 _PR_SET_MM_MAP = 14
+_PR_SET_MM_MAP_SIZE = 15
 _LIMITS = {getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")}
 _ADDED_PATHS = set(map(os.path.abspath, split_path(os.environ)))
 _STANDARD_PATH = [path for path in sys.path[1:] if path not in _ADDED_PATHS]
@@ -39,6 +40,16 @@ def read_stat(pid):
     """Return the fields of /proc/PID/stat from the third on, at their numbers in proc(5)."""
     with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
         return [None] * 3 + file.read(4096).rpartition(b")")[2].split()
+
+
+def read_status(pid, field):
+    """Return a numeric field of /proc/PID/status, as text."""
+    return re.search(rf"^{field}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text(), re.M)[1]
+
+
+def can_change_proc():
+    """Return whether a process may replace the command and the environment that /proc shows."""
+    return _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP_SIZE, ctypes.byref(ctypes.c_uint()), 0, 0) == 0
 
 
 def list_other_namespaces(pid, kinds):
@@ -107,7 +118,7 @@ def _inherit_from(pid):
         resource.setrlimit(limit, resource.prlimit(pid, limit))
     os.sched_setaffinity(0, os.sched_getaffinity(pid))
     os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, pid))
-    os.umask(int(re.search(r"Umask:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1], 8))
+    os.umask(int(read_status(pid, "Umask"), 8))
     for path in list_other_namespaces(pid, ["user", "net", "uts", "ipc", "mnt"]):
         with open(path, "rb") as file:
             _check(_libc.setns(file.fileno(), 0))

@@ -46,12 +46,18 @@ def record_read_variables():
 
 def find_obstacle(request, own_env, read_variables):
     """Return why a command needs a new process, or None."""
+    if not child.can_change_proc():
+        return "this kernel cannot show a fork's command in /proc"
     first, *rest = request["command"]
     is_program = first in ("-m", "-c") and rest
     if not is_program and not Path(request["folder"], first).is_file():
         return f"{first} is an option of the interpreter, or no file"
     if request["prefix"] != sys.prefix:
         return "it is of another installation of Python"
+    if not os.path.samefile(f"/proc/{request['pid']}/exe", "/proc/self/exe"):
+        return "it runs in an emulator"
+    if child.read_status(request["pid"], "TracerPid") != "0":
+        return "it is being traced"
     if request["has_other_files"] or any(map(os.isatty, request["files"])):
         return "it inherits a terminal or further files"
     if child.list_other_namespaces(request["pid"], ["pid"]):
