@@ -9,14 +9,13 @@ PIP    := $(BIN)/python $(INSTALL)
 DEMO   := -m gradsum.examples.digits --compare
 ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
 KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
+NATIVE := proto/kernels/_native.abi3.so
 
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
-E2E    := tests/e2e tests/combinations tests/deploy
-FAULTS := tests/sim tests/chaos $(patsubst %,tests/e2e/test_%.py,bad_input capture junk lost_members restarts)
-COMPILE := tests/platforms/test_compile.py
-PROGRAMS := tests/promises/v0_4_0
-NODES  := tests/nodes $(PROGRAMS)
-FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py --ignore=$(PROGRAMS)
+FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py --ignore=tests/promises/v0_4_0
+
+# tests/support/stages.py says which tests each target has.
+JOBS   := test-e2e test-faults test-frameworks test-nodes
 
 # Versions of torch's CUDA build. Each has an environment of 6 GB. TORCH=VERSION chooses another one.
 TORCH  :=
@@ -29,34 +28,37 @@ NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,benchmarks eight_gpus framework
 workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
 BY_FILE := -q --dist loadfile --no-loadscope-reorder
 USUAL  := $(BY_FILE) -m "not long and not alone and not deploy and not platforms"
-PARALLEL = $(call workers,1.5) $(USUAL)
+PYTEST := $(BIN)/python -m pytest --costs 10
 
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
 # On a busy machine, a page of the manual can take longer than pyproject.toml allows a test.
-test: export PYTEST_TIMEOUT ?= 1800
+test test-jobs test-e2e: export PYTEST_TIMEOUT ?= 1800
 
-# Users' machines have payload threads, which two cores would not start.
-test-faults test-frameworks test-nodes: export TEST_PAYLOAD_THREADS ?= 3
-
-.PHONY: help install demo quick test test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
-	@echo "make demo       install, train a model with 2 workers, and count its bytes on a link beside all-reduce"
-	@echo "make quick      lint, the cores and a few real jobs, in minutes; ARGS= takes other paths, or -k"
-	@echo "make test       install, check types and imports, run the tests, try the built wheel"
+	@echo "make demo       to see gradsum work: trains a model with 2 workers, and counts its bytes on a link"
+	@echo "make quick      while you edit: lint, the cores and two jobs; ARGS= takes other paths, or -k"
+	@echo "make test       before a commit: lint, the unit tests, a real job and the built wheel"
+	@echo "make test-jobs  after a change to launchers, daemons or front ends: all jobs of real processes on CPUs"
+	@echo "make ci         before a merge: all that CI runs, also on emulated GPUs; needs a C++ compiler and 8 GB of disk"
+	@echo "make test-long  before a release: the stress tests and full matrices, which take hours; ARGS= selects tests"
+	@echo
+	@echo "Parts of CI, of which test-jobs runs the first four:"
 	@echo "make test-e2e   jobs of real processes: scenarios, combinations of features, the launcher and tools"
 	@echo "make test-faults  the simulator, and real processes under faults and junk"
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
 	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT; programs written for 0.4.0"
 	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
 	@echo "make test-cuda  torch 2.14.1's CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
-	@echo "make test-cuda-long  also failures, frameworks and distilgpt2 on torch $(NEWEST), and plain torch on 2.15.0 and 2.9.1: 20 GB of disk"
 	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
+	@echo
+	@echo "Longer tests, for a release:"
+	@echo "make test-cuda-long  also failures, frameworks and distilgpt2 on torch $(NEWEST), and plain torch on 2.15.0 and 2.9.1: 20 GB of disk"
 	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
-	@echo "make test-long  the tests that take minutes; ARGS= selects tests"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with torch 2.4.0, 2.15.0 and $(NEWEST), and DeepSpeed: 18 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
@@ -65,6 +67,8 @@ help:
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: half an hour"
 	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum; TORCH= chooses a version"
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
+	@echo
+	@echo "Benchmarks and tools:"
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
 	@echo "make bench-cuda  steps on emulated GPUs against a model of NCCL, into build/cuda.json; needs root, a C++ compiler and 6 GB of disk"
@@ -73,6 +77,8 @@ help:
 	@echo "make lint       ruff, mypy, import-linter, and actionlint if it is installed"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"
 	@echo "make clean      remove everything that make made"
+	@echo
+	@echo "TEST_FORKS=0 starts every process of a test as a new interpreter, instead of forking it"
 	@echo "PYTEST_WORKERS=n sets the number of pytest's workers, which otherwise follows the cores"
 
 install: $(VENV)/.installed
@@ -85,33 +91,35 @@ quick: lint
 	$(BIN)/python -m pytest -p tests.support.quick $(call workers,1.5) $(BY_FILE) $(ARGS)
 
 test: $(VENV)/.installed-test
-	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel
+	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel STAGES=test
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
-	$(BIN)/python -m pytest $(PARALLEL) $(addprefix --ignore=,$(E2E) $(FAULTS) tests/frameworks $(NODES) tests/device $(COMPILE))
+	$(PYTEST) $(call workers,1.5) $(USUAL) --stages test
+
+# In one queue, the workers collect the tests and start their fork servers only once.
+test-jobs: $(VENV)/.installed-frameworks
+	$(PYTEST) $(call workers,2) $(USUAL) --stages "$(JOBS)" $(ARGS)
 
 test-e2e: $(VENV)/.installed-test
-	$(BIN)/python -m pytest $(PARALLEL) $(E2E) $(addprefix --ignore=,$(FAULTS))
-
 test-faults: $(VENV)/.installed-test
-	$(BIN)/python -m pytest $(PARALLEL) $(FAULTS)
-
 test-frameworks: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest $(PARALLEL) tests/frameworks
-
 test-nodes: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest $(call workers,1) $(USUAL) $(NODES)
+$(JOBS):
+	$(PYTEST) $(call workers,2) $(USUAL) --stages $@ $(ARGS)
+
+ci:
+	.ci/run
 
 # Tests that share ranks or a job have an xdist_group, so that these start once.
 test-device: device-library
-	$(BIN)/python -m pytest -q $(call workers,1) --dist loadgroup tests/device
-	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q $(call workers,1) --dist loadfile tests/gpu tests/device/units
+	$(PYTEST) -q $(call workers,1) --dist loadgroup --stages $@
+	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(PYTEST) -q $(call workers,1) --dist loadfile tests/gpu tests/device/units
 
 device-library: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
 
 # Serial, since one job keeps several cores busy.
-test-cuda: $(CUDA)/.installed-test fake-cuda
-	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest -q -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
+test-cuda: fake-cuda
+	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest --costs 10 -q -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
 
 test-cuda-long: test-cuda-long-$(NEWEST) test-cuda-long-2.15.0 test-cuda-long-2.9.1
 
@@ -121,7 +129,7 @@ test-cuda-long-$(NEWEST): .venv-cuda-$(NEWEST)/.installed-frameworks
 test-cuda-long-%:
 	$(MAKE) test-cuda TORCH=$* CUDA_TESTS="-m '' $(addprefix --ignore=,$(NEWEST_ONLY))"
 
-fake-cuda: $(CUDA)/.installed-torch
+fake-cuda: $(CUDA)/.installed-test
 	$(CUDA)/bin/python -m tests.cuda.fake.build
 
 test-long: $(VENV)/.installed-frameworks
@@ -147,7 +155,7 @@ test-deploy: $(VENV)/.installed-test
 # Without root and Debian the installation fails, and the test that needs it is skipped.
 test-compile: $(VENV)/.installed-test
 	-tests/platforms/install.sh compiler
-	$(BIN)/python -m pytest -q -rs $(COMPILE)
+	$(PYTEST) -q -rs --stages $@
 
 test-platforms: $(VENV)/.installed-test
 	tests/platforms/install.sh
@@ -160,7 +168,7 @@ test-asan: $(VENV)/.installed-test
 coverage: $(VENV)/.installed-frameworks
 	@$(PIP) 'coverage>=7.10.3'
 	rm -rf build/coverage
-	$(BIN)/coverage run -m pytest $(PARALLEL) --ignore=tests/device $(ARGS); code=$$?; \
+	$(BIN)/coverage run -m pytest $(call workers,1.5) $(USUAL) --ignore=tests/device $(ARGS); code=$$?; \
 	  $(BIN)/coverage combine -q && $(BIN)/coverage html -q -d build/coverage/html && $(BIN)/coverage report && exit $$code
 
 chaos: $(VENV)/.installed-test
@@ -194,7 +202,7 @@ lint: $(VENV)/.installed-test
 
 # Compiles torch and the tests once. Otherwise each of pytest's workers would, at the same time.
 bytecode: $(VENV)/.installed-test
-	@$(BIN)/python -m pytest -q --collect-only --ignore=tests/device --ignore=$(PROGRAMS) > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
+	@$(BIN)/python -m pytest -q --collect-only --stages "$(or $(STAGES),$(JOBS))" > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
 
 wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
@@ -204,6 +212,10 @@ clean:
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
+# A list of pyproject.toml without gradsum itself, whose installation would compile the C extension again.
+requirements = $(shell $(PYTHON) -c 'import shlex, tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+  print(shlex.join(each for each in (project | project["optional-dependencies"])["$(1)"] if "gradsum" not in each))')
+
 # A stamp is as old as the files it depends on: change one of them and the next make installs anew.
 .PRECIOUS: %/bin/python .venv-cuda-%/.installed-torch .venv-cuda-%/.installed-test
 %/bin/python:
@@ -211,6 +223,7 @@ clean:
 	  { echo "gradsum needs Python 3.11 or newer: make PYTHON=/path/to/python3.11 ..."; exit 1; }
 	@$(PYTHON) -m venv $* || \
 	  { rm -rf $*; echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
+	@$@ $(INSTALL) --no-compile pip || { rm -rf $*; exit 1; }
 
 $(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@echo "installing into $(VENV) (torch is large)"
@@ -224,7 +237,7 @@ $(VENV)/.installed-test: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/pyth
 	@touch $(VENV)/.installed $@
 
 $(VENV)/.installed-frameworks: $(VENV)/.installed-test
-	@$(PIP) --no-compile -e '.[test-frameworks]'
+	@$(PIP) --no-compile $(call requirements,test-frameworks)
 	@touch $@
 
 # The peers have an environment of their own, so that they do not change that of the tests.
@@ -235,17 +248,18 @@ $(PAPER)/.installed: pyproject.toml constraints.txt benchmarks/peers.txt $(KERNE
 	@$(PAPER)/bin/python $(INSTALL) --no-deps torchrec==1.8.0
 	@touch $@
 
-# torch comes apart from gradsum, whose installation writes into the tree and so must not overlap another.
 # Unlike ==, === does not match a build such as 2.14.1+cpu.
 CUDA_PIP = $(@D)/bin/python -m pip install -qq --disable-pip-version-check --no-compile -c $(@D)/constraints.txt
-.venv-cuda-%/.installed-torch: constraints.txt | .venv-cuda-%/bin/python
+.venv-cuda-%/.installed-torch: pyproject.toml constraints.txt | .venv-cuda-%/bin/python
 	@echo "installing into $(@D) (torch's CUDA build is very large)"
 	@sed 's/^torch==.*/torch===$*/' constraints.txt > $(@D)/constraints.txt
-	@$(CUDA_PIP) torch numpy pytest pytest-timeout pytest-xdist hypothesis expecttest prometheus-client
+	@$(CUDA_PIP) $(call requirements,dependencies) pytest pytest-timeout pytest-xdist hypothesis expecttest prometheus-client
 	@touch $@
 
-.venv-cuda-%/.installed-test: .venv-cuda-%/.installed-torch pyproject.toml $(KERNELS)
-	@$(CUDA_PIP) -e .
+# All environments share the extension in the tree. Without a compiler, an installation leaves it alone.
+.venv-cuda-%/.installed-test: .venv-cuda-%/.installed-torch $(KERNELS)
+	@if [ -f $(NATIVE) ] && [ -z "$$(find $(KERNELS) -newer $(NATIVE))" ]; then export CC=false; fi; \
+	  $(CUDA_PIP) --no-deps -e .
 	@touch $@
 
 .venv-cuda-%/.installed-frameworks: .venv-cuda-%/.installed-test tests/cuda/frameworks.txt
@@ -253,7 +267,9 @@ CUDA_PIP = $(@D)/bin/python -m pip install -qq --disable-pip-version-check --no-
 	@touch $@
 
 # No constraints.txt, which names another torch and numpy.
+# No forks, since gradsum must intercept the import of a torch that has no entry points.
 .PHONY: .venv-torch-oldest
+.venv-torch-oldest: export TEST_FORKS := 0
 .venv-torch-oldest:
 	$(PYTHON) -m venv $@
 	$@/bin/python -m pip install -qq --disable-pip-version-check --upgrade $(OLDEST) \

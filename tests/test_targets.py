@@ -2,15 +2,18 @@
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
-from tests.support import ROOT, quick
+from tests.support import ROOT, quick, stages
 from tests.support.pytest_workers import count_workers
 
+CI = SimpleNamespace(**runpy.run_path(str(ROOT / ".ci/stages.py")))
 GIB = 1 << 30
 MAKEFILE = (ROOT / "Makefile").read_text()
 TARGETS = set(re.findall(r"^([a-z][\w-]*):(?!=)", MAKEFILE, re.MULTILINE))
@@ -24,17 +27,21 @@ def read_matrix(workflow):
 
 
 def test_the_workflow_has_a_job_for_each_target_of_ci_run():
-    commands = re.search(r"^targets='(.*?)'", (ROOT / ".ci/run").read_text(), re.M | re.S)[1]
-    goals = " ".join(re.findall(r"\bmake ([^&;\n]+)", commands)).split()
-    preparations = {"device-library", "fake-cuda", ".venv/.installed-frameworks"}
+    commands = [command for step in CI.STEPS for lane in step for command in lane]
+    jobs = re.search(r"^JOBS *:= (.*)", MAKEFILE, re.MULTILINE)[1]
+    goals = " ".join(re.findall(r"^make (.*)", "\n".join(commands), re.MULTILINE))
+    goals = goals.replace("test-jobs", jobs).split()
+    preparations = {"bytecode", "device-library", "fake-cuda", ".venv/.installed-frameworks"}
     targets = read_matrix("ci.yml")["target"]
     assert targets == [goal for goal in goals if goal not in preparations]
     assert set(targets) <= TARGETS
+    assert targets == list(stages.STAGES)
 
 
 def test_the_weekly_workflow_runs_all_other_tests():
     weekly = {job["target"] for job in read_matrix("weekly.yml")["include"]}
     tests = {target for target in TARGETS if target.startswith("test")} | {"chaos", "oracle"}
+    tests.remove("test-jobs")  # it only combines other targets
     assert weekly == tests.difference(read_matrix("ci.yml")["target"])
     assert weekly <= TARGETS
 
@@ -49,6 +56,43 @@ def test_the_weekly_parts_of_test_long_leave_nothing_out():
 def test_make_help_names_every_target_for_people():
     helped = set(re.findall(r'@echo "make ([\w-]+)', MAKEFILE))
     assert helped == TARGETS - {"help", "bytecode", "device-library", "fake-cuda"}
+
+
+def test_make_help_leads_with_at_most_six_targets_and_says_when_to_run_each():
+    lines = re.search(r"^help:\n(.*?)^\t@echo$", MAKEFILE, re.MULTILINE | re.DOTALL)[1].splitlines()
+    assert 1 <= len(lines) <= 6
+    assert all(re.search(r"make [\w-]+ +(to|while|before|after) .*: ", line) for line in lines)
+
+
+def test_the_readme_of_the_tests_gives_the_target_of_each_folder():
+    text = (ROOT / "tests/README.md").read_text()
+    rows = dict(re.findall(r"^\| \[(\w+)/\].*\|(.*)\|$", text, re.MULTILINE))
+    assert rows.keys() == {path.name for path in ROOT.glob("tests/[a-z]*") if path.is_dir()}
+    for folder, cell in rows.items():
+        named = set(re.findall(r"`([\w-]+)`", cell))
+        files = [str(file.relative_to(ROOT)) for file in ROOT.glob(f"tests/{folder}/**/test_*.py")]
+        assert named <= TARGETS, folder
+        if folder != "deploy_real":  # a marker keeps its tests out of all stages
+            assert named >= set(map(stages.find_stage, files)), folder
+
+
+def test_the_stages_name_only_tests_that_exist():
+    for start in [*sum(stages.STAGES.values(), []), *stages.LONGEST]:
+        path, _, name = start.partition("::")
+        assert (ROOT / path).exists(), start
+        assert not name or f"def {name}(" in (ROOT / path).read_text(), start
+
+
+def test_ci_reports_each_stage_and_stops_after_a_failed_step(capsys):
+    steps = [[["echo 3 passed", "exit 4", "echo skipped"], ["echo beside"]], [["echo skipped"]]]
+    assert CI.run_steps(steps, limit=600) == 4
+    out = capsys.readouterr().out
+    assert "\nbeside\n" in out and "skipped" not in out and out.endswith("3 passed\n")
+    assert re.search(r"^ +\d+ +\d+\.\d\d +4  exit 4$", out, re.MULTILINE)
+
+
+def test_ci_ends_a_stage_at_its_time_limit():
+    assert CI.run_steps([[["sleep 900"]]], limit=0) == 124
 
 
 @pytest.mark.parametrize(

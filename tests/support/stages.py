@@ -7,8 +7,22 @@ import pytest
 from tests.support import ROOT
 
 STAGES = {
-    "test": ["tests/"],
-    "test-e2e": ["tests/e2e/", "tests/combinations/", "tests/deploy/", "tests/harness/"],
+    "test": [
+        "tests/",
+        "tests/e2e/test_examples.py::test_digits_two_workers_equal_one_process_bit_for_bit",
+    ],
+    "test-e2e": [
+        "tests/e2e/",
+        "tests/combinations/",
+        "tests/deploy/",
+        "tests/harness/",
+        "tests/platforms/",
+        "tests/promises/test_ambiguous.py",
+        "tests/promises/test_observed.py",
+        "tests/promises/test_results.py",
+        "tests/samples/",
+        "tests/test_docs.py::test_every_block_of_the_page_runs",
+    ],
     "test-faults": [
         "tests/sim/",
         "tests/chaos/",
@@ -32,7 +46,12 @@ WITH_PAYLOAD_THREADS = ("test-faults", "test-frameworks", "test-nodes")
 LONGEST = (
     "tests/e2e/test_scenarios.py",
     "tests/combinations/",
+    "tests/test_docs.py",
+    "tests/nodes/test_trainer.py",
+    "tests/nodes/test_run.py",
+    "tests/sim/test_mutants.py",
     "tests/oracle/",
+    "tests/worker/model_parallel/test_moe_shard.py",
     "tests/device/test_clusters.py",
 )
 """Started first under xdist, so that no worker is left with a long file at the end."""
