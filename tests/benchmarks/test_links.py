@@ -22,7 +22,7 @@ from benchmarks.harness.links import Lab, Unavailable, burst, require
 from benchmarks.harness.namespaces import Namespace
 from benchmarks.harness.spec import Network
 from tests.benchmarks.streams import run_streams
-from tests.support import ROOT, forks
+from tests.support import ROOT
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 
@@ -140,10 +140,11 @@ def test_a_lossy_link_drops_packets() -> None:
     assert 100 < int(dropped) < 300
 
 
+@pytest.mark.fresh
 def test_the_namespaces_of_a_killed_run_are_removed(tmp_path, left_over) -> None:
     with closing(Processes(tmp_path, PYTHONPATH=f"{ROOT / 'src'}:{ROOT}")) as processes:
         processes.logs_to_files = True
-        owner = processes.spawn([sys.executable, "-c", OWNER], **forks.FRESH)
+        owner = processes.spawn([sys.executable, "-c", OWNER])
         until(lambda: owner.out.endswith("\n"), LIMIT, lambda: owner.tail)
         fork = psutil.Process(int(owner.out))
         try:
