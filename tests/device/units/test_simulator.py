@@ -1,5 +1,6 @@
 """The simulated device's own accounts, its NCCL, and its rules of capture."""
 
+import itertools
 import threading
 from datetime import timedelta
 
@@ -109,3 +110,24 @@ def test_a_capture_must_wait_for_the_streams_that_have_joined_it():
         side.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(side):
             torch.ones(1, device="cuda")
+
+
+def test_strided_rows_race_only_if_they_share_bytes():
+    grid = torch.zeros(2, 3, 8, device="cuda")
+    parts = [
+        lambda it: it[..., :4],
+        lambda it: it[..., 4:].transpose(0, 1),
+        lambda it: it[:, 1, 3:5],
+        lambda it: it[1, 0, 4:],
+        lambda it: it.view(-1)[7:9],
+    ]
+    places, side = torch.arange(48).view_as(grid), torch.cuda.Stream()
+    for first, later, other in itertools.product(parts, repeat=3):
+        first(grid).add_(1)
+        later(grid).add_(1)
+        with torch.cuda.stream(side):
+            other(grid).add_(1)
+        torch.cuda.synchronize()
+        written = torch.cat([first(places).flatten(), later(places).flatten()])
+        assert bool(simulator.faults) == torch.isin(other(places).flatten(), written).any()
+        simulator.faults.clear()
