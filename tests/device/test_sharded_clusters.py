@@ -18,6 +18,7 @@ MODES, UNITS = ("gather", "all"), ("layers", "whole")
 FORMS = [(mode, name) for mode in MODES for name in CALLS if (mode, name) != ("gather", "factors")]
 """NCCL's stand-in has no PREMUL_SUM."""
 HABITS = ("float32", "divided", "uneven", "reads", "alias", "large")
+GATHERS = ("fsdp1", "uneven", "own")
 
 pytestmark = [pytest.mark.timeout(2100), pytest.mark.xdist_group("sharded")]
 each_mode = pytest.mark.parametrize("mode", MODES)
@@ -30,6 +31,7 @@ def list_cases(mode):
         *(f"sharded_weights-fsdp-{policy}" for policy in TOLERANCES),
         *(f"sharded_form-call-{name}" for each, name in FORMS if each == mode),
         *(f"sharded_overlap-fsdp-{habit}" for habit in HABITS if mode == "all"),
+        *(f"sharded_gathers-fsdp-{name}" for name in GATHERS),
         "sharded_padding-call",
         "sharded_orders-fsdp-3",
         "sharded_save-fsdp",
@@ -111,6 +113,12 @@ def test_scatters_overlap_without_a_race_and_keep_their_bits(job, habit):
 @pytest.mark.parametrize("mode", ["all"])
 def test_the_simulator_finds_a_sum_that_is_added_out_of_order(job):
     assert any(rank["found"] for rank in job.read("sharded_planted-fsdp"))
+
+
+@each_mode
+@pytest.mark.parametrize("name", GATHERS)
+def test_gathers_return_early_without_a_race_and_keep_their_bits(job, name):
+    assert len(job.read(f"sharded_gathers-fsdp-{name}")) == 2 * job.gpus  # and its own assertions
 
 
 @each_mode

@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from tests.gpu import overlap_checks
+from tests.gpu import gather_checks, overlap_checks
 from tests.gpu import sharded_checks as checks
 
 
@@ -32,7 +32,7 @@ def main():
     result = {"nccl": dist.group.WORLD.has_nccl, "memory": measure_memory()}
     result |= {policy: checks.compare_weights(policy) for policy in checks.POLICIES}
     if checks.carries_scatters():
-        for check in checks.CALLS.values():
+        for check in *checks.CALLS.values(), *gather_checks.CHECKS.values():
             check()
         for habit in "float32", "bfloat16", "recomputed", "reads", "large":
             overlap_checks.check_habit(habit)

@@ -111,6 +111,19 @@ _TRAINER_PHASES: Final = {
 }
 _AUTOGRAD: Final = ("torch.autograd", "torch.autograd.graph")
 _CALLERS: Final = ("torch.distributed.", "torch.autograd", "torch.nn.")
+_GATHER_LIBRARIES: Final = (
+    *_WRAPPERS,
+    "torch.distributed.",
+    "torch.utils.",
+    "deepspeed.",
+    "contextlib",
+)
+_GATHER_SCHEDULERS: Final = (
+    FSDP1,
+    "torch.distributed.fsdp._fully_shard._fsdp_state",
+    "torch.distributed._composable.fsdp._fsdp_state",  # before torch 2.6
+    "deepspeed.runtime.zero.partitioned_param_coordinator",
+)
 
 
 def _walk() -> Iterator[FrameType]:
@@ -266,6 +279,20 @@ def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:
                 shards = None  # FSDP2 has called a hook of the script, which has sums of its own
         return Origin(module, is_wrapped=is_wrapped, shards=shards)
     return Origin(is_autograd=is_direct)
+
+
+def is_scheduled_gather() -> bool:
+    """Return whether FSDP or ZeRO-3 is gathering weights for a layer, and not for the script.
+
+    Other code between their scheduler and the backend may read the output on any stream.
+    """
+    for frame in _walk():
+        module: str = frame.f_globals.get("__name__", "")
+        if module in _GATHER_SCHEDULERS:
+            return True
+        if not module.startswith(_GATHER_LIBRARIES):
+            return False
+    return False
 
 
 def _find_fsdp_group(caller: str) -> Any:

@@ -6,6 +6,7 @@ copies would wait for other tensors and for the user's streams.
 
 - Staging rings have an outbound stream of their own. They launch copies late, which would queue
   behind that of any tensor that the device has yet to compute.
+- The gathers of sharded models have a download and an upload stream, since the GPU waits for them.
 - On GPUs, lanes come from the pool of high priority. The callbacks of futures make each stream of
   the other pool wait in turn.
 - Only ``Ready.wait`` blocks the host on the device.
@@ -40,7 +41,17 @@ STALL_THREAD: Final = "gradsum-stalls"
 SCATTER_THREAD: Final = "gradsum-scatters"
 """The name of the threads that exchange the reduce-scatters of GPUs."""
 
-_OWN_THREADS: Final = (IO_THREAD, COMPLETION_THREAD, CODING_THREAD, STALL_THREAD, SCATTER_THREAD)
+GATHER_THREAD: Final = "gradsum-gathers"
+"""The name of the threads that confirm the all-gathers of GPUs."""
+
+_OWN_THREADS: Final = (
+    IO_THREAD,
+    COMPLETION_THREAD,
+    CODING_THREAD,
+    STALL_THREAD,
+    SCATTER_THREAD,
+    GATHER_THREAD,
+)
 
 RELAXED: Final = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED"""
@@ -81,6 +92,8 @@ class Lanes:
         self._module = module = accelerators.get_module(device.type)
         options = {"priority": -1} if device.type == "cuda" else {}
         self._out, self._in, self._staged = (module.Stream(device, **options) for _ in range(3))
+        self._download = module.Stream(device, **options)
+        self._upload = module.Stream(device, **options)
 
     @property
     def device(self) -> torch.device:
@@ -131,6 +144,14 @@ class Lanes:
     ) -> DeviceEvent:
         """Run ``work`` on the host-to-device stream; otherwise like ``run_outbound``."""
         return self._run(self._in, work, uses, after)
+
+    def run_download(self, work: Callable[[], None], after: Ready) -> DeviceEvent:
+        """Run ``work`` on the gathers' stream to the host. The caller keeps its tensors alive."""
+        return self._run(self._download, work, (), [after])
+
+    def run_upload(self, work: Callable[[], None]) -> DeviceEvent:
+        """Run ``work`` on the gathers' stream to the device. The caller keeps its tensors alive."""
+        return self._run(self._upload, work, (), ())
 
     def _run(
         self,

@@ -19,7 +19,7 @@ from gradsum.worker.data_parallel.ddp.late_sums import LateSum
 from tests.device import simulator
 from tests.device.cluster import GRADIENT_BYTES, WIDTH, cases, models
 from tests.device.simulator import costs, nccl
-from tests.gpu import overlap_checks
+from tests.gpu import gather_checks, overlap_checks
 from tests.gpu import sharded_checks as checks
 from tests.gpu.sharded_checks import Data, expect_carried
 
@@ -38,6 +38,11 @@ def sharded_form(place, name):
 
 def sharded_overlap(place, habit):
     return {"ahead": overlap_checks.check_habit(habit)}
+
+
+def sharded_gathers(place, name):
+    gather_checks.CHECKS[name]()
+    return {}
 
 
 def sharded_planted(place):

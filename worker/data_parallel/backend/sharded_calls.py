@@ -19,8 +19,14 @@ from gradsum.errors import UsageError
 from gradsum.ranges import format_ranges
 from gradsum.system.kept_backend import record_kept_calls
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.stack import find_fsdp_conversion, find_origin
+from gradsum.worker.compat.autograd import is_in_backward
+from gradsum.worker.compat.stack import find_fsdp_conversion, find_origin, is_scheduled_gather
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
+from gradsum.worker.data_parallel.backend.early_gathers import (
+    LaunchedWork,
+    forget_gathers,
+    guard_gather,
+)
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.plaintext import warn_of_kept_call
@@ -129,7 +135,7 @@ class ShardedCalls(Resource):
         for device in ("cpu", "cuda") if self._has_nccl else ("cpu",):
             self._levels[device] = TwoLevels(job, machines, ranks, f"{name} {device}")
         if self._has_nccl and self.methods & SCATTERS:
-            self._levels["cuda"].scatters.start()
+            self._levels["cuda"].scatters.thread.start()
         self._queue = CallQueue()
         self._client.features.add(self, keep_alive=True)
         return ""
@@ -166,7 +172,8 @@ class ShardedCalls(Resource):
         """Start a call and return its Work. A call on a device blocks, unless it ``is_batched``.
 
         Within a batch of coalesced calls NCCL launches nothing, so ``end_batch`` runs those.
-        A reduce-scatter that FSDP2 makes on ``group`` continues in the background if it can.
+        A reduce-scatter that FSDP2 makes on ``group`` continues in the background if it can, and
+        in a backward pass, the gathers of FSDP and ZeRO-3 do not wait for their last kernels.
         """
         traffic.count_carried(call.nbytes)
         levels = self._levels.get(call.device.type)
@@ -184,8 +191,26 @@ class ShardedCalls(Resource):
             return HandledWork()
         if call.op and self._overlap_scatter(levels, call, timeout, group):
             return HandledWork()
+        if not call.op and (launched := self._overlap_gather(levels, call, timeout, group)):
+            return adapt_work(launched)
         run()
         return adapt_work(work)
+
+    @raises_runtime_errors
+    def _overlap_gather(
+        self, levels: TwoLevels, call: Call, timeout: float, group: Any
+    ) -> LaunchedWork | None:
+        """Launch a gather and return its Work, or return None if it must block."""
+        lanes = lanes_of(call.device)
+        if lanes is None or not is_in_backward() or not is_scheduled_gather():
+            return None
+        if group.has_post_hooks:  # they may read the output
+            return None
+        with self._use_gpu(levels, call.describe_pair(0)):
+            self._wait_for_nccl()
+            levels.start_gather(call.detach(), timeout, lanes)
+            guard_gather(levels.confirmations)
+        return LaunchedWork(call.describe_pair(0), call.outputs, lanes)
 
     @raises_runtime_errors
     def _overlap_scatter(self, levels: TwoLevels, call: Call, timeout: float, group: Any) -> bool:
@@ -291,7 +316,8 @@ class ShardedCalls(Resource):
     def prepare_to_leave(self, timeout: float) -> None:
         self.wait_for_calls()  # as long as Gloo would, since a late rank needs them
         for levels in self._levels.values():
-            levels.scatters.wait_for_exchanges()
+            for thread in levels.threads:
+                thread.wait_for_tasks()
 
     def close(self) -> None:
         self.abort()
@@ -306,4 +332,6 @@ class ShardedCalls(Resource):
         if self._queue is not None:
             self._queue.close(timeout)
         for levels in self._levels.values():
-            levels.scatters.close(timeout)
+            forget_gathers(levels.confirmations)
+            for thread in levels.threads:
+                thread.close(timeout)

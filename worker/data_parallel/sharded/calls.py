@@ -76,6 +76,11 @@ class Call(NamedTuple):
         """The size of the shards of all ranks."""
         return sum(it.numel() * it.itemsize for pair in self.pairs for it in pair.full)
 
+    @property
+    def shard_bytes(self) -> int:
+        """The size of the largest shard."""
+        return max(pair.shard.nbytes for pair in self.pairs)
+
     def describe_pair(self, index: int) -> str:
         """Return what must be equal on all ranks about one pair, in words."""
         shard = self.pairs[index].shard

@@ -7,22 +7,20 @@ agree on which ones do.
 
 from __future__ import annotations
 
-import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from queue import SimpleQueue
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.sharded.channel import Channel
+from gradsum.worker.data_parallel.sharded.channel_thread import ChannelThread
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
-from gradsum.worker.data_parallel.sharded.waits import fail_job_on_error, wait_for_device
-from gradsum.worker.data_parallel.sharded.windows import copy_all, to_arrays, view_rows
+from gradsum.worker.data_parallel.sharded.waits import wait_for_device
+from gradsum.worker.data_parallel.sharded.windows import Rows, copy_rows, to_arrays, view_rows
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.host_buffers import Pinned, align_size
 from gradsum.worker.tensors.lanes import SCATTER_THREAD, Lanes
@@ -54,7 +52,7 @@ class Scatter:
         """Copy the next window's sums to the device, on the current stream."""
         start = self.received
         if isinstance(self._target, Tensor):
-            copy_all([self._target[start : start + len(sums)]], [sums])
+            copy_rows(self._target[start : start + len(sums)], sums)
         else:
             self._target(start, sums.to(self.lanes.device, non_blocking=True))
         self.received += len(sums)
@@ -77,20 +75,13 @@ class ScatterQueue:
         self._channel = Channel(job, machines, f"{name} scatters", self._give_way)
         self._staged: deque[_Staged] = deque()
         self._used = 0  # bytes of the newest segment
-        self._tasks: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
-        self._thread = threading.Thread(target=self._serve, name=SCATTER_THREAD, daemon=True)
-
-    def start(self) -> None:
-        """Start the thread, which a group needs only for GPUs."""
-        self._thread.start()
+        self.thread = ChannelThread(job, self._channel, SCATTER_THREAD)
 
     def count_windows(self) -> int:
         """Return the number of windows in the queue."""
         return len(self._staged)
 
-    def submit_window(
-        self, scatter: Scatter, column: Sequence[Tensor], factor: float, divisor: float
-    ) -> None:
+    def submit_window(self, scatter: Scatter, column: Rows, factor: float, divisor: float) -> None:
         """Copy a window's rows to the host, and queue their sum. Block while there is no room."""
         lanes, row = scatter.lanes, column[0]
         while self._staged and self._staged[0].exchanged.done():
@@ -98,28 +89,16 @@ class ScatterQueue:
         segment, memory = self._find_room(lanes, len(column) * align_size(row.nbytes))
         if segment.last_read is not None:
             lanes.wait_event(segment.last_read)
-        rows = view_rows(memory, len(column), row)
-        copy_all(rows, column)
+        rows = view_rows(memory.view(row.dtype), len(column), len(row))
+        copy_rows(rows, column)
         exchange = partial(self._exchange, scatter, rows, lanes.record_event(), factor, divisor)
-        staged = _Staged(scatter, segment, rows[self._channel.index], Future())
-        self._tasks.put((exchange, staged.exchanged))
-        self._staged.append(staged)
+        exchanged = self.thread.submit_task(exchange)
+        self._staged.append(_Staged(scatter, segment, rows[self._channel.index], exchanged))
 
     def finish_scatter(self, scatter: Scatter) -> None:
         """Wait for the sums of a scatter and of the earlier ones, and send them to the device."""
         while scatter.received < scatter.count:
             self._receive_window()
-
-    def wait_for_exchanges(self) -> None:
-        """Block until other ranks have been sent all windows, each of which has its deadline."""
-        for staged in list(self._staged):
-            staged.exchanged.exception()
-
-    def close(self, timeout: float) -> None:
-        """End the thread after the queued windows, and give it ``timeout`` seconds for that."""
-        self._tasks.put(None)
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(timeout)
 
     def _find_room(self, lanes: Lanes, nbytes: int) -> tuple[Pinned, Tensor]:
         """Return a segment, and its memory from the start of ``nbytes`` that are free."""
@@ -147,20 +126,8 @@ class ScatterQueue:
             with self._pool.lock:
                 self._pool.return_segment(segment)
 
-    def _serve(self) -> None:
-        while (task := self._tasks.get()) is not None:
-            exchange, exchanged = task
-            try:
-                with fail_job_on_error(self._job, self._channel), torch.inference_mode():
-                    exchange()
-            except BaseException as error:  # also the SystemExit of a job that was stopped
-                exchanged.set_exception(error)
-            else:
-                del task, exchange  # they would keep the output alive
-                exchanged.set_result(None)
-
     def _exchange(
-        self, scatter: Scatter, rows: list[Tensor], copied: Ready, factor: float, divisor: float
+        self, scatter: Scatter, rows: Tensor, copied: Ready, factor: float, divisor: float
     ) -> None:
         channel = self._channel
         channel.begin_call(scatter.description, scatter.timeout, scatter.what)
@@ -170,7 +137,7 @@ class ScatterQueue:
             self._job.priority.reserve_link()
         channel.meet_neighbors()  # if one has died, NCCL may have aborted its sum
         arrays = to_arrays(rows)
-        channel.reduce(arrays, arrays[channel.index], rows[0].dtype, factor, divisor)
+        channel.reduce(arrays, arrays[channel.index], rows.dtype, factor, divisor)
 
     def _give_way(self) -> None:
         with self._job.meter.measure("yield"):
