@@ -27,7 +27,9 @@ def count_early():
     return mock.patch.object(TwoLevels, "start_gather", autospec=True, side_effect=start)
 
 
-def _delay_kernels():
+def delay_kernels():
+    """Return a context in which each window keeps the caller's stream busy."""
+
     def gather_late(neighbors, window, gather=Neighbors.gather_window):
         torch.cuda._sleep(CYCLES)
         gather(neighbors, window)
@@ -84,7 +86,7 @@ def check_bits(kind):
     assert early.call_count == 0
     blocks = kind == "uneven" and dist.get_rank() == 0
     wrapper = _wrap_gathers() if blocks else contextlib.nullcontext()
-    with count_early() as early, _delay_kernels(), wrapper:
+    with count_early() as early, delay_kernels(), wrapper:
         found = _train(_make_model(kind))
     assert wanted.isfinite().all() and torch.equal(found, wanted)
     if kind == "nested":  # FSDP2's prefetches in such passes differ between releases
@@ -107,7 +109,7 @@ def check_own_gathers():
             other[0].reshard()
         seen.append((is_complete, early.call_count))
 
-    with tensor_hook(model[1], gather), _delay_kernels():
+    with tensor_hook(model[1], gather), delay_kernels():
         _train(model)
     data.check_gather()
     assert seen == [(True, 0)] * STEPS, seen

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
+from gradsum.worker.data_parallel.backend import sharded_calls
 from gradsum.worker.data_parallel.sharded.neighbors import Neighbors
 from tests.cuda.cases.common import DEVICE, RANK, WIDTH, make_batch, make_model
 from tests.gpu import gather_checks
@@ -17,6 +18,19 @@ from tests.support.polling import until
 VICTIM, NEIGHBOR = 3, 2
 
 globals().update(gather_checks.CHECKS)
+
+
+def zero3():
+    """Return the early gathers and the results of ZeRO-3, and then those of calls that block."""
+    from tests.cuda.cases import zero  # only the long tests have DeepSpeed
+
+    blocking = mock.patch.object(sharded_calls, "is_scheduled_gather", lambda: False)
+    results = []
+    for context in gather_checks.delay_kernels(), blocking:
+        with context, gather_checks.count_early() as early:
+            values = zero.stage3_bf16()
+        results.append([early.call_count, values])
+    return results
 
 
 def _find_error(call):
@@ -54,4 +68,7 @@ def killed_neighbor():
         mock.patch.object(Neighbors, "_run", _die).start()
     errors["backward"] = _find_error(loss.backward)
     errors["handler"] = _find_error(optimizer.step)
+    if RANK != NEIGHBOR:  # after a success, torchrun would wait five minutes for the other machine
+        until(Path(f"gathers.killed_neighbor.{NEIGHBOR}.json").exists, 120, "the neighbor reports")
+        os._exit(1)
     return {"errors": errors, "has_changed": bool(optimizer.state) or bool(prompt.any())}
