@@ -96,9 +96,10 @@ def check_bits(kind):
 
 
 def check_own_gathers():
-    """Require that a hook's gathers are complete when they return, also those that FSDP2 makes."""
+    """Require that a hook's gathers are complete when they return, also those that FSDP makes."""
     model, other = _make_model("fsdp2"), _make_model("fsdp2")
     _train(other)
+    saved = _make_model("fsdp1")
     data, seen = Data(), []
 
     def gather():
@@ -107,6 +108,7 @@ def check_own_gathers():
             is_complete = torch.cuda.current_stream().query()
             other[0].unshard()
             other[0].reshard()
+            saved.state_dict()
         seen.append((is_complete, early.call_count))
 
     with tensor_hook(model[1], gather), delay_kernels():

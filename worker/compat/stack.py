@@ -118,8 +118,9 @@ _GATHER_LIBRARIES: Final = (
     "deepspeed.",
     "contextlib",
 )
+# The rest of that module also serves state_dict() and summon_full_params().
+_FSDP1_SCHEDULERS: Final = ("_pre_backward_hook", "_pre_forward_unshard", "_prefetch_handle")
 _GATHER_SCHEDULERS: Final = (
-    FSDP1,
     "torch.distributed.fsdp._fully_shard._fsdp_state",
     "torch.distributed._composable.fsdp._fsdp_state",  # before torch 2.6
     "deepspeed.runtime.zero.partitioned_param_coordinator",
@@ -289,6 +290,8 @@ def is_scheduled_gather() -> bool:
     for frame in _walk():
         module: str = frame.f_globals.get("__name__", "")
         if module in _GATHER_SCHEDULERS:
+            return True
+        if module == FSDP1 and frame.f_code.co_name in _FSDP1_SCHEDULERS:
             return True
         if not module.startswith(_GATHER_LIBRARIES):
             return False

@@ -10,6 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gradsum.worker.data_parallel.backend.early_gathers import LaunchedWork
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
+from gradsum.worker.data_parallel.sharded import windows
 from gradsum.worker.data_parallel.sharded.calls import Call, Pair
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.gpu_gathers import GpuGather
@@ -145,10 +146,14 @@ def test_downloads_and_uploads_have_streams_of_their_own():
     assert len(streams) == len(set.union(*streams.values())) == 3
 
 
-def test_a_full_gpu_copies_strided_rows_one_by_one():
+def test_a_full_gpu_copies_strided_rows_one_by_one(monkeypatch):
+    monkeypatch.setattr(windows, "_full_devices", set())
+    attempts = []
+
     class FullGpu(TorchDispatchMode):
         def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
             if operator is torch.ops.aten.copy_.default and not args[0].is_contiguous():
+                attempts.append(operator)
                 raise torch.cuda.OutOfMemoryError
             return operator(*args, **(kwargs or {}))
 
@@ -156,7 +161,9 @@ def test_a_full_gpu_copies_strided_rows_one_by_one():
     target = torch.zeros(4, 16, device="cuda")[:, :8]
     with FullGpu():
         copy_rows(target, source)
-    assert torch.equal(target.cpu(), source)
+        assert torch.equal(target.cpu(), source)
+        copy_rows(target, source)
+    assert len(attempts) == 1
 
 
 def download_at_once(lanes, work, after, run=Lanes.run_download):

@@ -31,6 +31,7 @@ def clock(monkeypatch):
         ("a:script a:script b:script 1 a: a: 2 b:", 3, 3),
         ("a:script a:receive 4 decrypt a: a:", 4, 1),
         ("b:receive 4 decrypt b:", 0, 0),
+        ("b:confirm b:device a:script 1 b: b:receive 2 a: b: b:", 3, 3),
     ],
 )
 def test_only_the_waiting_of_the_script_counts(clock, events, waited, host):

@@ -39,7 +39,13 @@ class Confirmations:
 
     def confirm_later(self, lanes: Lanes) -> None:
         """Like ``confirm_now``, but leave the wait to ``require_all``."""
-        self.thread.submit_task(self._prepare_task(lanes))
+        confirm = self._prepare_task(lanes)
+
+        def run() -> None:
+            with self._job.meter.measure("confirm"):
+                confirm()
+
+        self.thread.submit_task(run)
 
     def require_all(self) -> None:
         """Block until the gathers so far are confirmed, or raise. Any thread may call it."""

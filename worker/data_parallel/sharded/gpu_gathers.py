@@ -7,7 +7,8 @@
 
 Only the last stage uses the scratch tensor, so no copy waits for NCCL. No tensor needs
 ``record_stream``, which would delay the reuse of its memory: the host has seen each download end,
-and the caller's stream has waited for each upload.
+and the caller's stream has waited for each upload. The tensors of a coalesced call pass through the
+stages one after the other.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from gradsum.proto.transport.descriptors import borrow_socket
 from gradsum.scheduler.monitoring.network_traffic import SHARDS_HOST, SHARDS_SENDING, SHARDS_WAITED
 from gradsum.system.process_work import list_sockets, read_sending_seconds
 
-Activity = Literal["script", "device", "exchange", "receive", "yield"]
+Activity = Literal["script", "device", "exchange", "receive", "yield", "confirm"]
 """What a thread is doing. Activities nest.
 
 - script: A thread of the script is in a call, or waits for one.
@@ -21,6 +21,7 @@ Activity = Literal["script", "device", "exchange", "receive", "yield"]
 - exchange: It encodes, sends, receives and adds pieces.
 - receive: It waits for a message of another rank, and decrypts it.
 - yield: A scatter in the background waits for a gather.
+- confirm: A thread confirms a gather that has returned. Its waits do not count.
 """
 
 _LINK_INTERVAL: Final = 0.1  # seconds between two readings of the connections
@@ -101,6 +102,8 @@ class Meter:
         """Attribute ``seconds`` in which no thread has changed its activity."""
         is_waiting, running = False, set()
         for stack in list(self._stacks.values()):
+            if stack[0] == "confirm":
+                continue
             is_waiting |= "script" in stack and stack[-1] != "device"
             running.add(stack[-1])
         if not is_waiting:

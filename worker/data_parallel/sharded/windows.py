@@ -11,7 +11,6 @@ the operators of a window do not grow with the ranks. Otherwise they are lists.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
 import torch
@@ -28,6 +27,8 @@ SCRATCH_SHARE: Final = 8
 """A window takes at most this part of ``staging_bytes``, on the device and in pinned memory."""
 
 Rows: TypeAlias = Tensor | list[Tensor]
+
+_full_devices: Final[set[torch.device]] = set()
 
 
 class Scratch(NamedTuple):
@@ -168,10 +169,13 @@ def copy_rows(target: Rows, source: Rows) -> None:
         if target.device == source.device or (target.is_contiguous() and source.is_contiguous()):
             target.copy_(source, non_blocking=True)
             return
-        if len(target) > 2:
-            with suppress(torch.cuda.OutOfMemoryError):
+        device = source.device if target.is_cpu else target.device
+        if len(target) > 2 and device not in _full_devices:
+            try:
                 target.copy_(source, non_blocking=True)
                 return
+            except torch.cuda.OutOfMemoryError:  # each further attempt would empty torch's cache
+                _full_devices.add(device)
     for target_row, source_row in zip(target, source, strict=True):
         if target_row.data_ptr() != source_row.data_ptr():
             target_row.copy_(source_row, non_blocking=True)
