@@ -96,8 +96,11 @@ test: $(VENV)/.installed-test
 	$(PYTEST) $(call workers,1.5) $(USUAL) --stages test
 
 # In one queue, the workers collect the tests and start their fork servers only once.
+# CROWDED runs first: its two dozen processes fill the cores, and would miss their leases beside other jobs.
+CROWDED := tests/chaos/test_chaos.py
 test-jobs: $(VENV)/.installed-frameworks
-	$(PYTEST) $(call workers,2) $(USUAL) --stages "$(JOBS)" $(ARGS)
+	$(if $(ARGS),,$(BIN)/python -m pytest -q --stages test-faults $(CROWDED))
+	$(PYTEST) $(call workers,2) $(USUAL) --stages "$(JOBS)" $(or $(ARGS),--ignore=$(CROWDED))
 
 test-e2e: $(VENV)/.installed-test
 test-faults: $(VENV)/.installed-test

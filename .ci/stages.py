@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -122,4 +123,5 @@ def run_steps(steps: Sequence[Sequence[Lane]], limit: float) -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the stages end too
     sys.exit(run_steps(STEPS, LIMIT))

@@ -15,6 +15,7 @@ MORE: Final = 1
 LONG: Final = 2
 COMMAND: Final = 4
 ROOM: Final = 1 << 20
+FIRST_ROOM: Final = 1 << 14  # clearing a large buffer for each connection would delay its handshake
 
 
 class Message(NamedTuple):
@@ -28,19 +29,20 @@ class Message(NamedTuple):
 class Splitter:
     """Bytes are written into ``room()``, ``take(n)`` gives what is whole by then."""
 
-    __slots__ = ("_at", "_buffer", "_filled", "_frames", "_greeting")
+    __slots__ = ("_at", "_buffer", "_filled", "_frames", "_greeting", "_total")
 
     def __init__(self) -> None:
-        self._buffer = bytearray(2 * ROOM)
+        self._buffer = bytearray(FIRST_ROOM)
         self._filled = 0  # bytes that have come
         self._at = 0  # where the next frame begins; before it are frames of an unfinished message
         self._frames: list[tuple[int, int, int]] = []  # begin, body, end
         self._greeting = GREETING
+        self._total = 0
 
     def room(self) -> memoryview:
         """Where the next bytes go."""
-        if len(self._buffer) - self._filled < ROOM // 4:
-            larger = bytearray(2 * len(self._buffer))
+        if self._total >= FIRST_ROOM and len(self._buffer) - self._filled < ROOM // 4:
+            larger = bytearray(2 * max(len(self._buffer), ROOM))
             larger[: self._filled] = memoryview(self._buffer)[: self._filled]
             self._buffer = larger
         return memoryview(self._buffer)[self._filled :]
@@ -48,6 +50,7 @@ class Splitter:
     def take(self, count: int) -> list[Message]:
         """``count`` bytes have been written: what is whole now."""
         self._filled += count
+        self._total += count
         found = []
         with memoryview(self._buffer) as view:
             if self._greeting and self._filled:

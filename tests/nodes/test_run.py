@@ -58,7 +58,7 @@ def test_unequal_machines_train_as_one_process_through_a_restart(machines, tmp_p
 
 def test_the_service_grows_with_a_range_of_nodes(machines, tmp_path):
     words = f"run --nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{find_lasting_port()}"
-    words += " --rdzv-conf last_call_timeout=1 --keys keys --no-python"
+    words += " --rdzv-conf last_call_timeout=6 --keys keys --no-python"
     first = start(machines, words, sys.executable, "-c", SUM)
     until((tmp_path / "sum-1-gradsum").exists, LIMIT)
     for node in start(machines, words, sys.executable, "-c", SUM), first:

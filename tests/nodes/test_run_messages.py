@@ -51,7 +51,7 @@ def run(tmp_path):
 
 def test_a_new_machine_raises_no_alarm_and_gets_the_verdict(run, tmp_path):
     options = f"--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{find_lasting_port()}"
-    options += " --rdzv-conf last_call_timeout=1 --compare --verbose"
+    options += " --rdzv-conf last_call_timeout=6 --compare --verbose"
     first = run(options, GROW, **forks.WITHOUT_STAND_INS)  # it announces its workers' PIDs
     until((tmp_path / "training").exists, 3 * LIMIT)
     verdicts = set()

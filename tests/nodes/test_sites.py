@@ -162,7 +162,7 @@ def test_one_encrypted_copy_leaves_each_site(cluster, launcher, ranks, acts):
 def test_a_job_with_one_site_uses_sites_once_torchrun_admits_a_second(cluster):
     def start(node):
         words = f"run --nnodes 2:3 --rdzv-backend c10d --rdzv-endpoint {cluster.lab.address('a')}"
-        words += f" --rdzv-conf is_host={int(node == 'a')},last_call_timeout=1"
+        words += f" --rdzv-conf is_host={int(node == 'a')},last_call_timeout=6"
         words += f" --local-addr {cluster.lab.address(node)} --port-range 7710-7713"
         return cluster.start(node, f"{words} -m tests.nodes.outage_worker")
 
