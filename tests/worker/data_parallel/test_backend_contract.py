@@ -14,8 +14,8 @@ from gradsum.errors import StallTimeout
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.data_parallel.backend import plaintext, stalls
+from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
-from gradsum.worker.data_parallel.backend.work import PendingSums
 from gradsum.worker.protocol.handle import Handle
 from tests.support.process_groups import KEPT, process_group
 
@@ -39,10 +39,12 @@ def test_which_timeout_holds(timeout, settings, limit):
 
 def test_a_future_warns_once_after_the_timeout_and_fails_after_its_limit(monkeypatch):
     monkeypatch.setattr(stalls, "log", log := Mock())
-    pending, handle = PendingSums(), Handle(Mock(since=0.0, missing=[1]), 1800.0)
-    work = pending.create_work([Sum(torch.ones(1), Mock(), handle)], timedelta(seconds=5), 60.0)
+    pending, handle = OpenCalls((0, 1), 0), Handle(Mock(since=0.0, missing=[1]), 1800.0)
+    work = pending.add_sums(
+        Mock(), [Sum(torch.ones(1), Mock(), handle)], timedelta(seconds=5), 60.0
+    )
     work.get_future()
-    monitor = stalls.StallMonitor(Mock(rank=0), dist.HashStore(), pending, False)
+    monitor = stalls.StallMonitor(Mock(rank=0), dist.HashStore(), pending, Mock(), False)
     for seconds, warnings in ((4, 0), (6, 1), (7, 1)):
         monitor.check_oldest(work.since + seconds)
         assert log.warning.call_count == warnings
@@ -55,8 +57,10 @@ def test_a_future_warns_once_after_the_timeout_and_fails_after_its_limit(monkeyp
 
 def test_stopping_a_monitor_waits_for_its_call_of_the_store():
     """A call that returned while the interpreter exits would abort the process."""
-    pending, handle = PendingSums(), Handle(Mock(since=0.0, missing=[1]), 1800.0)
-    work = pending.create_work([Sum(torch.ones(1), Mock(), handle)], timedelta(seconds=60), 60.0)
+    pending, handle = OpenCalls((0, 1), 0), Handle(Mock(since=0.0, missing=[1]), 1800.0)
+    work = pending.add_sums(
+        Mock(), [Sum(torch.ones(1), Mock(), handle)], timedelta(seconds=60), 60.0
+    )
     work.since -= stalls.COMPARE_AFTER
     is_called, may_return, returns = threading.Event(), threading.Event(), []
 
@@ -65,7 +69,7 @@ def test_stopping_a_monitor_waits_for_its_call_of_the_store():
         returns.append(may_return.wait(60))
         raise RuntimeError("the store has gone")
 
-    monitor = stalls.StallMonitor(Mock(rank=0), Mock(check=check), pending, False)
+    monitor = stalls.StallMonitor(Mock(rank=0), Mock(check=check), pending, Mock(), False)
     monitor.start()
     assert is_called.wait(60)
     threading.Timer(2 * stalls.INTERVAL, may_return.set).start()
@@ -123,13 +127,13 @@ def test_each_way_to_lower_a_timeout_reaches_the_next_sum(monkeypatch, way):
     if way == "group" and not hasattr(dist.ProcessGroup, "set_timeout"):
         pytest.skip("this torch lacks the method")
     monkeypatch.setenv("GRADSUM_DROP_IN", "1")
-    seen, create, short = [], PendingSums.create_work, timedelta(seconds=70)
+    seen, create, short = [], OpenCalls.add_sums, timedelta(seconds=70)
 
-    def record(pending, sums, timeout, limit, **more):
+    def record(pending, call, sums, timeout, limit):
         seen.append((timeout, limit))
-        return create(pending, sums, timeout, limit, **more)
+        return create(pending, call, sums, timeout, limit)
 
-    monkeypatch.setattr(PendingSums, "create_work", record)
+    monkeypatch.setattr(OpenCalls, "add_sums", record)
     with process_group("gradsum", dist.HashStore(), 0, 1):
         KEPT.append(group := dist.new_group())
         if way == "function":

@@ -15,8 +15,8 @@ import torch.distributed as dist
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, create_lazy_gloo_options
-from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.exchange import gloo
+from tests.worker.data_parallel.bare_groups import create_bare_group
 
 TIMEOUT = timedelta(seconds=60)
 SIZE = 24
@@ -48,7 +48,7 @@ def create_groups(size=SIZE, *, has_nccl=True, check_job=lambda: None):
     def create(rank):
         store = dist.TCPStore("127.0.0.1", port, timeout=TIMEOUT)
         nccl = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, TIMEOUT) if has_nccl else None
-        return GradsumGroup(store, rank, size, TIMEOUT, None, None, nccl, (), check_job)
+        return create_bare_group(store, rank, size, TIMEOUT, nccl, check_job)
 
     return run_ranks(size, create)
 
@@ -150,9 +150,9 @@ def test_a_wait_for_a_connection_ends_at_its_timeout_or_with_the_job():
 
 FREE_AT_ONCE = """
 import datetime, torch, torch.distributed as dist
-from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
+from tests.worker.data_parallel.bare_groups import create_bare_group
 for _ in range(300):
-    group = GradsumGroup(dist.HashStore(), 0, 1, datetime.timedelta(seconds=60), None, None)
+    group = create_bare_group(dist.HashStore(), 0, 1, datetime.timedelta(seconds=60))
     group.alltoall_base(torch.ones(10**5), torch.ones(10**5), [], [], dist.AllToAllOptions()).wait()
     del group
 """

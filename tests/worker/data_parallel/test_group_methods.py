@@ -13,7 +13,7 @@ from torch.distributed import HashStore, ProcessGroup
 import gradsum.torch
 from gradsum.errors import PeerLost, UsageError
 from gradsum.worker.data_parallel.backend import devices
-from gradsum.worker.data_parallel.backend.pending_call import PendingCall
+from gradsum.worker.data_parallel.backend.open_calls import OpenCall
 from gradsum.worker.data_parallel.backend.work import CarriedWork, ChainedWork, HostWork
 from tests.support.process_groups import KEPT, process_group
 
@@ -166,7 +166,9 @@ def test_calls_overlap_exactly_if_they_share_an_element():
     def draw():
         starts = rng.choices(range(40), k=rng.randint(1, 4))
         views = [memory[start : start + rng.randint(0, 6)] for start in starts]
-        return PendingCall(0, "", views, is_nccl=False), set(torch.cat(views).tolist())
+        call = OpenCall("", frozenset(), None)
+        call.set_tensors(views)
+        return call, set(torch.cat(views).tolist())
 
     for _ in range(500):
         (first, first_elements), (second, second_elements) = draw(), draw()

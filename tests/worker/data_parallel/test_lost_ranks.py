@@ -14,9 +14,9 @@ import torch.distributed as dist
 from gradsum.errors import PeerLost
 from gradsum.worker.data_parallel.backend import creation, lost_ranks
 from gradsum.worker.data_parallel.backend.lost_ranks import BLOCKED_CHECKS, SILENCE, LossWatch
-from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.session.session import Session
 from tests.support.polling import until
+from tests.worker.data_parallel.bare_groups import create_bare_group
 
 RANKS = (0, 1, 2)
 LIMIT = timedelta(seconds=20)
@@ -31,9 +31,12 @@ def make_watch(rank=0, folder=None, store=None):
 @pytest.fixture
 def job(tmp_path, monkeypatch):
     store, watch, exits = dist.HashStore(), make_watch(folder=tmp_path), []
+
+    def create(rank):
+        return create_bare_group(store, rank, 3, LIMIT, losses=watch if rank == 0 else None)
+
     with ThreadPoolExecutor(3) as pool:
-        groups = list(pool.map(lambda n: GradsumGroup(store, n, 3, LIMIT, None, None), RANKS))
-    groups[0].watch_losses(watch, RANKS, has_nccl=False)
+        groups = list(pool.map(create, RANKS))
 
     def check(lost, is_blocked):
         """Return whether rank 0 exits."""
@@ -89,7 +92,7 @@ def test_the_watch_keeps_no_work_alive(job):
     works = [group.barrier() for group in job.groups]
     assert all(work.wait() for work in works)
     reference = weakref.ref(works.pop(0))
-    assert reference() is None and not job.own._plain._calls
+    assert reference() is None and not job.own._calls._forwarded
 
 
 def test_the_roll_call_finds_further_losses(monkeypatch):

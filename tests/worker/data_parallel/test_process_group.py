@@ -26,6 +26,7 @@ from gradsum.worker.exchange import fallbacks
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.session.global_session import default
 from tests.support.process_groups import KEPT, process_group
+from tests.worker.data_parallel.bare_groups import create_bare_group
 from tests.worker.naive import NaiveCluster
 
 CUDA = torch.device("cuda")
@@ -99,7 +100,7 @@ def test_every_call_that_torch_can_begin_is_passed_on() -> None:
 
 
 def test_a_new_group_gives_no_warning(capfd: pytest.CaptureFixture[str]) -> None:
-    KEPT.append(GradsumGroup(HashStore(), 0, 1, timedelta(seconds=9), None, None))
+    KEPT.append(create_bare_group(HashStore(), 0, 1, timedelta(seconds=9)))
     assert capfd.readouterr().err == ""
 
 
@@ -217,7 +218,7 @@ def test_the_future_of_a_coalesced_call_waits_for_all_sums_and_carries_an_error(
 def test_blocking_and_functional_calls_raise_the_error_of_their_sum(world):
     failed = open_sum(torch.ones(2))
     failed.handle.finish(PeerLost("rank 1 has left"))
-    world._sums.begin = Mock(return_value=failed)
+    world.parts.sums.begin = Mock(return_value=failed)
     with pytest.raises(PeerLost):
         dist.all_reduce(torch.ones(2))
     with pytest.raises((PeerLost, RuntimeError), match="rank 1 has left"):
@@ -244,7 +245,7 @@ def test_a_barrier_completes_sums_whose_work_was_dropped(world):
     sums[0].handle.finish()
     sums[1].handle = Mock(done=lambda: False)
     sums[2].handle.finish()
-    world._sums.begin = Mock(side_effect=sums)
+    world.parts.sums.begin = Mock(side_effect=sums)
     for each in sums:
         dist.all_reduce(each.tensor, async_op=True)
     dist.barrier()

@@ -10,6 +10,7 @@ import torch.distributed as dist
 
 from gradsum.errors import MismatchError, PeerLost, StallTimeout
 from gradsum.proto import kernels
+from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.sharded import channel, pieces
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
@@ -27,7 +28,7 @@ class Rank:
         self.client, self.job, self.notes = client, job, client.session.notes
         self.rank, self.size, self.timeout = ranks.index(client.session.rank), len(ranks), LIMIT
         self.calls = ShardedCalls(
-            client, job, ranks, self.rank, has_nccl=False, excluded_devices=()
+            client, job, OpenCalls(ranks, self.rank), self.rank, has_nccl=False, excluded_devices=()
         )
 
     def start(self, method, *args):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -29,14 +30,17 @@ def is_diverted(route: Route, tensors: Sequence[torch.Tensor], average: bool) ->
 
 
 def start_adapted_sum(
-    group: Any, has_nccl: bool, tensors: list[torch.Tensor], average: bool
+    forward: Callable[..., Any],
+    size: int,
+    uses_gloo: bool,
+    tensors: list[torch.Tensor],
+    average: bool,
 ) -> Any:
-    """Start a diverted sum, or return None if ``group`` accepts the call as it was made.
+    """Start a diverted sum, or return None if the backend accepts the call as it was made.
 
     Not all releases of Gloo have means, and neither backend follows the strides of a tensor.
+    ``forward`` calls a method, by its name, of a plain group of ``size`` ranks.
     """
-    first = tensors[0]
-    uses_gloo = not (has_nccl and first.is_cuda)
     divides = average and uses_gloo
     joins = uses_gloo and len(tensors) > 1
     if not divides and not joins and all(tensor.is_contiguous() for tensor in tensors):
@@ -56,8 +60,8 @@ def start_adapted_sum(
                     tensor.copy_(part.view(tensor.shape))
         return tensors
 
-    size, is_single = group.size(), len(sums) == 1
-    start = group.allreduce if is_single else group.allreduce_coalesced
+    is_single = len(sums) == 1
+    start = partial(forward, "allreduce" if is_single else "allreduce_coalesced")
     options = dist.AllreduceOptions() if is_single else dist.AllreduceCoalescedOptions()
     if average and not divides:
         options.reduceOp = dist.ReduceOp(dist.ReduceOp.AVG)

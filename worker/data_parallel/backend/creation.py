@@ -32,17 +32,22 @@ from gradsum.worker.compat.stack import (
     find_argument,
 )
 from gradsum.worker.data_parallel.backend import devices
-from gradsum.worker.data_parallel.backend.comparison import Comparison
+from gradsum.worker.data_parallel.backend.comparison import Comparison, Route
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
+from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
+from gradsum.worker.data_parallel.backend.late_division import LateDivision
 from gradsum.worker.data_parallel.backend.lost_ranks import LossWatch
+from gradsum.worker.data_parallel.backend.model_calls import ModelCalls
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks, find_default_device
+from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext
-from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
+from gradsum.worker.data_parallel.backend.process_group import GradsumGroup, GroupParts
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_choices import require_same_settings
+from gradsum.worker.data_parallel.backend.same_scales import SameScales
 from gradsum.worker.data_parallel.backend.sharded_calls import create_sharded_calls
-from gradsum.worker.data_parallel.backend.timeouts import Timeouts
+from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import exchange_group_seats
@@ -116,56 +121,102 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         nccl, bound = devices.create_nccl(options, pg_options, nccl_name, bound)
     excluded = [device for device, backend in chosen.items() if backend != NAME]
     check = client.session.check
-    seats = None
+    models = None
     if use_nccl and sums is not None and size > 1:
         seats = connect_in_background(partial(exchange_group_seats, client, ranks, store), check)
+        models = ModelCalls(client, sums, store, seats)
     comparison = client.features.find(Comparison) if sums is not None else None
     if comparison is not None and world is None:
         comparison.enroll(store)
     if 1 < size == client.session.size:
         require_same_settings(client.session, store)
     with use_gloo_interface(client.session):
-        group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
-    if client.session.settings.carries_shards and size > 1:
-        group.shards = create_sharded_calls(
-            client, ranks, rank, has_nccl=group.has_nccl, excluded_devices=excluded
+        links = GlooLinks(store, rank, size, options.timeout, check, has_nccl=use_nccl)
+
+    settings = client.session.settings
+    losses = _find_loss_watch(client, store, start) if start is not None and size > 1 else None
+    calls = OpenCalls(ranks, rank, watches_losses=losses is not None)
+    shards = None
+    if settings.carries_shards and size > 1:
+        shards = create_sharded_calls(
+            client, calls, rank, has_nccl=use_nccl, excluded_devices=excluded
         )
-    group.is_replacement, group.features = replaced is not None, client.features
-    group.job_start, group.device = start, bound
-    if start is not None:
-        group.remote_ranks = {
-            n for n in range(size) if start.spans_machines((ranks[rank], ranks[n]))
-        }
-        if size > 1 and (losses := _find_loss_watch(client, store, start)):
-            group.watch_losses(losses, ranks, group.has_nccl)
-    if nccl is not None:
-        group.nccl_links = NcclLinks(client.session, nccl, asked, bound)
-        if device is None and inherited is not None:
-            nccl.eager_connect_single_device(inherited)
+    by_device = {"cpu": BackendTimeout(links.backend, options.timeout)}
+    if use_nccl:
+        by_device["cuda"] = BackendTimeout(nccl, options.timeout)
         if sums is not None:
-            sums.separates_devices = group.is_replacement
-    group.watch_calls(client, limit, start is None or start.spans_machines(ranks), seats)
-    keeps_order = client.session.settings.behavior not in WITHOUT_NCCL_ORDER
-    if nccl_name and keeps_order and (use_nccl or torch.cuda.is_available()):
-        group.keep_order(client, ranks)
-    if sums is not None:
-        label = f"group {hash(ranks)}"
-        group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")
-        group.drift.follow(group)
-    if comparison is not None and (world is None or getattr(world, "route", None)):
-        if world is None:
-            comparison.connect(store)
-        label = f"route {hash(ranks)}"
-        group.route = comparison.create_route(f"{label} #{client.turn(label)}", group.has_nccl)
+            sums.separates_devices = replaced is not None
+    for each in by_device.values():
+        each.join_session(timeouts, limit)
+    division = scales = None
+    if sums is not None and size.bit_count() > 1:
+        division = LateDivision(client, store, size)
+        if settings.divide_last:
+            scales = SameScales(client.session, store, size, use_nccl)
+    remote = {n for n in range(size) if start and start.spans_machines((ranks[rank], ranks[n]))}
+    is_spread = size > 1 and (start is None or start.spans_machines(ranks))
+    wants_order = bool(nccl_name) and settings.behavior not in WITHOUT_NCCL_ORDER
+    parts = GroupParts(
+        client=client,
+        calls=calls,
+        links=links,
+        timeouts=by_device,
+        nccl=nccl,
+        nccl_links=NcclLinks(client.session, nccl, asked, bound) if use_nccl else None,
+        device=bound,
+        sums=sums,
+        excluded_devices=excluded,
+        models=models,
+        shards=shards,
+        drift=None if sums is None else GroupChecks(client, _take_name(client, "group", ranks)),
+        division=division,
+        scales=scales,
+        route=_create_route(client, comparison, store, ranks, use_nccl),
+        losses=losses,
+        job_start=start,
+        remote_ranks=remote,
+        is_replacement=replaced is not None,
+        keeps_order=wants_order and (use_nccl or torch.cuda.is_available()),
+        warns_of_plaintext=bool(settings.keys) and is_spread and rank == 0,
+        leave=leave,
+    )
+    group = GradsumGroup(store, rank, size, parts)
+    if nccl is not None and device is None and inherited is not None:
+        nccl.eager_connect_single_device(inherited)
     if world is not None:
         group.bound_device_id = device
     return group
 
 
+def _take_name(client: Client, kind: str, ranks: tuple[int, ...]) -> str:
+    """Return a new name for a part of a group, which is the same on all of its ranks."""
+    label = f"{kind} {hash(ranks)}"
+    return f"{label} #{client.turn(label)}"
+
+
+def _create_route(
+    client: Client,
+    comparison: Comparison | None,
+    store: Store,
+    ranks: tuple[int, ...],
+    has_nccl: bool,
+) -> Route | None:
+    """Return a group's route under ``--compare``. Its ranks must have met in Gloo."""
+    if comparison is None:
+        return None
+    world = dist.group.WORLD
+    if world is None:
+        comparison.connect(store)
+    elif not isinstance(world, GradsumGroup) or world.parts.route is None:
+        return None
+    return comparison.create_route(_take_name(client, "route", ranks), has_nccl)
+
+
 def _find_loss_watch(client: Client, store: Store, start: JobStart) -> LossWatch | None:
     """Return the default group's watch, or start it, under ``gradsum run --max-restarts``."""
     if dist.is_initialized():
-        return getattr(dist.group.WORLD, "losses", None)
+        world = dist.group.WORLD
+        return world.parts.losses if isinstance(world, GradsumGroup) else None
     session, may_restart = client.session, os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     if not (may_restart and session.settings.drop_in and isinstance(session, Session)):
         return None

@@ -28,7 +28,6 @@ from gradsum.worker.compat.c10d import (
 )
 from gradsum.worker.compat.stack import is_called_by_split_group
 from gradsum.worker.data_parallel.backend.devices import NAME
-from gradsum.worker.data_parallel.backend.lost_ranks import LossWatch
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.timeouts import read_timeout
 
@@ -42,11 +41,10 @@ class GroupBase(ProcessGroup):
 
     _backend: Any  # NCCL, or Gloo in a group without it
 
-    def __init__(self, store: Store, rank: int, size: int) -> None:
+    def __init__(self, store: Store, rank: int, size: int, device: torch.device | None) -> None:
         arguments = list_group_arguments(store, rank, size)
         super().__init__(*(arguments if BEFORE_TORCH_2_6 else (rank, size)))
-        self.device: torch.device | None = None
-        self.losses: LossWatch | None = None
+        self.device = device
         self._store = store
         self._plain: Any = ProcessGroup(*arguments)
         self._gloo: Any = ProcessGroup(*arguments)
@@ -54,12 +52,6 @@ class GroupBase(ProcessGroup):
         self._hook_ids = itertools.count(-1, -1)  # torch counts upward
         self._pre_hooks: dict[int, Callable[[Any], None]] = {}
         self._post_hooks: dict[int, Callable[[Any], None]] = {}
-
-    def watch_losses(self, losses: LossWatch, ranks: tuple[int, ...], has_nccl: bool) -> None:
-        """Let ``losses`` see all calls that are forwarded to Gloo or NCCL."""
-        self.losses = losses
-        self._plain = losses.add_group(self._plain, ranks, has_nccl)
-        self._gloo = losses.add_group(self._gloo, ranks, has_nccl=False)
 
     def getBackendName(self) -> str:
         return NAME

@@ -17,8 +17,11 @@ import threading
 import time
 import weakref
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
+
+import torch
 
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
@@ -26,7 +29,7 @@ from gradsum.settings.node_files import BUSY, STRANDED
 from gradsum.system import process_work
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.stack import C10D, find_current_frame
-from gradsum.worker.data_parallel.backend.watched_group import ForwardedCall, WatchedGroup
+from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall, OpenCalls
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.tensors.lanes import STALL_THREAD
 
@@ -40,6 +43,36 @@ BLOCKED_CHECKS: Final = 10
 
 _POLL_SECONDS: Final = 0.02  # torch sleeps for less while it waits for a GPU
 _ROLL: Final = "lost ranks/roll"
+_UNUSED_TAGS: Final = range(0x7FFF_6500, 0x7FFF_6508)  # a tag also selects one of Gloo's interfaces
+_CLOSE_SECONDS: Final = 1.0
+
+
+class WatchedGroup:
+    """The calls of a process group, and the plain group through which its Gloo is disconnected."""
+
+    def __init__(self, plain: Any, calls: OpenCalls) -> None:
+        self._plain = plain
+        self._ranks = calls.ranks
+        self.calls = calls
+        self.peers = calls.peers
+        self.is_disconnected = False
+
+    def disconnect_gloo(self) -> None:
+        """Make Gloo's calls raise. It has no abort, but closes all connections after a timeout."""
+
+        def time_out() -> None:
+            for peer in map(self._ranks.index, self.peers):
+                for tag in _UNUSED_TAGS:
+                    with suppress(RuntimeError):
+                        work = self._plain.recv([torch.empty(1, device="cpu")], peer, tag)
+                        work.wait(timedelta(milliseconds=1))
+
+        if not self.is_disconnected:
+            self.is_disconnected = True
+            thread = threading.Thread(target=time_out, name="gradsum-disconnect", daemon=True)
+            with suppress(RuntimeError):  # Python 3.12 starts no thread in an exit handler
+                thread.start()
+                thread.join(_CLOSE_SECONDS)  # a backend that connects on demand may block
 
 
 class LossWatch:
@@ -63,11 +96,9 @@ class LossWatch:
         threading.Thread(target=_watch, args=args, name=STALL_THREAD, daemon=True).start()
         atexit.register(_close, weakref.ref(self))
 
-    def add_group(self, plain: Any, ranks: tuple[int, ...], has_nccl: bool) -> WatchedGroup:
-        """Return the stand-in through which a plain group must be called."""
-        group = WatchedGroup(plain, ranks, has_nccl, self._disconnect_if_incomplete)
+    def add_group(self, group: WatchedGroup) -> None:
+        """Watch a group for as long as the caller keeps it alive."""
         self._groups.add(group)
-        return group
 
     def run(self) -> None:
         """Check the calls of a failed job until the process exits."""
@@ -86,7 +117,7 @@ class LossWatch:
         """Prepare the exit, at which Gloo would wait for its calls."""
         self._stopped.set()
         for group in list(self._groups):
-            self._disconnect_if_incomplete(group)
+            self.disconnect_if_incomplete(group)
         if self._roll is not None:  # a call of the store that returns later aborts the process
             self._roll.join(INTERVAL)
             self._mark(self._busy, is_set=False)
@@ -120,18 +151,19 @@ class LossWatch:
             lost |= {rank for rank in machines if machines[rank] in places}
         return lost | {rank for rank, heard in self._heard.items() if asked - heard > SILENCE}
 
-    def _disconnect_if_incomplete(self, group: WatchedGroup) -> None:
+    def disconnect_if_incomplete(self, group: WatchedGroup) -> None:
+        """Disconnect a group that has lost a rank, for which Gloo's shutdown would wait."""
         if group.peers & self.find_lost(time.monotonic()):
             group.disconnect_gloo()
 
     def check_calls(self, lost: set[int]) -> None:
         """Fail the collectives of Gloo that need lost ranks, and exit if a wait for them lasts."""
-        calls = {call: group for group in list(self._groups) for call in group.list_open()}
-        stuck = [call for call in calls if call.needs(lost)]
+        calls = {call: it for it in list(self._groups) for call in it.calls.list_forwarded()}
+        stuck = [call for call in calls if _needs(call, lost)]
         if calls:
             self._mark(STRANDED)
         for call in stuck:
-            if call.is_gloo_collective and not calls[call].is_disconnected:
+            if call.uses_gloo and call.method not in TRANSFERS and not calls[call].is_disconnected:
                 self._report(call, lost, "the call fails")
                 calls[call].disconnect_gloo()
         position = _find_position({call.thread for call in stuck})
@@ -151,23 +183,28 @@ class LossWatch:
             self._report(stuck[0], lost, "it exits")
             os._exit(1)
 
-    def _report(self, call: ForwardedCall, lost: set[int], outcome: str) -> None:
+    def _report(self, call: OpenCall, lost: set[int], outcome: str) -> None:
         log.error(
             "rank %d waits in %s for lost rank %s, so %s and the job can restart. The cause: %s",
             self._job.rank,
-            call.name.strip("_"),
+            call.method.strip("_"),
             format_ranges(sorted(call.peers & lost)),
             outcome,
             self._job.failure,
         )
 
 
-def _awaits_survivor(calls: list[ForwardedCall], lost: set[int]) -> bool:
+def _needs(call: OpenCall, lost: set[int]) -> bool:
+    """Return whether a call cannot complete without some of these ranks."""
+    return call.peers <= lost if call.method == "recv_anysource" else bool(call.peers & lost)
+
+
+def _awaits_survivor(calls: list[OpenCall], lost: set[int]) -> bool:
     """Return whether the script waits for ranks that remain, as in a save among them."""
-    if not any(call.needs(lost) for call in calls):
+    if not any(_needs(call, lost) for call in calls):
         return bool(calls)
     latest = max(calls, key=lambda call: call.since)
-    if latest.is_nccl or latest.needs(lost):  # a stream also waits for its earlier calls
+    if not latest.uses_gloo or _needs(latest, lost):  # a stream also waits for its earlier calls
         return False
     frame = find_current_frame(latest.thread)
     return frame is not None and frame.f_globals.get("__name__") == C10D

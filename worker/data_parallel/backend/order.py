@@ -17,8 +17,8 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
@@ -30,8 +30,9 @@ from gradsum.strict import warn_of_result
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.data_parallel.backend.pending_call import PendingCall
+from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.stalls import ORDER_HINT, StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
 from gradsum.worker.data_parallel.backend.work import (
     KEPT_BY_TORCH,
@@ -48,64 +49,72 @@ from gradsum.worker.tensors.accelerators import is_capturing, is_own_synchroniza
 log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 0.0005
-_HINT: Final = (
-    "if another rank first waits for this one, as on Gloo or a store, make the collective before "
-    "that wait, or set GRADSUM_BEHAVIOR=0.6 and wait for each call yourself"
-)
 
 _orders: Final[list[weakref.ref[CallOrder]]] = []
 
 
 class CallOrder:
-    """The unfinished collectives on GPU tensors of one process group.
+    """Makes the calls of one process group wait for each other.
 
     Attributes:
-        device: The GPU of the last call, if any.
+        is_enabled: If false, no call gets a place in the order, and so none waits.
+        device: The GPU of the last call that has got one, if any.
     """
 
-    def __init__(self, session: Session, timeout: BackendTimeout) -> None:
+    def __init__(
+        self,
+        session: Session,
+        timeout: BackendTimeout,
+        calls: OpenCalls,
+        monitor: StallMonitor,
+        is_enabled: bool,
+    ) -> None:
+        self.is_enabled = is_enabled
         self.device: torch.device | None = None
         self._session = session
         self._timeout = timeout
-        self._calls: dict[int, PendingCall] = {}  # by number, oldest first
+        self._calls = calls
+        self._monitor = monitor
         self._numbers = itertools.count()
-        self._has_warned_of_stall = False
         self._has_warned_of_failure = False
         self._has_warned_of_transfer = False
-        _orders.append(weakref.ref(self, _orders.remove))
-        patches.SYNCHRONIZE.install_each(_synchronize)
+        if is_enabled:
+            _orders.append(weakref.ref(self, _orders.remove))
+            patches.SYNCHRONIZE.install_each(_synchronize)
 
-    @property
-    def patience(self) -> float:
-        """The seconds after which a call counts as stalled, well before its timeout."""
-        return min(self._session.settings.stall_warning, self._timeout.timeout.total_seconds() / 2)
-
-    def list_nccl_calls(self) -> list[PendingCall]:
-        """Return the calls of NCCL that may be unfinished, without asking the device."""
-        return [call for call in list(self._calls.values()) if call.is_nccl]
-
-    def begin_call(self, name: str, arguments: Any, *, is_nccl: bool) -> PendingCall | None:
-        """Wait for the calls that share memory with a new one. Return it, if it has an order."""
+    def begin_call(self, call: OpenCall, arguments: Any, *, is_nccl: bool = False) -> None:
+        """Give a call on a GPU its place, and wait for the calls whose memory it shares."""
+        if not self.is_enabled:
+            return
         tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
         if not tensors or is_capturing(tensors[0].device):
-            return None
-        call = PendingCall(next(self._numbers), name, tensors, is_nccl=is_nccl)
+            return
+        call.number = next(self._numbers)
+        call.is_nccl = is_nccl
+        call.set_tensors(tensors)
         self.device = call.device
         self._wait_for(call.select_overlapping(self.list_calls(before=call)))
-        return call
+        if self._calls.batch is None:
+            call.is_ordered = True
+        else:
+            self._calls.batch.tensors += tensors
 
-    def add_call(self, call: PendingCall, work: Any, *, is_nccl: bool) -> Any:
+    def add_call(self, call: OpenCall, work: Any, *, is_nccl: bool = False) -> Any:
         """Track a call that has been started, and return the Work for its caller.
 
         ``work`` is None if NCCL has run a blocking call on the current stream.
         """
+        if not call.is_ordered:
+            return work
         if work is not None and not is_nccl and not _has_future(work):
             # Gloo's reduce-scatter, on shared GPUs, writes its output only in wait(), and in each.
-            with self._warn_of_stall(call.description):
+            with self._monitor.watch_wait(call.description):
                 work.wait()
             work = HandledWork()
         call.set_work(work, is_nccl=is_nccl)
-        self._calls[call.number] = call
+        self._calls.add_ordered(call)
+        if is_nccl:
+            self._monitor.start()
         if work is None:
             self.wait_for_earlier(call)
             return None
@@ -113,38 +122,44 @@ class CallOrder:
             return work  # adapting it would cost functional collectives their overlap
         return adapt_work(OrderedWork(self, call, work))
 
-    def check_transfer(self, name: str, arguments: Any) -> None:
+    def check_transfer(self, transfer: OpenCall, arguments: Any) -> None:
         """Warn if a send or receive, which has no order, uses the memory of an open sum."""
-        tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
-        if not tensors or not self._calls or self._has_warned_of_transfer:
+        calls = self._calls.list_ordered()
+        if not calls or self._has_warned_of_transfer:
             return
-        transfer = PendingCall(-1, name, tensors, is_nccl=True)
-        for call in transfer.select_overlapping(list(self._calls.values())):
+        tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
+        if not tensors:
+            return
+        transfer.set_tensors(tensors)
+        transfer.release_tensors()  # only their addresses are needed
+        for call in transfer.select_overlapping(calls):
             if call.would_block():
                 self._has_warned_of_transfer = True
                 text = "%s uses the memory of an unfinished %s; call wait() on that first"
                 warn_of_result(log, text, transfer.description, call.description)
                 return
 
-    def follow_in_backward(self, call: PendingCall) -> None:
-        """Make the backward pass end after the calls that precede a sum of DDP or FSDP2."""
-        if self._calls:
+    def follow_in_backward(self, call: OpenCall) -> None:
+        """Take a sum of DDP or FSDP2 out of the order, but end its pass after the earlier calls."""
+        if call.is_ordered and self._calls.list_ordered():
             call_after_backward(partial(self.wait_for_earlier, call))
+        call.is_ordered = False
+        call.release_tensors()
 
-    def list_calls(self, before: PendingCall | None = None) -> list[PendingCall]:
+    def list_calls(self, before: OpenCall | None = None) -> list[OpenCall]:
         """Return the unfinished calls: all, or those that a call does not follow on its own."""
-        for call in list(self._calls.values()):
+        for call in self._calls.list_ordered():
             if not call.has_succeeded():
                 break
-            self._calls.pop(call.number, None)
-        calls = list(self._calls.values())
+            self._calls.forget_ordered(call)
+        calls = self._calls.list_ordered()
         if before is not None and before.is_nccl:
             calls = [call for call in calls if not call.is_nccl]
         limit = math.inf if before is None else before.number
         return [call for call in calls if call.number < limit]
 
     @untraced
-    def wait_for_earlier(self, call: PendingCall | None, timeout: timedelta = NO_TIMEOUT) -> None:
+    def wait_for_earlier(self, call: OpenCall | None, timeout: timedelta = NO_TIMEOUT) -> None:
         """Wait for the calls before one, or for all."""
         if self.device is not None and not is_capturing(self.device):
             self._wait_for(self.list_calls(before=call), timeout)
@@ -173,13 +188,13 @@ class CallOrder:
             return
         seconds = self._timeout.choose_limits(timeout)[0].total_seconds()
         deadline, what = time.monotonic() + seconds, f"the stream of {device} before a barrier"
-        with self._warn_of_stall(what):
+        with self._monitor.watch_wait(what):
             while not end.query():
                 with suppress(UsageError, SystemExit):  # a rank that has left the job has barriers
                     self._session.check()
                 if time.monotonic() > deadline:
                     text = f"rank {self._session.rank} has waited {seconds:g} s for {what}"
-                    raise StallTimeout(text, hint=_HINT)
+                    raise StallTimeout(text, hint=ORDER_HINT)
                 time.sleep(_POLL_SECONDS)
 
     def close(self) -> None:
@@ -190,56 +205,32 @@ class CallOrder:
             warn_of_result(log, "a call has failed while its group was destroyed: %s", error)
         self.forget_calls()
 
-    def forget_calls(self, only: PendingCall | None = None) -> None:
+    def forget_calls(self, only: OpenCall | None = None) -> None:
         """Stop waiting for all calls so far, or for one, because the script knows of an error."""
         if only is None:
-            self._calls.clear()
+            for call in self._calls.list_ordered():
+                self._calls.forget_ordered(call)
         else:
-            self._calls.pop(only.number, None)
+            self._calls.forget_ordered(only)
 
-    def _wait_for(self, calls: list[PendingCall], timeout: timedelta = NO_TIMEOUT) -> None:
+    def _wait_for(self, calls: list[OpenCall], timeout: timedelta = NO_TIMEOUT) -> None:
         try:
             for call in calls:
                 if not call.would_block():
                     call.wait()
                 elif not _is_own_thread():
-                    with self._warn_of_stall(f"an earlier {call.description}"):
+                    with self._monitor.watch_wait(f"an earlier {call.description}"):
                         call.wait(timeout)
         except RuntimeError:
             if not timeout:  # otherwise the script may wait again
                 self.forget_calls()
             raise
 
-    def check_stalls(self, now: float) -> None:
-        """Warn if a call has long held up a later one's future, or its ``is_completed``."""
-        for call in list(self._calls.values()):
-            if call.holds_up_others and now - call.since > self.patience and call.would_block():
-                self._report_stall(f"an earlier {call.description}")
-
-    def _report_stall(self, what: str) -> None:
-        if not self._has_warned_of_stall:
-            self._has_warned_of_stall = True
-            text = "rank %d has waited %g s for %s, to keep NCCL's order; %s"
-            log.warning(text, self._session.rank, self.patience, what, _HINT)
-
-    @contextmanager
-    def _warn_of_stall(self, what: str) -> Iterator[None]:
-        """Warn, once for this group, if the context blocks for long."""
-        timer = threading.Timer(self.patience, self._report_stall, (what,))
-        timer.name, timer.daemon = "gradsum-order", True
-        if not self._has_warned_of_stall:
-            with suppress(RuntimeError):  # the interpreter is exiting
-                timer.start()
-        try:
-            yield
-        finally:
-            timer.cancel()
-
 
 class OrderedWork(WrappedWork):
     """The Work of a call, which completes only after the earlier calls of its group."""
 
-    def __init__(self, order: CallOrder, call: PendingCall, work: Any) -> None:
+    def __init__(self, order: CallOrder, call: OpenCall, work: Any) -> None:
         super().__init__(work)
         self._order = order
         self._call = call
@@ -309,7 +300,7 @@ def _has_future(work: Any) -> bool:
 
 
 def _resolve_in_order(
-    order: CallOrder, call: PendingCall, future: torch.futures.Future[Any], _: object
+    order: CallOrder, call: OpenCall, future: torch.futures.Future[Any], _: object
 ) -> None:
     """Complete a future once a wait for the calls before ``call`` would not block."""
     for earlier in reversed([] if call.has_instant_future else order.list_calls(before=call)):

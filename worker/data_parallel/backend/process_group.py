@@ -6,6 +6,7 @@
   sums within the capture of a CUDA graph.
 - With the setting ``collectives``, the exchange carries all-gathers and reduce-scatters between
   machines (sharded_calls.py).
+- Each call has one record (open_calls.py), which order, stalls, losses and barriers read.
 - A group that replaces NCCL keeps its order among all of these calls (order.py).
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
@@ -29,7 +30,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -54,6 +55,7 @@ from gradsum.worker.compat.stack import (
     JOIN,
     P2P_BATCH,
     POWERSGD,
+    Origin,
     find_argument,
     find_origin,
 )
@@ -64,30 +66,23 @@ from gradsum.worker.data_parallel.backend.group_base import GroupBase
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart
 from gradsum.worker.data_parallel.backend.late_division import LateDivision
+from gradsum.worker.data_parallel.backend.lost_ranks import LossWatch, WatchedGroup
 from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls, explain_model
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
+from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.order import CallOrder
-from gradsum.worker.data_parallel.backend.pending_call import PendingCall
 from gradsum.worker.data_parallel.backend.plaintext import warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.same_scales import SameScales
+from gradsum.worker.data_parallel.backend.same_scales import Change, SameScales
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
-from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
-from gradsum.worker.data_parallel.backend.work import (
-    ChainedWork,
-    HandledWork,
-    PendingSums,
-    SumWork,
-    adapt_work,
-)
+from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
+from gradsum.worker.data_parallel.backend.work import ChainedWork, HandledWork, SumWork, adapt_work
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
-from gradsum.worker.data_parallel.hierarchical.choice import Seats
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.sharded.calls import Call
 from gradsum.worker.features.conflicts import ALL_REDUCES
-from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.steps.traffic import traffic
@@ -108,17 +103,60 @@ _ROUTES: Final = {
 """The collectives other than all-reduce, with their names in all supported versions of torch, by
 the method of GradsumGroup that forwards them."""
 
+_ALL_TO_ALL: Final = (
+    "all_to_all_single" if hasattr(ProcessGroup, "all_to_all_single") else "alltoall_base"
+)
 _SUMS: Final = (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM)
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
 
+class GroupParts(NamedTuple):
+    """What a group is made of. creation.py chooses the parts, and connects them to other ranks."""
+
+    client: Client
+    calls: OpenCalls
+    links: GlooLinks
+    timeouts: dict[str, BackendTimeout]  # for "cpu", and with NCCL for "cuda"
+    nccl: Any = None  # the backend for CUDA tensors; without it, Gloo serves them
+    nccl_links: NcclLinks | None = None
+    device: torch.device | None = None
+    sums: AllReduce | None = None
+    excluded_devices: Collection[str] = ()  # the types whose tensors ``sums`` does not get
+    models: ModelCalls | None = None
+    shards: ShardedCalls | None = None
+    drift: GroupChecks | None = None
+    division: LateDivision | None = None
+    scales: SameScales | None = None
+    route: Route | None = None
+    losses: LossWatch | None = None
+    job_start: JobStart | None = None
+    remote_ranks: Collection[int] = ()  # of the group, on other machines
+    is_replacement: bool = False
+    keeps_order: bool = False
+    warns_of_plaintext: bool = False
+    leave: Callable[[], None] | None = None  # leaves the job, if the group has joined it
+
+
 class _Request(NamedTuple):
-    """The options of an all-reduce, and the model that has called it, if any."""
+    """The options of an all-reduce."""
 
     op: Any
     timeout: timedelta | None
     is_async: bool
-    caller: Caller | None = None
+
+
+def _read_all_reduce(
+    args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[list[torch.Tensor], _Request]:
+    """Return the tensors and options of any overload of ``allreduce``."""
+    given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
+    tensors = given.get("tensors", given.get("tensor", []))
+    if isinstance(tensors, torch.Tensor):
+        tensors = [tensors]
+    opts = given.get("opts", given.get("op", ReduceOp.SUM))
+    op = getattr(opts, "reduceOp", opts)
+    timeout = getattr(opts, "timeout", given.get("timeout"))
+    return tensors, _Request(op, timeout, getattr(opts, "asyncOp", True))
 
 
 def _call(
@@ -132,26 +170,27 @@ def _call(
 
 
 def _make_method(route: str, name: str) -> Callable[..., Any]:
-    def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
-        for timeout in self._timeouts.values():
+    def method(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
+        for timeout in self.parts.timeouts.values():
             timeout.follow_backend()
         backward_calls.note_call()
-        shards, arguments = self.shards, args or list(kwargs.values())
+        shards, arguments = self.parts.shards, args or list(kwargs.values())
         if shards is None or name not in shards.methods:
             self._report_plaintext(name, arguments)
-            traffic.count_transfer(name, [*args, *kwargs.values()], self.remote_ranks)
+            traffic.count_transfer(name, [*args, *kwargs.values()], self.parts.remote_ranks)
         elif carried := shards.choose_call(name, args, kwargs):
             return self._carry(shards, carried)
-        start = partial(_call, partial(getattr(self, route), name), name, args, kwargs)
-        if route == "_forward_p2p" or name == "recv_anysource":
-            if self._order is not None:
-                self._order.check_transfer(name, arguments)
-            return start()
-        pending = self._begin_call(name, [args, kwargs], is_nccl=self.has_nccl)
-        work = self._follow_nccl(start(), arguments)
-        return self._end_call(pending, work, is_nccl=self.has_nccl)
+        call = self._open_call(name, [*args, *kwargs.values()])
+        start = partial(getattr(self, route), call, name)
+        if name in TRANSFERS:
+            self._order.check_transfer(call, arguments)
+            return _call(start, name, args, kwargs)
+        self._order.begin_call(call, [args, kwargs], is_nccl=self.has_nccl)
+        work = _call(start, name, args, kwargs)
+        self._follow_nccl(call, work)
+        return self._order.add_call(call, work, is_nccl=self.has_nccl)
 
-    return untraced(call)
+    return untraced(method)
 
 
 _Forwarding = type(
@@ -169,129 +208,68 @@ _Forwarding = type(
 class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     """A process group that runs all-reduce on gradsum's servers and forwards other collectives."""
 
-    def __init__(
-        self,
-        store: Store,
-        rank: int,
-        size: int,
-        timeout: timedelta,
-        sums: AllReduce | None,
-        leave: Callable[[], None] | None,
-        nccl: Any = None,
-        excluded_devices: Collection[str] = (),
-        check_job: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Create the group and its Gloo backend.
-
-        ``sums``, if given, all-reduces tensors except on ``excluded_devices``. ``leave`` is called
-        by ``shutdown``. ``nccl`` is the backend for CUDA tensors, or None to use Gloo.
-        ``check_job`` raises if the job fails while Gloo connects.
-        """
-        super().__init__(store, rank, size)
-        self.has_nccl = nccl is not None
-        self.is_replacement = False
-        self._leave = leave
-        self._sums = sums
-        self._pending = PendingSums()
-        self._monitor: StallMonitor | None = None
-        self._report_plaintext: Callable[[str, Any], None] = lambda name, arguments: None
-        self.job_start: JobStart | None = None
-        self.remote_ranks: Collection[int] = ()  # of the group, on other machines
-        self.drift: GroupChecks | None = None
-        self.route: Route | None = None
-        self.shards: ShardedCalls | None = None
-        self.nccl_links: NcclLinks | None = None
-        self._models: ModelCalls | None = None
-        self._division: LateDivision | None = None
-        self._scales: SameScales | None = None
+    def __init__(self, store: Store, rank: int, size: int, parts: GroupParts) -> None:
+        super().__init__(store, rank, size, parts.device)
+        self.parts = parts
+        self.has_nccl = parts.nccl is not None
+        self.is_replacement = parts.is_replacement
+        self.job_start = parts.job_start
+        self._calls = parts.calls
         self._rank_count: Any = None  # the Work with which join() has last counted active ranks
         self._divisors: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self._training_thread = threading.current_thread()
-        self._announce_capture: Callable[[], None] = lambda: None
-        self.features: Registry | None = None
-        self._excluded_devices = {"meta", *excluded_devices}
-        self._coalescing = False
-        self._batch_remaining = 0
-        self._batch: list[Any] = []  # the arguments of its collectives
-        self._order: CallOrder | None = None
-        self._links = GlooLinks(store, rank, size, timeout, check_job, has_nccl=self.has_nccl)
-        gloo = self._links.backend
+        self._excluded_devices = {"meta", *parts.excluded_devices}
+
+        gloo = parts.links.backend
+        nccl = parts.nccl
         self._backend = gloo if nccl is None else nccl
-        self._timeouts = {"cpu": BackendTimeout(gloo, timeout)}
-        if nccl is not None:
-            self._timeouts["cuda"] = BackendTimeout(nccl, timeout)
         for backend in (gloo,) if nccl is None else (gloo, nccl):
             start_sequence_numbers(backend)
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
             register_backends(group, gloo, cuda, find_accelerator_type())
 
-    def watch_calls(
-        self, client: Client, limit: float, is_remote: bool, seats: Seats | None = None
-    ) -> None:
-        """Give futures ``limit`` seconds, and report stalled calls and unencrypted gradients."""
-        session = client.session
-        if timeouts := client.features.find(Timeouts):
-            for timeout in self._timeouts.values():
-                timeout.join_session(timeouts, limit)
-        if seats is not None and self._sums is not None:
-            self._models = ModelCalls(client, self._sums, self._store, seats)
+        session = parts.client.session
+        timeout = parts.timeouts["cuda" if self.has_nccl else "cpu"]
+        is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
+        is_strict = session.settings.drop_in or is_debugged
+        # A Work that the script keeps holds the monitor, and must not keep the store's port open.
+        self._monitor = StallMonitor(session, weakref.proxy(store), self._calls, timeout, is_strict)
+        self._order = CallOrder(session, timeout, self._calls, self._monitor, parts.keeps_order)
+        if parts.losses is not None:
+            self._watched = WatchedGroup(self._plain, self._calls)
+            parts.losses.add_group(self._watched)
+
+        if parts.models is not None:
             watch_forwards(self, _begin_forward)
-            self._announce_capture = partial(announce_captured_sums, client, self.rank())
-        elif self.size() > 1 and type(self._sums) is AllReduce:
-            watch_forwards(self, partial(explain_model, client, "their process group has no NCCL"))
-        if self._sums is not None and self.size() > 1:
+        elif size > 1 and type(parts.sums) is AllReduce:
+            reason = "their process group has no NCCL"
+            watch_forwards(self, partial(explain_model, parts.client, reason))
+        if parts.sums is not None and size > 1:
             watch_forwards(self, _prepare_division)
-            if self.size().bit_count() > 1:
-                self._division = LateDivision(client, self._store, self.size())
-                if session.settings.divide_last:
-                    self._scales = SameScales(session, self._store, self.size(), self.has_nccl)
-        if self.size() > 1:
-            is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
-            is_strict = session.settings.drop_in or is_debugged
-            self._monitor = StallMonitor(session, self._store, self._pending, is_strict)
-            if session.settings.keys and is_remote and self.rank() == 0:
-                self._report_plaintext = partial(warn_of_gradients, client)
+        if parts.drift is not None:
+            parts.drift.follow(self)
 
-    def keep_order(self, client: Client, ranks: tuple[int, ...]) -> None:
-        """Keep NCCL's order among the collectives on GPU tensors."""
-        self._order = CallOrder(client.session, self._timeouts["cuda" if self.has_nccl else "cpu"])
-        if self._monitor is not None:
-            self._monitor.watch_nccl(self._order, ranks)
+    def _open_call(self, name: str, arguments: Any) -> OpenCall:
+        """Create the record of a call that enters the group."""
+        return OpenCall(name, self._calls.peers, _find_gpu(arguments) if self.has_nccl else None)
 
-    def _begin_call(
-        self, name: str, arguments: Any, *, is_nccl: bool = False
-    ) -> PendingCall | None:
-        """Wait for the calls whose memory a new one shares, and return it for ``_end_call``."""
-        if self._order is None:
-            return None
-        call = self._order.begin_call(name, arguments, is_nccl=is_nccl)
-        if call is not None and self._coalescing:  # the whole batch is one call
-            self._batch.append(arguments)
-            return None
-        return call
-
-    def _end_call(self, call: PendingCall | None, work: Any, *, is_nccl: bool = False) -> Any:
-        """Return the Work for the caller of a collective that has been started."""
-        if self._order is None or call is None:
-            return work
-        work = self._order.add_call(call, work, is_nccl=is_nccl)
-        if self._monitor is not None and is_nccl:
-            self._monitor.start()
-        return work
+    def _report_plaintext(self, name: str, arguments: Any) -> None:
+        if self.parts.warns_of_plaintext:
+            warn_of_gradients(self.parts.client, name, arguments)
 
     def begin_forward(self, ddp: Any) -> None:
         """Record that a DDP model of this group starts a pass, and on which thread."""
         if not is_in_backward():
             self._training_thread = threading.current_thread()
-        if self._models is not None:
-            self._models.begin_forward(ddp)
+        if self.parts.models is not None:
+            self.parts.models.begin_forward(ddp)
 
     def prepare_division(self, ddp: Any) -> None:
         """Choose when a DDP model divides the gradients of the pass that it starts."""
         if self._rank_count is not None and is_inside_join(ddp):
             self._divisors[ddp] = self._rank_count  # the reducer keeps only its C++ part alive
-        if self._division is not None and ddp.process_group is self:
-            self._division.begin_forward(ddp)
+        if self.parts.division is not None and ddp.process_group is self:
+            self.parts.division.begin_forward(ddp)
 
     def _is_between_passes(self) -> bool:
         """Return whether the caller is the thread that trains, outside of a backward pass."""
@@ -302,36 +280,39 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def set_timeout(self, timeout: timedelta) -> None:
         """Change the timeout of later calls."""
         self._plain.set_timeout(timeout)
-        for each in self._timeouts.values():
+        for each in self.parts.timeouts.values():
             each.set_timeout(timeout)
 
-    def _find_timeout(self, tensors: Any) -> BackendTimeout:
-        return self._timeouts["cpu" if self._uses_gloo(tensors) else "cuda"]
+    def _get_timeout(self, call: OpenCall) -> BackendTimeout:
+        return self.parts.timeouts["cpu" if call.uses_gloo else "cuda"]
 
     def abort(self) -> None:
         """Abort the group's backends, and stop waiting for its calls."""
-        if self._order is not None:
-            self._order.forget_calls()
-        self._plain.abort()
+        self._order.forget_calls()
+        self._forward(self._open_call("abort", ()), "abort")
 
     @raises_runtime_errors
     def shutdown(self) -> None:
         """Shut down the group, and leave the job if the group has joined it."""
-        if self._monitor is not None:
-            self._monitor.stop()
+        self._monitor.stop_comparing()
         try:
-            if self._order is not None:
+            try:
                 self._order.close()
-            if self.shards is not None:
-                self.shards.prepare_to_leave(0.0)
-                self.shards.close()
-            if self.has_nccl and self._sums is not None and self._sums.has_failed():
+            finally:
+                self._monitor.stop()
+            if self.parts.shards is not None:
+                self.parts.shards.prepare_to_leave(0.0)
+                self.parts.shards.close()
+                self._calls.forget_last_nccl()
+            if self.has_nccl and self.parts.sums is not None and self.parts.sums.has_failed():
                 self.abort()  # NCCL's shutdown would wait for the lost rank
             else:
+                if self.parts.losses is not None:
+                    self.parts.losses.disconnect_if_incomplete(self._watched)
                 self._plain.shutdown()
         finally:
-            if self._leave is not None:
-                self._leave()
+            if self.parts.leave is not None:
+                self.parts.leave()
 
     # -- all-reduce ----------------------------------------------------------------------------
 
@@ -339,56 +320,32 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     @raises_runtime_errors
     def allreduce(self, *args: Any, divides_last: bool = False, **kwargs: Any) -> Any:
         """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
-        given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
-        tensors = given.get("tensors", given.get("tensor", []))
-        listed = [tensors] if isinstance(tensors, torch.Tensor) else tensors
-        opts = given.get("opts", given.get("op", ReduceOp.SUM))
-        op, timeout = (
-            getattr(opts, "reduceOp", opts),
-            getattr(opts, "timeout", given.get("timeout")),
-        )
-        origin, caller = find_origin(self), None
-        is_captured = self._is_captured(listed)
-        if self._models is not None and len(listed) == 1 and not is_captured:
-            caller = self._models.find_caller(origin, listed[0])
+        tensors, request = _read_all_reduce(args, kwargs)
+        call = self._open_call("all_reduce", tensors)
+        origin = find_origin(self)
+        is_captured = self._is_captured(call)
+        caller = None if is_captured else self._find_caller(origin, tensors)
         is_bucket = caller is not None and caller.shards is None
         if not is_bucket and not origin.is_autograd:
             backward_calls.note_call()
         if is_captured:
-            return _call(self._plain.allreduce, "allreduce", args, kwargs)
-        if self.drift is not None:
-            self.drift.count_all_reduce()
-            if origin.shards is not None and is_in_backward():
-                self.drift.count_shard_reduction(origin.shards)
-        self._inspect_gradients(listed)
-        if self._division is not None and origin.is_autograd and is_in_backward():
-            self._division.inspect_bucket(listed[0])
-        traffic.count_all_reduce(listed)
-        change = None
-        if self._scales is not None and len(listed) == 1 and not self._coalescing:
-            change = self._scales.announce_sum(listed[0], divides_last)
-        work, is_nccl, is_async = None, False, getattr(opts, "asyncOp", True)
-        call = self._begin_call("all_reduce", listed)
-        request = _Request(op, timeout, is_async, caller)
-        if self._models is not None and caller is not None and not origin.is_wrapped:
-            if self._order is not None and call is not None:
-                self._order.follow_in_backward(call)
-            work, call = self._start_model_sum(self._models, caller, listed[0], request), None
-        elif len(listed) == 1:  # several tensors in one call are also added to each other
-            work = self._start_sums(listed, request)
-        if work is None and any(op == each for each in _SUMS):
-            self._report_plaintext("all_reduce", listed)
+            return _call(partial(self._forward, call, "allreduce"), "allreduce", args, kwargs)
+
+        change = self._inspect_sum(origin, tensors, divides_last)
+        self._order.begin_call(call, tensors)
+        work = None
+        if caller is not None and not origin.is_wrapped:
+            work = self._start_model_sum(call, tensors[0], request, caller)
+        elif len(tensors) == 1:  # several tensors in one call are also added to each other
+            work = self._start_sums(call, tensors, request, caller)
+        is_nccl = False
         if work is None:
-            group = self._choose_group(listed, op)
-            work = _call(group.allreduce, "allreduce", args, kwargs)
-            if group is self._plain:
-                self._follow_nccl(work, listed)
-                is_nccl = self.has_nccl
-        if self._scales is not None and change is not None:
-            _, limit = self._find_timeout(listed).choose_limits(timeout)
-            self._scales.confirm_change(change, work, limit)
-        work = self._end_call(call, work, is_nccl=is_nccl)
-        if origin.module == JOIN and listed[0].shape == (1,) and is_async:
+            work = self._forward_sum(call, "allreduce", tensors, request.op, args, kwargs)
+            is_nccl = not call.uses_gloo
+        self._confirm_change(change, call, work, request)
+        work = self._order.add_call(call, work, is_nccl=is_nccl)
+
+        if origin.module == JOIN and tensors[0].shape == (1,) and request.is_async:
             self._rank_count = work
         if origin.module == POWERSGD and work is not None:
             # Its callbacks start all-reduces and wait for them. Those of a completed future run on
@@ -403,34 +360,67 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
         backward_calls.note_call()
-        if self._is_captured(tensors):
-            return _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
+        call = self._open_call("all_reduce", tensors)
+        method = "allreduce_coalesced"
+        if self._is_captured(call):
+            return _call(partial(self._forward, call, method), "allreduce", (tensors, opts), {})
         self._inspect_gradients(tensors)
         traffic.count_all_reduce(tensors)
-        call = self._begin_call("all_reduce", tensors)
+        self._order.begin_call(call, tensors)
         request = _Request(opts.reduceOp, opts.timeout, getattr(opts, "asyncOp", True))
-        if (work := self._start_sums(tensors, request)) is not None:
-            if self._models is not None:
-                self._models.explain_call(find_origin(self), tensors)
-            return self._end_call(call, work)
-        if any(opts.reduceOp == each for each in _SUMS):
-            self._report_plaintext("all_reduce", tensors)
-        work = _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
-        return self._end_call(call, self._follow_nccl(work, tensors), is_nccl=self.has_nccl)
+        if (work := self._start_sums(call, tensors, request, None)) is not None:
+            if self.parts.models is not None:
+                self.parts.models.explain_call(find_origin(self), tensors)
+            return self._order.add_call(call, work)
+        work = self._forward_sum(call, method, tensors, request.op, (tensors, opts), {})
+        return self._order.add_call(call, work, is_nccl=self.has_nccl)
 
-    def _is_captured(self, tensors: list[torch.Tensor]) -> bool:
+    def _is_captured(self, call: OpenCall) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
-        is_captured = self.has_nccl and any(t.is_cuda and is_capturing(t.device) for t in tensors)
-        if is_captured:
-            self._announce_capture()
+        is_captured = not call.uses_gloo and is_capturing(call.device)
+        if is_captured and self.parts.models is not None:
+            announce_captured_sums(self.parts.client, self.rank())
         return is_captured
 
+    def _find_caller(self, origin: Origin, tensors: list[torch.Tensor]) -> Caller | None:
+        """Return the model that has called an all-reduce, if the group has a path for models."""
+        if self.parts.models is None or len(tensors) != 1:
+            return None
+        return self.parts.models.find_caller(origin, tensors[0])
+
+    def _inspect_sum(
+        self, origin: Origin, tensors: list[torch.Tensor], divides_last: bool
+    ) -> Change | None:
+        """Show an all-reduce to the group's checks. Pass the result to ``_confirm_change``."""
+        parts = self.parts
+        if parts.drift is not None:
+            parts.drift.count_all_reduce()
+            if origin.shards is not None and is_in_backward():
+                parts.drift.count_shard_reduction(origin.shards)
+        self._inspect_gradients(tensors)
+        if parts.division is not None and origin.is_autograd and is_in_backward():
+            parts.division.inspect_bucket(tensors[0])
+        traffic.count_all_reduce(tensors)
+        if parts.scales is None or len(tensors) != 1 or self._calls.batch is not None:
+            return None
+        return parts.scales.announce_sum(tensors[0], divides_last)
+
+    def _confirm_change(
+        self, change: Change | None, call: OpenCall, work: Any, request: _Request
+    ) -> None:
+        """If this rank divides a sum otherwise than the last time, check that all ranks do."""
+        if self.parts.scales is not None and change is not None:
+            _, limit = self._get_timeout(call).choose_limits(request.timeout)
+            self.parts.scales.confirm_change(change, work, limit)
+
     def _start_model_sum(
-        self, models: ModelCalls, caller: Caller, tensor: torch.Tensor, request: _Request
+        self, call: OpenCall, tensor: torch.Tensor, request: _Request, caller: Caller
     ) -> Any:
         """Like ``_start_sums``, but do not hold up the backward pass of DDP or FSDP2."""
+        models = cast(ModelCalls, self.parts.models)  # it has found the caller
+        self._order.follow_in_backward(call)
         is_shard = caller.shards is not None  # DeferredShards needs an alias
-        work = self._start_sums([tensor.data if is_shard else tensor], request)
+        work = self._start_sums(call, [tensor.data if is_shard else tensor], request, caller)
         if not is_shard:
             models.end_bucket(caller)
         elif isinstance(work, SumWork):
@@ -440,46 +430,54 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _inspect_gradients(self, tensors: list[torch.Tensor]) -> None:
         """Record a sum within a backward pass, and show its inputs to ``nan_guard``."""
-        if self.features is not None and is_in_backward():
-            self.features.announce(ALL_REDUCES)
-            if guard := self.features.find(NanGuard):
+        if is_in_backward():
+            self.parts.client.features.announce(ALL_REDUCES)
+            if guard := self.parts.client.features.find(NanGuard):
                 guard.inspect_contribution(tensors)
 
-    def _start_sums(self, tensors: list[torch.Tensor], request: _Request) -> Any:
+    def _start_sums(
+        self, call: OpenCall, tensors: list[torch.Tensor], request: _Request, caller: Caller | None
+    ) -> Any:
         """Start an all-reduce on the servers and return its Work, or None if it is unsupported."""
-        sums, op = self._sums, request.op
+        sums, op = self.parts.sums, request.op
         average = op == ReduceOp.AVG
-        if sums is None or self._coalescing or not tensors or not (average or op == ReduceOp.SUM):
+        if sums is None or self._calls.batch or not tensors or not (average or op == ReduceOp.SUM):
             return None
         if any(t.device.type in self._excluded_devices or not sums.supports(t) for t in tensors):
             return None
         if default.has_exited:
             return None
-        if self.route is not None and is_diverted(self.route, tensors, average):
-            return start_adapted_sum(self._plain, self.has_nccl, tensors, average)
-        start = partial(self._push_sums, sums, tensors, request)
+        if self.parts.route is not None and is_diverted(self.parts.route, tensors, average):
+            forward = partial(self._forward, call)
+            return start_adapted_sum(forward, self.size(), call.uses_gloo, tensors, average)
+        start = partial(self._push_sums, sums, call, tensors, request, caller)
         return self.run_with_hooks("ALLREDUCE", tensors, [], start, is_async=request.is_async)
 
     @profiled("gradsum::all_reduce")
-    def _push_sums(self, sums: AllReduce, tensors: list[torch.Tensor], request: _Request) -> Any:
-        average, caller = request.op == ReduceOp.AVG, request.caller
-        timeout, limit = self._find_timeout(tensors).choose_limits(request.timeout)
+    def _push_sums(
+        self,
+        sums: AllReduce,
+        call: OpenCall,
+        tensors: list[torch.Tensor],
+        request: _Request,
+        caller: Caller | None,
+    ) -> Any:
+        average = request.op == ReduceOp.AVG
+        timeout, limit = self._get_timeout(call).choose_limits(request.timeout)
         if isinstance(sums, MachineAllReduce):
             sums.timeout = limit
-        if self._monitor is not None:
-            self._monitor.require_agreement()
+        self._monitor.require_agreement()
         series = None
-        if caller is not None and self._models is not None:
-            series = self._models.find_series(caller, tensors[0], limit)
+        if caller is not None and self.parts.models is not None:
+            series = self.parts.models.find_series(caller, tensors[0], limit)
         if not isinstance(series, GpuSums) or series.is_spread:
             traffic.count_served(tensors)
         started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor
-        is_bucket = isinstance(series, GpuSums)
-        work = self._pending.create_work(started, timeout, limit, is_bucket=is_bucket)
-        if self._monitor is not None:
-            self._monitor.start()
+        call.is_bucket = isinstance(series, GpuSums)
+        work = self._calls.add_sums(call, started, timeout, limit)
+        self._monitor.start()
         if (links := self._find_cold_links()) and tensors[0].is_cuda:
             work.wait()  # NCCL's first call blocks too
             links.warm_up(self._store, tensors[0].device)
@@ -487,15 +485,31 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _find_cold_links(self) -> NcclLinks | None:
         """Return NCCL's links if the running call must connect them. Sums of gradients need not."""
-        links = self.nccl_links
+        links = self.parts.nccl_links
         if links is None or not links.needs_warm_up or default.has_exited:
             return None
         return links if self._is_between_passes() else None
 
-    def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
-        """Return the fallback group: Gloo for sparse or bitwise reductions, which NCCL rejects."""
-        unsupported = any(t.is_sparse for t in tensors) or any(op == other for other in _BITWISE)
-        return self._gloo if unsupported else self._plain
+    def _forward_sum(
+        self,
+        call: OpenCall,
+        method: str,
+        tensors: list[torch.Tensor],
+        op: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
+        if any(op == each for each in _SUMS):
+            self._report_plaintext("all_reduce", tensors)
+        group = self._plain
+        is_rejected = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
+        if is_rejected and method == "allreduce":
+            group = self._gloo
+            call.uses_gloo = True
+        work = _call(partial(self._calls.forward, call, group, method), "allreduce", args, kwargs)
+        self._follow_nccl(call, work)
+        return work
 
     @overrides(START_COALESCING)
     def _begin_batch(self, device: torch.device) -> None:
@@ -504,20 +518,23 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         Torch waits only for the Work from ``_end_batch``, so NCCL also runs the batch's
         all-reduces.
         """
-        self._forward(START_COALESCING, device)
-        self._coalescing = True
+        getattr(self._plain, START_COALESCING)(device)
+        self._calls.begin_batch()
 
     @overrides(END_COALESCING)
     def _end_batch(self, device: torch.device) -> Any:
-        self._coalescing, self._batch_remaining = False, 0
-        batch, self._batch = self._batch, []
-        work = self._forward(END_COALESCING, device)
-        if self.nccl_links is not None and work is not None:
-            self.nccl_links.needs_warm_up = False
-        if self.shards is not None:
-            work = self.shards.end_batch(work)
-        call = self._begin_call("batch of collectives", batch, is_nccl=self.has_nccl)
-        return self._end_call(call, work, is_nccl=self.has_nccl)
+        call, batch = self._calls.end_batch()
+        work = self._forward(call, END_COALESCING, device)
+        if self.parts.nccl_links is not None and work is not None:
+            self.parts.nccl_links.needs_warm_up = False
+        if batch.has_nccl_collective:
+            self._calls.set_last_nccl(work)
+        for run in batch.carried:
+            run()
+        if batch.carried and work is None:
+            work = HandledWork()
+        self._order.begin_call(call, batch.tensors, is_nccl=self.has_nccl)
+        return self._order.add_call(call, work, is_nccl=self.has_nccl)
 
     # -- other collectives ---------------------------------------------------------------------
 
@@ -525,53 +542,52 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Start an all-gather or reduce-scatter on the exchange."""
         if call.op:
             self._inspect_gradients([tensor for pair in call.pairs for tensor in pair.full])
-        timeout = self._find_timeout([pair.full for pair in call.pairs]).timeout
+        opened = self._open_call(call.name, [pair.full for pair in call.pairs])
+        timeout = self._get_timeout(opened).timeout
         if call.timeout is not None and call.timeout > timedelta(0):
             timeout = call.timeout
-        pending = self._begin_call(call.name, call.pairs)
+        self._order.begin_call(opened, call.pairs)
         start = partial(
             shards.start_call,
             call,
             timeout.total_seconds(),
-            is_batched=self._coalescing,
+            is_batched=self._calls.batch is not None,
             group=self,
         )
         operation = "REDUCE_SCATTER" if call.op else "ALLGATHER"
         work = self.run_with_hooks(
             operation, call.inputs, call.outputs, start, is_async=call.is_async
         )
-        return self._end_call(pending, work)
+        return self._order.add_call(opened, work)
 
-    def _follow_nccl(self, work: Any, arguments: Any) -> Any:
-        """Return the Work of a forwarded collective, after which carried calls are ordered."""
-        links = self.nccl_links
-        if links is not None and links.needs_warm_up and _find_gpu(arguments):
-            links.needs_warm_up = False
-        if self.shards is not None and self.has_nccl:
-            if (device := _find_gpu(arguments)) and not is_capturing(device):
-                self.shards.follow_nccl(work, is_batched=self._coalescing)
-        return work
+    def _follow_nccl(self, call: OpenCall, work: Any) -> None:
+        """Note that a forwarded collective on a GPU connects NCCL, and precedes carried calls."""
+        if call.uses_gloo or call.device is None:
+            return
+        if self.parts.nccl_links is not None:
+            self.parts.nccl_links.needs_warm_up = False
+        shards = self.parts.shards
+        if shards is not None and shards.is_connected and not is_capturing(call.device):
+            self._calls.set_last_nccl(work)
 
-    def _uses_gloo(self, args: Any) -> bool:
-        return not (self.has_nccl and _find_gpu(args))
-
-    def _forward(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self._plain, name)(*args, **kwargs)
+    def _forward(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
+        return self._calls.forward(call, self._plain, name, *args, **kwargs)
 
     @raises_runtime_errors
-    def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _forward_barrier(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
         """Wait for pending calls, then forward a barrier to Gloo or NCCL."""
         opts = args[0] if args else kwargs.get("opts")
         is_nccl = getattr(getattr(opts, "device", None), "type", None) == "cuda"
+        call.uses_gloo = not (is_nccl and self.has_nccl)
         is_between_passes = self._is_between_passes()
-        if is_between_passes and self._models is not None:
-            self._models.collect()  # the buckets of a pass that has failed
-        if self._order is not None and (is_between_passes or is_in_backward()):
-            self._wait_for_gpu(self._order, getattr(opts, "timeout", None), is_nccl=is_nccl)
-        self._pending.wait(lambda work: is_between_passes or self._precedes_barrier(work))
-        if self.shards is not None:
-            self.shards.require_results()
-        work = self._forward(name, *args, **kwargs)
+        if is_between_passes and self.parts.models is not None:
+            self.parts.models.collect()  # the buckets of a pass that has failed
+        if self._order.is_enabled and (is_between_passes or is_in_backward()):
+            self._wait_for_gpu(getattr(opts, "timeout", None), is_nccl=is_nccl)
+        self._calls.wait_for_sums(lambda each: is_between_passes or self._precedes_barrier(each))
+        if self.parts.shards is not None:
+            self.parts.shards.require_results()
+        work = self._forward(call, name, *args, **kwargs)
         if links := self._find_cold_links():
             if is_nccl:
                 links.needs_warm_up = False
@@ -580,45 +596,46 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 links.warm_up(self._store, None)
         return work
 
-    def _wait_for_gpu(self, order: CallOrder, timeout: timedelta | None, *, is_nccl: bool) -> None:
+    def _wait_for_gpu(self, timeout: timedelta | None, *, is_nccl: bool) -> None:
         """Wait for what a barrier of NCCL would. If it ``is_nccl``, it waits for the stream."""
-        links = self.nccl_links
+        links = self.parts.nccl_links
         if links is not None and not is_nccl and not links.runs_barriers:
             return
-        order.wait_for_earlier(None)
+        self._order.wait_for_earlier(None)
         if links is not None and not is_nccl and torch.cuda.is_initialized():
-            order.wait_for_stream(order.device or links.guess_device(), timeout)
+            self._order.wait_for_stream(self._order.device or links.guess_device(), timeout)
 
-    def _precedes_barrier(self, work: SumWork) -> bool:
+    def _precedes_barrier(self, call: OpenCall) -> bool:
         """Return whether a barrier beside a backward pass waits for a sum.
 
         That of a checkpoint's thread runs on Gloo, which has no order with NCCL's calls.
         """
-        if work.is_bucket:
+        if call.is_bucket:
             return False
-        is_own = work.thread == threading.get_ident() or is_in_backward()
-        return is_own or self._uses_gloo(work.result())
+        is_own = call.thread == threading.get_ident() or is_in_backward()
+        return is_own or call.uses_gloo
 
-    def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _forward_flat(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
         if "reduce" in name:
             self._inspect_gradients(list(args[1:2]))
-        if len(args) >= 2 and self._uses_gloo(args):
+        if len(args) >= 2 and call.uses_gloo:
             args = (*flatten_pair(args[0], args[1]), *args[2:])
-        return self._forward(name, *args, **kwargs)
+        return self._forward(call, name, *args, **kwargs)
 
-    def _forward_lists(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _forward_lists(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
         """Forward a collective whose tensors may differ in size."""
-        if len(args) < 2 or not isinstance(args[1], list | tuple) or not self._uses_gloo(args):
-            return self._forward(name, *args, **kwargs)
+        if len(args) < 2 or not isinstance(args[1], list | tuple) or not call.uses_gloo:
+            return self._forward(call, name, *args, **kwargs)
         outputs, inputs, opts = (*args, kwargs.get("opts"))[:3]
+        start = partial(self._forward, call, _ALL_TO_ALL)
         if name == "alltoall":  # a rank cannot know whether the sizes on other ranks are equal
-            return exchange_uneven(self._plain, outputs, inputs, opts)
+            return exchange_uneven(start, outputs, inputs, opts)
         if len(outputs) == len(inputs) == 1 and len({output.shape for output in outputs[0]}) > 1:
-            return exchange_uneven(self._plain, outputs[0], inputs * self.size(), opts)
-        return self._forward(name, *args, **kwargs)
+            return exchange_uneven(start, outputs[0], inputs * self.size(), opts)
+        return self._forward(call, name, *args, **kwargs)
 
     @raises_runtime_errors
-    def _forward_checked(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _forward_checked(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
         """Forward a call that Gloo supports only on CPUs; reject CUDA tensors without NCCL."""
         if not self.has_nccl and _find_gpu([*args, *kwargs.values()]):
             raise UsageError(
@@ -626,11 +643,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 hint="start one worker for each GPU, with a build of torch that has NCCL, or move "
                 "the tensors to the CPU",
             )
-        if self._uses_gloo([*args, *kwargs.values()]):
-            return self._links.start(name, partial(self._forward, name), *args, **kwargs)
-        return self._forward(name, *args, **kwargs)
+        if call.uses_gloo:
+            return self.parts.links.start(name, partial(self._forward, call, name), *args, **kwargs)
+        return self._forward(call, name, *args, **kwargs)
 
-    def _forward_p2p(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _forward_p2p(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
         """Forward a send or receive to Gloo or NCCL.
 
         NCCL deadlocks unless the calls of ``batch_isend_irecv`` are coalesced, which some versions
@@ -639,20 +656,21 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """
         device = _find_gpu(args)
         if device is None or not self.has_nccl:
-            return self._forward_checked(name, *args, **kwargs)
-        if not self._coalescing and (batch := find_argument(P2P_BATCH)):
+            return self._forward_checked(call, name, *args, **kwargs)
+        if self._calls.batch is None and (operations := find_argument(P2P_BATCH)):
             self._begin_batch(device)
-            self._batch_remaining = sum(operation.tensor.is_cuda for operation in batch)
-        if not self._batch_remaining:
-            return self._forward(name, *args, **kwargs)
+            self._calls.begin_batch().transfers_left = sum(it.tensor.is_cuda for it in operations)
+        batch = self._calls.batch
+        if batch is None or not batch.transfers_left:
+            return self._forward(call, name, *args, **kwargs)
         try:
-            self._forward(name, *args, **kwargs)
+            self._forward(call, name, *args, **kwargs)
         except BaseException:
             with suppress(RuntimeError):
                 self._end_batch(device)
             raise
-        self._batch_remaining -= 1
-        return None if self._batch_remaining else self._end_batch(device)
+        batch.transfers_left -= 1
+        return None if batch.transfers_left else self._end_batch(device)
 
 
 def _begin_forward(ddp: Any) -> None:
@@ -681,9 +699,12 @@ def flatten_pair(output: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tens
 
 
 def exchange_uneven(
-    group: Any, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor], opts: Any
+    start: Callable[..., Any],
+    outputs: Sequence[torch.Tensor],
+    inputs: Sequence[torch.Tensor],
+    opts: Any,
 ) -> Any:
-    """Start an all-to-all of tensors of any sizes."""
+    """Start an all-to-all of tensors of any sizes, with the flat all-to-all ``start``."""
     sizes = [part.numel() for part in outputs]
     sent = torch.cat([part.detach().reshape(-1) for part in inputs])
     received = sent.new_empty(sum(sizes))
@@ -697,6 +718,5 @@ def exchange_uneven(
                 output.copy_(part.view(output.shape))
         return list(outputs)
 
-    start = getattr(group, "all_to_all_single", None) or group.alltoall_base
     work = start(received, sent, sizes, [part.numel() for part in inputs], options)
     return adapt_work(ChainedWork(work, unpack))

@@ -8,7 +8,7 @@ saves a checkpoint does not disturb training.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -29,6 +29,7 @@ from gradsum.worker.data_parallel.backend.early_gathers import (
 )
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.job_start import identify_place
+from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.plaintext import warn_of_kept_call
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
@@ -56,7 +57,7 @@ _METHODS: Final = {"gather": GATHERS, "all": GATHERS | SCATTERS}
 
 def create_sharded_calls(
     client: Client,
-    ranks: tuple[int, ...],
+    calls: OpenCalls,
     rank: int,
     *,
     has_nccl: bool,
@@ -67,6 +68,7 @@ def create_sharded_calls(
     The first group that has all workers connects them, so all of them must call this.
     """
     session, job = client.session, None
+    ranks = calls.ranks
     world_size = dist.get_world_size() if dist.is_initialized() else len(ranks)
     if world_size == session.size:
         job = client.features.find(ShardedJob)
@@ -75,7 +77,7 @@ def create_sharded_calls(
     if job is not None and len({job.places[each] for each in ranks}) == 1:
         return None
     return ShardedCalls(
-        client, job, ranks, rank, has_nccl=has_nccl, excluded_devices=excluded_devices
+        client, job, calls, rank, has_nccl=has_nccl, excluded_devices=excluded_devices
     )
 
 
@@ -83,7 +85,7 @@ class ShardedCalls(Resource):
     """Starts the calls of one process group on the exchange.
 
     Args:
-        ranks: The job's ranks in the group, in its order.
+        calls: The group's open calls, with the job's ranks in its order.
         job: None if the service does not know these ranks.
         excluded_devices: The device types for which the script has named another backend.
 
@@ -95,28 +97,26 @@ class ShardedCalls(Resource):
         self,
         client: Client,
         job: ShardedJob | None,
-        ranks: tuple[int, ...],
+        calls: OpenCalls,
         rank: int,
         *,
         has_nccl: bool,
         excluded_devices: Collection[str],
     ) -> None:
         self.methods = _METHODS[client.session.settings.collectives]
-        self._client, self._rank, self._size = client, rank, len(ranks)
+        self._client, self._rank, self._size = client, rank, len(calls.ranks)
         self._has_nccl, self._excluded_devices = has_nccl, excluded_devices
         self._levels: dict[str, TwoLevels] = {}  # by device type
         self._queue: CallQueue | None = None
         self._gpu_lock = threading.RLock()
         self._is_on_gpu = self._is_closed = False
-        self._nccl_work: Any = None
-        self._follows_batch = False  # whether NCCL has a collective in the open batch
-        self._batch: list[Callable[[], None]] = []
+        self._calls = calls
         self._explain = partial(explain_blocking, client)
         self._deferred = DeferredShards(explain=self._explain)
         self._reported: set[str] = set()
         self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
         if job is not None:
-            self._obstacle = self._connect(job, ranks)
+            self._obstacle = self._connect(job, calls.ranks)
 
     def _connect(self, job: ShardedJob, ranks: tuple[int, ...]) -> str:
         """Prepare the group's calls, or return why the exchange cannot carry them."""
@@ -171,7 +171,7 @@ class ShardedCalls(Resource):
     def start_call(self, call: Call, timeout: float, *, is_batched: bool, group: Any = None) -> Any:
         """Start a call and return its Work. A call on a device blocks, unless it ``is_batched``.
 
-        Within a batch of coalesced calls NCCL launches nothing, so ``end_batch`` runs those.
+        Within a batch of coalesced calls NCCL launches nothing, so those run at its end.
         A reduce-scatter that FSDP2 makes on ``group`` continues in the background if it can, and
         in a backward pass, the gathers of FSDP and ZeRO-3 do not wait for their last kernels.
         """
@@ -187,7 +187,7 @@ class ShardedCalls(Resource):
         work = CarriedWork(call.describe_pair(0), call.outputs)
         run = partial(self._run_on_gpu, levels, call.detach(), timeout, work)
         if is_batched:
-            self._batch.append(run)
+            self._calls.begin_batch().carried.append(run)
             return HandledWork()
         if call.op and self._overlap_scatter(levels, call, timeout, group):
             return HandledWork()
@@ -207,7 +207,7 @@ class ShardedCalls(Resource):
         if group.has_post_hooks:  # they may read the output
             return None
         with self._use_gpu(levels, call.describe_pair(0)):
-            self._wait_for_nccl()
+            self._calls.wait_for_nccl()
             levels.start_gather(call.detach(), timeout, lanes)
             guard_gather(levels.confirmations)
         return LaunchedWork(call.describe_pair(0), call.outputs, lanes)
@@ -228,7 +228,7 @@ class ShardedCalls(Resource):
             self._explain("HSDP passes each reduce-scatter to an all-reduce or a partial sum")
         else:
             with self._use_gpu(levels, call.describe_pair(0)):
-                self._wait_for_nccl()
+                self._calls.wait_for_nccl()
                 scatter = levels.start_scatter(call.detach(), timeout, lanes)
             finish = partial(self._finish_scatter, levels, scatter)
             self._deferred.add_sum(origin.shards, output, finish, conversion, scatter.redirect_sums)
@@ -261,7 +261,7 @@ class ShardedCalls(Resource):
     @raises_runtime_errors
     def _run_on_gpu(self, levels: TwoLevels, call: Call, timeout: float, work: CarriedWork) -> None:
         with self._use_gpu(levels, call.describe_pair(0)):
-            self._wait_for_nccl()
+            self._calls.wait_for_nccl()
             levels.run_call(call, timeout)
         work.complete(None)
 
@@ -281,25 +281,10 @@ class ShardedCalls(Resource):
             finally:
                 self._is_on_gpu = False
 
-    def _wait_for_nccl(self) -> None:
-        earlier, self._nccl_work = self._nccl_work, None
-        if earlier is not None:
-            earlier.wait()
-
-    def follow_nccl(self, work: Any, *, is_batched: bool) -> None:
-        """Make the next call wait for one of NCCL, as it would on NCCL's own stream."""
-        self._follows_batch = is_batched
-        if work is not None and self._levels and not is_batched:
-            self._nccl_work = work
-
-    def end_batch(self, work: Any) -> Any:
-        """Run the calls of a batch that NCCL has ended with ``work``, and return its Work."""
-        if self._follows_batch:
-            self.follow_nccl(work, is_batched=False)
-        batch, self._batch = self._batch, []
-        for run in batch:
-            run()
-        return HandledWork() if batch and work is None else work
+    @property
+    def is_connected(self) -> bool:
+        """Whether the exchange can carry calls of this group."""
+        return bool(self._levels)
 
     def wait_for_calls(self) -> None:
         """Block until the asynchronous calls so far have ended."""

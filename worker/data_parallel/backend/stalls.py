@@ -6,6 +6,8 @@ has stalled, which costs other calls nothing.
 
 The service also matches asynchronous calls that ranks start in different orders. A difference is
 therefore a warning, unless the group is strict or both ranks are blocked in their only call.
+
+The same thread reports a long wait of order.py, which may be a deadlock that NCCL would not have.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ import atexit
 import logging
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from gradsum.errors import GradsumError, MismatchError, StrictError
@@ -22,9 +25,9 @@ from gradsum.ranges import format_ranges
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.compat.c10d import Store
-from gradsum.worker.data_parallel.backend.order import CallOrder
-from gradsum.worker.data_parallel.backend.pending_call import PendingCall
-from gradsum.worker.data_parallel.backend.work import PendingSums, SumWork
+from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
+from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
+from gradsum.worker.data_parallel.backend.work import SumWork
 from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.handle import Handle, describe_missing
 from gradsum.worker.tensors.lanes import STALL_THREAD, set_thread_device
@@ -37,17 +40,28 @@ COMPARE_AFTER: Final = 2.0
 STORE_WAIT: Final = 130.0  # after an outage, TCP may retransmit a call of the store this late
 _VERDICT: Final = "stalls/mismatch"
 _HINT: Final = "all ranks of a group must make the same calls, with equal sizes and dtypes"
+ORDER_HINT: Final = (
+    "if another rank first waits for this one, as on Gloo or a store, make the collective before "
+    "that wait, or set GRADSUM_BEHAVIOR=0.6 and wait for each call yourself"
+)
 
 
 class StallMonitor:
     """Watches a group's oldest calls, on a thread that runs while any is pending."""
 
     def __init__(
-        self, session: Session, store: Store, pending: PendingSums, is_strict: bool
+        self,
+        session: Session,
+        store: Store,
+        calls: OpenCalls,
+        timeout: BackendTimeout,
+        is_strict: bool,
     ) -> None:
         self._session = session
         self._store = store
-        self._pending = pending
+        self._calls = calls
+        self._timeout = timeout
+        self._compares = bool(calls.peers)
         self._is_strict = is_strict
         self._error: MismatchError | None = None
         self._running = threading.Lock()
@@ -55,13 +69,26 @@ class StallMonitor:
         self._store_caller: threading.Thread | None = None  # the last thread that has used it
         self._has_warned = False
         self._overdue = 0  # the number of the last call that was reported as overdue
-        self._order: CallOrder | None = None
-        self._ranks: tuple[int, ...] = ()
+        self._waits: dict[object, tuple[str, float]] = {}  # for what, and since when
+        self._has_warned_of_wait = False
         self._checked = -1  # the number of the last call of NCCL that has ended or was reported
 
-    def watch_nccl(self, order: CallOrder, ranks: tuple[int, ...]) -> None:
-        """Also name those of the group's ranks for which a call of NCCL waits."""
-        self._order, self._ranks = order, ranks
+    @property
+    def patience(self) -> float:
+        """The seconds after which a call counts as stalled, well before its timeout."""
+        return min(self._session.settings.stall_warning, self._timeout.timeout.total_seconds() / 2)
+
+    @contextmanager
+    def watch_wait(self, what: str) -> Iterator[None]:
+        """Warn, once for this group, if the context blocks for long to keep NCCL's order."""
+        key = object()
+        self._waits[key] = what, time.monotonic()
+        try:
+            self.start()
+            yield
+        finally:
+            # The thread can miss a wait between two checks, or while the store does not answer.
+            self._check_wait(*self._waits.pop(key))
 
     def require_agreement(self) -> None:
         """Raise an earlier mismatch, since a new call could be added to what that has pushed."""
@@ -70,9 +97,15 @@ class StallMonitor:
 
     def start(self) -> None:
         """Start the thread, unless it is running."""
+        if not self._compares and not self._waits:
+            return
         if not self._stopped.is_set() and self._running.acquire(blocking=False):
             with suppress(RuntimeError):  # the interpreter is exiting
                 threading.Thread(target=self._run, name=STALL_THREAD, daemon=True).start()
+
+    def stop_comparing(self) -> None:
+        """Watch only waits from now on, since the other ranks may have destroyed the group."""
+        self._compares = False
 
     def stop(self) -> None:
         """End the thread, and wait for its call of the store.
@@ -94,21 +127,37 @@ class StallMonitor:
     def _run(self) -> None:
         while not self._stopped.wait(INTERVAL) and self._has_calls():
             # The job reports both: a store whose host has exited, and a StrictError.
-            with suppress(RuntimeError, StrictError):
-                self.check_oldest(time.monotonic())
-                if self._order is not None:
-                    self._order.check_stalls(time.monotonic())
-                    self._check_nccl(self._order.patience, time.monotonic())
+            # A ReferenceError means that the store has been freed with its group.
+            with suppress(RuntimeError, StrictError, ReferenceError):
+                self._check_waits(time.monotonic())
+                if self._compares:
+                    self.check_oldest(time.monotonic())
+                    self._check_nccl(self.patience, time.monotonic())
         self._running.release()
         if self._has_calls():
             self.start()
 
     def _has_calls(self) -> bool:
-        return bool(self._pending.list_open() or self._list_nccl_calls())
+        if self._waits:
+            return True
+        return self._compares and bool(self._calls.list_sums() or self._list_nccl_calls())
 
-    def _list_nccl_calls(self) -> list[PendingCall]:
-        calls = [] if self._order is None else self._order.list_nccl_calls()
-        return [call for call in calls if call.number > self._checked]
+    def _list_nccl_calls(self) -> list[OpenCall]:
+        return [it for it in self._calls.list_ordered() if it.is_nccl and it.number > self._checked]
+
+    def _check_waits(self, now: float) -> None:
+        """Warn if a call has long held up a thread, or a later one's future or ``is_completed``."""
+        for what, since in self._waits.copy().values():
+            self._check_wait(what, since)
+        for call in self._calls.list_ordered():
+            if call.holds_up_others and now - call.since > self.patience and call.would_block():
+                self._check_wait(f"an earlier {call.description}", call.since)
+
+    def _check_wait(self, what: str, since: float) -> None:
+        if time.monotonic() - since > self.patience and not self._has_warned_of_wait:
+            self._has_warned_of_wait = True
+            text = "rank %d has waited %g s for %s, to keep NCCL's order; %s"
+            log.warning(text, self._session.rank, self.patience, what, ORDER_HINT)
 
     def _delay_exit(self) -> None:
         """Make ``stop`` wait for this thread, which is about to call torch."""
@@ -133,8 +182,9 @@ class StallMonitor:
                 self._warn_of_late_ranks(call, now)
             return
 
-    def _warn_of_late_ranks(self, call: PendingCall, now: float) -> None:
-        late = [it for it in self._ranks if self._store.add(f"stalls/NCCL/{it}", 0) <= call.number]
+    def _warn_of_late_ranks(self, call: OpenCall, now: float) -> None:
+        ranks = self._calls.ranks
+        late = [it for it in ranks if self._store.add(f"stalls/NCCL/{it}", 0) <= call.number]
         if late:
             log.warning(
                 "%s on NCCL: not complete after %.0f s, waiting for rank %s; if that is just "
@@ -146,7 +196,7 @@ class StallMonitor:
 
     def check_oldest(self, now: float) -> None:
         """Report the oldest open call if it is overdue, or differs from another rank's."""
-        if not (calls := self._pending.list_open()):
+        if not (calls := self._calls.list_sums()):
             return
         number, started, work = calls[0]
         self._warn_if_overdue(number, started.handle, work, now)
@@ -183,7 +233,7 @@ class StallMonitor:
     def _warn_if_overdue(self, number: int, handle: object, work: SumWork, now: float) -> None:
         asked = work.wait_timeout.total_seconds()
         if asked < now - work.since < work.limit and not work.is_awaited and number > self._overdue:
-            self._overdue = self._pending.count
+            self._overdue = self._calls.sum_count
             log.warning(
                 "all_reduce %d has exceeded its process group's timeout of %g s (%s); it fails "
                 "after %g s: lower stall_timeout, or start the job with gradsum run",

@@ -16,14 +16,12 @@ import torch.distributed as dist
 
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.calls.allreduce import future_of_all
-from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.sharded.meter import Meter
-from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.wire_bytes import is_zero_copy, wire_bytes
@@ -128,8 +126,6 @@ class SumWork(PythonWork):
         self.first = 0  # the number of its first sum in the group
         self.since = time.monotonic()
         self.is_awaited = False
-        self.thread = threading.get_ident()  # that has started it
-        self.is_bucket = False  # it completes only when its backward pass is collected
         self._outputs = _Outputs(sums, on_finish)
         self._future: torch.futures.Future[Any] | None = None
 
@@ -178,61 +174,6 @@ class SumWork(PythonWork):
                 [started.tensor.device for started in self._sums],
             )
         return self._future
-
-
-class PendingSums:
-    """Tracks a group's unfinished all-reduces, even if callers drop their Work handles."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._works: dict[object, SumWork] = {}
-        self._lock = threading.RLock()  # a signal handler may synchronize the device
-
-    def create_work(
-        self, sums: list[Sum], timeout: timedelta, limit: float, *, is_bucket: bool = False
-    ) -> SumWork:
-        """Create and track an all-reduce's Work, and stop tracking the oldest completed ones.
-
-        ``timeout`` applies to its ``wait``, and ``limit``, in seconds, to its future.
-        """
-        for started in sums:
-            if isinstance(started.handle, Handle | HandleGroup):
-                started.handle.set_timeout(limit)
-        while (oldest := self._get_oldest()) and oldest[1].is_completed():
-            self._remove(oldest[0])
-        key = object()
-        work = SumWork(sums, timeout, lambda: self._remove(key))
-        work.is_bucket = is_bucket
-        with self._lock:
-            work.limit, work.first = limit, self.count + 1
-            self.count += len(sums)
-            self._works[key] = work
-        return work
-
-    def list_open(self) -> list[tuple[int, Sum, SumWork]]:
-        """Return the sums that have not arrived, oldest first, with their numbers and Works."""
-        with self._lock:
-            works = list(self._works.values())
-        return [(number, each, work) for work in works for number, each in work.list_open()]
-
-    def wait(self, is_chosen: Callable[[SumWork], bool]) -> None:
-        """Wait for some of the all-reduces so far, without re-raising errors of completed ones."""
-        with self._lock:
-            works = [(key, work) for key, work in self._works.items() if is_chosen(work)]
-        for key, work in works:
-            try:
-                if not work.is_completed():
-                    work.wait()
-            finally:
-                self._remove(key)
-
-    def _get_oldest(self) -> tuple[object, SumWork] | None:
-        with self._lock:
-            return next(iter(self._works.items()), None)
-
-    def _remove(self, key: object) -> None:
-        with self._lock:
-            self._works.pop(key, None)
 
 
 class _Outputs:
