@@ -1,5 +1,7 @@
 """How a launcher spends a machine's cores on servers and payload threads."""
 
+from dataclasses import replace
+
 import pytest
 
 from gradsum.config import load
@@ -100,3 +102,43 @@ def test_the_launcher_decides_unless_a_process_has_fewer_cores(set_cores, monkey
     for cores, threads in (96, 2), (2, 0):
         set_cores(cores)
         assert count_payload_threads(Settings(), is_worker=True) == threads
+
+
+@pytest.mark.parametrize("is_launched", [False, True])
+@pytest.mark.parametrize("collectives", ["gather", "all"])
+@pytest.mark.parametrize(
+    ("cores", "workers", "plain", "sharded"),
+    [
+        (2, 1, 0, 0),
+        (4, 1, 0, 2),
+        (6, 1, 0, 3),
+        (8, 1, 2, 3),
+        (4, 2, 0, 0),
+        (8, 2, 0, 2),
+        (16, 4, 0, 2),
+        (32, 8, 0, 2),
+        (96, 8, 3, 3),
+    ],
+)
+def test_sharded_workers_get_the_cores_of_idle_servers(
+    set_cores, monkeypatch, is_launched, collectives, cores, workers, plain, sharded
+):
+    set_cores(cores)
+    usual = Settings(local_size=workers)
+    settings = replace(usual, collectives=collectives)
+    if is_launched:
+        offered = idle_relays.offer_threads(ServicePlan(servers=1), workers, settings, GPUS)
+        monkeypatch.setenv(OFFER_VARIABLE, offered.variables[OFFER_VARIABLE])
+    assert count_payload_threads(usual, is_worker=True) == plain
+    assert count_payload_threads(settings, is_worker=True) == sharded
+    server = count_payload_threads(usual, is_worker=False)
+    assert count_payload_threads(settings, is_worker=False) == server
+    for given in 0, 1, 16:
+        explicit = replace(settings, payload_threads=given)
+        assert count_payload_threads(explicit, is_worker=True) == given
+
+
+def test_a_sharded_worker_with_cores_of_its_own_keeps_the_offer(set_cores, monkeypatch):
+    monkeypatch.setenv(OFFER_VARIABLE, "3")
+    set_cores(12)
+    assert count_payload_threads(Settings(local_size=8, collectives="all"), is_worker=True) == 3

@@ -38,7 +38,13 @@ def count_payload_threads(settings: Settings, *, is_worker: bool, shards: int = 
         return settings.payload_threads
     cores, offer = machine_limits.cores(), os.environ.get(OFFER_VARIABLE, "")
     if offer.isdecimal():  # this process may be confined to fewer cores than its launcher
-        return min(int(offer), share_cores(cores, int(is_worker), int(not is_worker)))
-    if is_worker:  # a server or relay may run beside it
-        return share_cores(cores, settings.local_size, 1)
-    return share_cores(cores, 0, shards)
+        threads = min(int(offer), share_cores(cores, int(is_worker), int(not is_worker)))
+    elif is_worker:  # a server or relay may run beside it
+        threads = share_cores(cores, settings.local_size, 1)
+    else:
+        threads = share_cores(cores, 0, shards)
+    if is_worker and settings.carries_shards:
+        # Shards go directly between workers, so the servers and relays leave their cores idle.
+        # The worker decides this, since its launcher does not see a setting that the script makes.
+        return max(threads, share_cores(cores, settings.local_size, 0))
+    return threads
