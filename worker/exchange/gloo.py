@@ -7,9 +7,11 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 
+import torch
 import torch.distributed as dist
 
 from gradsum.system import open_files
@@ -28,6 +30,7 @@ MOST_EAGER: Final = 16
 
 _OWN_FILES: Final = 4  # of a backend, besides its connections
 _FALSE: Final = ("0", "n", "no", "f", "false")  # as torch reads its variables
+_UNUSED_TAGS: Final = range(0x7FFF_6500, 0x7FFF_6508)  # a tag also selects one of Gloo's interfaces
 _LOG: Final = logging.getLogger("gradsum.worker")
 
 
@@ -81,6 +84,20 @@ def connect_lazily(store: Store, rank: int, size: int, timeout: timedelta) -> An
                 private.set(f"{context}/{peer}", bytes.fromhex(address))  # type: ignore[arg-type]
         backend.barrier().wait()
     return backend
+
+
+def disconnect(backend_or_group: Any) -> None:
+    """Close Gloo's connections, so that its running and later calls raise.
+
+    Gloo has no abort, but a receive that times out closes all connections of its interface. A
+    backend that connects on demand may block here until its own timeout.
+    """
+    peers = set(range(backend_or_group.size())) - {backend_or_group.rank()}
+    for peer in peers:
+        for tag in _UNUSED_TAGS:
+            with suppress(RuntimeError):
+                work = backend_or_group.recv([torch.empty(1, device="cpu")], peer, tag)
+                work.wait(timedelta(milliseconds=1))
 
 
 def set_timeout(backend: Any, seconds: float) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
+import re
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -20,6 +22,16 @@ log = logging.getLogger(__name__)
 END_TIMEOUT: Final = 10.0
 """Seconds to wait for NCCL to shut down, and to abort."""
 
+MEMORY_REMEDY: Final = (
+    "NCCL allocates outside of torch's cache, so leave about 1 GiB of the GPU free: use a smaller "
+    "batch, stop other processes on it, or lower NCCL_BUFFSIZE or NCCL_MAX_NCHANNELS"
+)
+
+_USUAL_BYTES: Final = 1 << 30  # of free memory, which suffice for most communicators
+_AMPLE_BYTES: Final = 4 << 30  # the same for the largest
+_CUDA_FAILURE: Final = re.compile("unhandled ?cuda|out of memory", re.IGNORECASE)
+"""Matches ncclUnhandledCudaError and cudaErrorMemoryAllocation, which torch gives only as text."""
+
 _WATCHDOG_SECONDS: Final = 1.5  # nccl2's watchdog looks at its calls once a second
 _BLOCKING_WAIT: Final = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 
@@ -27,9 +39,45 @@ _BLOCKING_WAIT: Final = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 def connect(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
     """Create a backend, and block until all of its ranks have connected."""
     torch.cuda.set_device(device)  # a new thread would use device 0
+    make_room(device)
     backend = create_nccl_backend(store, rank, size, create_nccl_options(timeout), device)
     warm_up(backend, device)
     return backend
+
+
+def make_room(device: torch.device) -> None:
+    """Empty torch's cache if the GPU may lack the memory for a new communicator.
+
+    Emptying it waits for all kernels. One of them may be a receive whose sender wants to connect
+    first, so the cache stays as it is while there is ample memory.
+    """
+    free, _ = torch.cuda.mem_get_info(device)
+    if free < _AMPLE_BYTES:
+        torch.cuda.empty_cache()
+
+
+def describe_shortage(device: torch.device, error: Exception, *, is_connecting: bool) -> str:
+    """Describe the GPU's memory if a lack of it has probably caused NCCL's error, or return "".
+
+    Little free memory is evidence only if NCCL ``is_connecting``, after ``make_room``. At other
+    times torch's cache fills the GPU of a healthy job too.
+    """
+    if _CUDA_FAILURE.search(str(error)):
+        enough = _AMPLE_BYTES
+    elif is_connecting:
+        enough = _USUAL_BYTES
+    else:
+        return ""
+    try:
+        free, total = torch.cuda.mem_get_info(device)
+    except RuntimeError:  # after a fault of a kernel, every call of CUDA fails
+        return ""
+    if free >= enough:
+        return ""
+    return (
+        f"GPU {device} of {socket.gethostname()} is probably out of memory, "
+        f"with {free >> 20} MiB free of {total >> 20} MiB"
+    )
 
 
 def warm_up(backend: Any, device: torch.device) -> None:

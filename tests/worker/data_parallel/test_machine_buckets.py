@@ -18,6 +18,7 @@ from gradsum.worker.data_parallel.optimizer import machine_buckets as buckets
 from gradsum.worker.data_parallel.optimizer.machine_buckets import assign_buckets
 from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes
 from gradsum.worker.data_parallel.optimizer.window import WindowEnd
+from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.compression import Compression
 from tests.worker.buckets import Sums, tracked
@@ -116,7 +117,9 @@ def test_the_process_group_of_a_gpu_ends_after_the_job_is_left(
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     machine: Any = Collectives.__new__(Collectives)
     machine.device = torch.device("cuda:1")
-    machine._sums = type("Group", (), {method: lambda _: done.append(client.session.closed)})()
+    machine._sums = Communicator((0,), 0, machine.device, done.append)
+    group = type("Group", (), {method: lambda _: done.append(client.session.closed)})
+    machine._sums.backend = group()
     client = Client(LocalSession(load({}, {})))
     client.features.add(machine)
     client.close()

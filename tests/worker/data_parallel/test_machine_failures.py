@@ -19,7 +19,7 @@ from gradsum.worker.session.local_session import LocalSession
 @pytest.fixture
 def machine(monkeypatch):
     monkeypatch.setattr(torch.cuda, "set_device", Mock())
-    monkeypatch.setattr(Collectives, "_open", Mock())
+    monkeypatch.setattr(nccl, "connect", Mock())
     ranks = MachineRanks(((0, 1),), 0, "")
     return Collectives(ranks, torch.device("cuda:1"), 9.0, torch.distributed.HashStore())
 
@@ -29,7 +29,7 @@ def test_a_timeout_names_the_stalled_level(machine, ran, blamed):
     enqueued = torch.futures.Future()
     enqueued.set_result(None)
     work = Mock(get_future=lambda: enqueued, is_completed=lambda: ran)
-    machine._sums._reduce_scatter_base.return_value = work
+    machine._sums.backend._reduce_scatter_base.return_value = work
     sums = TwoLevelSums(Client(LocalSession(load({}, {}))), machine)
     started = sums.begin(torch.ones(2), 2, "x", average=True, priority=0, wire="float32")
     with pytest.raises(StallTimeout, match=blamed):
@@ -39,7 +39,7 @@ def test_a_timeout_names_the_stalled_level(machine, ran, blamed):
 @pytest.mark.parametrize("method", ["abort", "_shutdown"])
 @pytest.mark.parametrize("failed", ["sum", "job"])
 def test_the_group_is_aborted_once_after_a_failure(machine, method, failed):
-    machine._sums = Mock([method])
+    machine._sums.backend = Mock([method])
     client = Client(LocalSession(load({}, {})))
     client.features.add(machine)
     if failed == "sum":
@@ -47,7 +47,7 @@ def test_the_group_is_aborted_once_after_a_failure(machine, method, failed):
     else:
         client.session.check = Mock(side_effect=PeerLost("rank 1"))
     client.close()
-    getattr(machine._sums, method).assert_called_once_with()
+    getattr(machine._sums.backend, method).assert_called_once_with()
     assert client.session.closed
 
 
@@ -56,7 +56,7 @@ def test_a_missing_worker_of_the_only_machine_is_an_error(machine, monkeypatch):
     enqueued = torch.futures.Future()
     enqueued.set_result(None)
     work = Mock(get_future=lambda: enqueued, is_completed=lambda: False)
-    machine._sums._reduce_scatter_base.return_value = work
+    machine._sums.backend._reduce_scatter_base.return_value = work
     settings = load({"stall_timeout": 0.02, "stall_warning": 0.01}, {})
     sums = TwoLevelSums(Client(LocalSession(settings)), machine)
     started = sums.begin(torch.ones(2), 2, "x", average=True, priority=0, wire="float32")
@@ -64,11 +64,12 @@ def test_a_missing_worker_of_the_only_machine_is_an_error(machine, monkeypatch):
     with pytest.raises(StallTimeout, match=r"'x' is not summed .* a worker of this machine"):
         started.wait(0.0)
     machine.abort()
-    machine._sums.abort.assert_called_once_with()
-    machine._sums._allgather_base.assert_not_called()
+    machine._sums.backend.abort.assert_called_once_with()
+    machine._sums.backend._allgather_base.assert_not_called()
 
 
 def test_the_watchdog_of_nccl_fires_long_after_the_timeout(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "set_device", Mock())
     monkeypatch.setattr(nccl, "connect", connect := Mock())
     ranks = MachineRanks(((0, 1),), 0, "")
     Collectives(ranks, torch.device("cuda:1"), 300.0, torch.distributed.HashStore())
@@ -94,7 +95,7 @@ def test_a_failed_job_ends_the_wait_for_a_rank_that_never_connects():
 )
 def test_an_error_of_the_collective_fails_its_sum(machine, text, known, kind, message):
     future = torch.futures.Future()
-    machine._sums._reduce_scatter_base.return_value = Mock(get_future=lambda: future)
+    machine._sums.backend._reduce_scatter_base.return_value = Mock(get_future=lambda: future)
     client = Client(LocalSession(load({}, {})))
     sums = TwoLevelSums(client, machine)
     started = sums.begin(torch.ones(2), 2, "x", average=True, priority=0, wire="float32")

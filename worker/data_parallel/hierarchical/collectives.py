@@ -9,16 +9,15 @@ groups. On GPUs all calls therefore need one order (``ordered``), and one proces
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from gradsum.errors import GradsumError, StallTimeout
 from gradsum.worker.compat.c10d import (
     PrefixStore,
     Store,
@@ -27,19 +26,13 @@ from gradsum.worker.compat.c10d import (
     get_reduce_scatter,
 )
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
-from gradsum.worker.exchange import gloo, nccl
+from gradsum.worker.exchange import gloo
+from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.features.components import Resource
 from gradsum.worker.tensors.accelerators import get_module, synchronize_device, use_stream
 
 _ALIGNMENT = 16
 """NCCL is much slower unless each shard begins at a multiple of this many bytes."""
-
-_WATCHDOG_MARGIN = timedelta(seconds=60)
-"""NCCL's timeout is twice gradsum's, plus this.
-
-Its watchdog terminates the process, so gradsum's error and abort must come first. And it counts
-from the launch of a kernel, which precedes gradsum's wait by up to a backward pass.
-"""
 
 
 class Collectives(Resource):
@@ -50,7 +43,6 @@ class Collectives(Resource):
     """
 
     closes_last = True
-    _aborting: threading.Thread | None = None
 
     def __init__(
         self,
@@ -59,11 +51,12 @@ class Collectives(Resource):
         timeout: float,
         store: Store | None = None,
         check_job: Callable[[], None] = lambda: None,
+        fail_job: Callable[[GradsumError], None] = lambda error: None,
     ) -> None:
         """Create the machine's process groups, with a ``timeout`` in seconds for each collective.
 
         ``store`` defaults to that of torch's default process group. ``check_job`` raises if the
-        job fails while Gloo connects.
+        job has failed, and ``fail_job`` makes it fail.
         """
         self.ranks = ranks
         self.device = device
@@ -74,54 +67,59 @@ class Collectives(Resource):
         """Whether ``reduce`` leaves the sum of all ranks on each of them."""
         name = f"gradsum {ranks.token} {device.type} {ranks.here[0]}"
         prefixed = PrefixStore(name, store or get_default_store())
-        limit = timedelta(seconds=timeout)
-        self._sums = self._results = self._open(PrefixStore("sums", prefixed), limit, check_job)
+        self._check_job = check_job
+        self._fail_job = fail_job
+        self._sums = self._results = self._open(PrefixStore("sums", prefixed), timeout)
         if not self.ordered:
-            self._results = self._open(PrefixStore("results", prefixed), limit, check_job)
+            self._results = self._open(PrefixStore("results", prefixed), timeout)
 
-    def _open(self, store: Store, timeout: timedelta, check_job: Callable[[], None]) -> Any:
-        if self.device.type != "cuda":
-            connect = partial(gloo.connect, store, self.local_rank, self.size, timeout)
-            return gloo.connect_in_background(connect, check_job)
-        watchdog = 2 * timeout + _WATCHDOG_MARGIN
-        return nccl.connect(store, self.local_rank, self.size, self.device, watchdog)
+    def _open(self, store: Store, timeout: float) -> Communicator:
+        gpu = None
+        if self.device.type == "cuda":
+            gpu = self.device
+            torch.cuda.set_device(gpu)  # the script may not have chosen one
+        communicator = Communicator(self.ranks.here, self.ranks.rank, gpu, self._fail_job)
+        try:
+            communicator.connect(store, timeout, self._check_job)
+        except TimeoutError as error:
+            self._check_job()
+            peers = f"ranks {list(self.ranks.here)}"
+            raise StallTimeout(
+                f"{peers} of one machine have {error}",
+                peer=peers,
+                hint="one of these workers is late, or does not make the same calls: see its log",
+            ) from error
+        return communicator
 
     @property
     def is_aborted(self) -> bool:
         """Whether NCCL has been told to abort."""
-        return self._aborting is not None
+        return self._sums.is_aborted
 
     def set_timeout(self, seconds: float) -> None:
         """Change the timeout of Gloo. The callers of NCCL have their own deadlines."""
         if self.device.type != "cuda":
-            for backend in self._sums, self._results:
-                gloo.set_timeout(backend, seconds)
+            for communicator in self._sums, self._results:
+                gloo.set_timeout(communicator.backend, seconds)
 
     def close(self) -> None:
         """Finish NCCL's running calls, which the other ranks need, and end its process group."""
-        if self._aborting is not None:
-            self.abort()
-        elif self.device.type == "cuda":
+        if self.device.type == "cuda" and not self.is_aborted:
             synchronize_device(self.device)  # NCCL's watchdog limits this
-            nccl.release(self._sums, self.device)
+        self._sums.close()
 
     def start_abort(self) -> None:
         """Abort NCCL's kernels on a background thread, since that is too slow for the I/O thread.
 
         Otherwise they would wait for a failed rank and block every thread that synchronizes.
         """
-        if self.device.type == "cuda" and self._aborting is None:
-            thread = threading.Thread(
-                target=nccl.abort, args=(self._sums, self.device), name="gradsum-abort", daemon=True
-            )
-            thread.start()
-            self._aborting = thread
+        if self.device.type == "cuda":
+            self._sums.start_abort()
 
     def abort(self) -> None:
         """Abort NCCL's kernels and wait for the abort to finish."""
-        self.start_abort()
-        if self._aborting is not None:
-            self._aborting.join(nccl.END_TIMEOUT)
+        if self.device.type == "cuda":
+            self._sums.abort()
 
     def shard(self, flat: torch.Tensor) -> torch.Tensor:
         """Return this rank's view of ``flat``, which is split equally among a machine's ranks."""
@@ -134,9 +132,11 @@ class Collectives(Resource):
         Unless ``replicated``, only the part ``shard(flat)`` of the result is valid.
         """
         if self.device.type != "cuda":  # Gloo's reduce-scatter is only an all-reduce plus copies
-            return self._sums.allreduce([flat])
-        scatter = get_reduce_scatter(self._sums)
-        return self._run_aligned(lambda whole: scatter(self.shard(whole), whole), flat)
+            return self._sums.launch(lambda it: it.allreduce([flat]))
+        return self._run_aligned(self._launch_scatter, flat)
+
+    def _launch_scatter(self, flat: torch.Tensor) -> Any:
+        return self._sums.launch(lambda it: get_reduce_scatter(it)(self.shard(flat), flat))
 
     def reduce_in_place(self, flat: torch.Tensor) -> None:
         """Reduce-scatter a tensor of any length, and make the current stream wait for that.
@@ -148,7 +148,7 @@ class Collectives(Resource):
             if even:
                 self._wait(self.reduce(values[:even]))
             if even < flat.numel():
-                self._wait(self._sums.allreduce([values[even:]]))
+                self._wait(self._sums.launch(lambda it: it.allreduce([values[even:]])))
 
     def gather_in_place(self, flat: torch.Tensor) -> None:
         """All-gather shards of which the last may be longer, and make the current stream wait."""
@@ -159,13 +159,10 @@ class Collectives(Resource):
             if even < flat.numel():
                 options = dist.BroadcastOptions()
                 options.rootRank = self.size - 1
-                self._wait(self._results.broadcast([values[even:]], options))
+                self._wait(self._results.launch(lambda it: it.broadcast([values[even:]], options)))
 
     def _wait(self, work: Any) -> None:
-        if self.device.type == "cuda":
-            nccl.wait_on_stream(work)
-        else:
-            work.wait()
+        self._sums.wait(work, self._check_job)
 
     @contextmanager
     def _stage(self, flat: torch.Tensor) -> Iterator[torch.Tensor]:
@@ -184,8 +181,10 @@ class Collectives(Resource):
         return self._start_gather(flat).get_future()  # type: ignore[no-any-return]
 
     def _start_gather(self, flat: torch.Tensor) -> Any:
-        gather = get_all_gather(self._results)
-        return self._run_aligned(lambda whole: gather(whole, self.shard(whole)), flat)
+        return self._run_aligned(self._launch_gather, flat)
+
+    def _launch_gather(self, flat: torch.Tensor) -> Any:
+        return self._results.launch(lambda it: get_all_gather(it)(flat, self.shard(flat)))
 
     def _run_aligned(self, start: Callable[[torch.Tensor], Any], flat: torch.Tensor) -> Any:
         """Start a call in place, on a padded copy if the shards are not aligned for NCCL.
@@ -202,7 +201,7 @@ class Collectives(Resource):
         with use_stream(stream), torch.inference_mode():
             padded = rows.new_zeros(self.size, length + missing // flat.itemsize)
             padded[:, :length].copy_(rows)
-            nccl.wait_on_stream(start(padded.view(-1)))
+            self._wait(start(padded.view(-1)))
             rows.copy_(padded[:, :length])
             return _StreamWork(stream, flat)
 

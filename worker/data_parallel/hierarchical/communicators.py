@@ -39,7 +39,6 @@ def lease_communicator(
     if lease := _find_idle(leases, ranks, store):
         lease.owner = weakref.ref(owner)
         return lease.machine
-    torch.cuda.empty_cache()  # NCCL allocates outside of it, possibly at the peak of a step
     leases.append(_Lease(connect_machine(client, ranks, device, store), weakref.ref(owner)))
     return leases[-1].machine
 

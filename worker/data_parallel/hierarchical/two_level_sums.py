@@ -78,7 +78,8 @@ def connect_machine(
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 
     session = client.session
-    machine = Collectives(ranks, device, session.settings.stall_timeout, store, session.check)
+    timeout = session.settings.stall_timeout
+    machine = Collectives(ranks, device, timeout, store, session.check, session.fail)
     client.features.add(machine)
     return machine
 
