@@ -42,3 +42,14 @@ def test_a_warm_up_that_fails_only_warns(monkeypatch, hangs):
     ended.set()
     cause = str(nccl_links.log.warning.call_args.args[-1])
     assert cause == ("not connected after 0 s" if hangs else "no route") and not links.needs_warm_up
+
+
+def test_a_warm_up_names_a_full_gpu(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (5 << 20, 8 << 30))
+    monkeypatch.setattr(torch.cuda, "empty_cache", Mock())
+    monkeypatch.setattr(nccl_links, "log", Mock())
+    backend = Mock(size=lambda: 1, allreduce=Mock(side_effect=dist.DistBackendError("failed")))
+    nccl_links.NcclLinks(Mock(rank=0), backend, "nccl", None).warm_up(dist.HashStore(), DEVICE)
+    torch.cuda.empty_cache.assert_called_once_with()
+    warning = str(nccl_links.log.warning.call_args)
+    assert "5 MiB free of 8192 MiB" in warning and "firewall" not in warning

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import torch
@@ -16,14 +17,19 @@ from gradsum.errors import GradsumError
 from gradsum.worker.compat.c10d import GroupRequest, Store
 from gradsum.worker.data_parallel.backend.devices import find_nccl_name
 from gradsum.worker.exchange.gloo import connect_in_background
-from gradsum.worker.exchange.nccl import warm_up
+from gradsum.worker.exchange.nccl import MEMORY_REMEDY, describe_shortage, make_room, warm_up
 from gradsum.worker.interfaces import Session
+from gradsum.worker.tensors.accelerators import is_capturing
 
 log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT: Final = 120.0
 """Seconds for NCCL to connect ranks that have just met."""
 ARRIVAL_TIMEOUT: Final = 10.0
+_NETWORK_REMEDY: Final = (
+    "check NCCL_SOCKET_IFNAME and the firewall, and call torch.cuda.set_device() before the first "
+    "barrier"
+)
 _ARRIVALS: Final = "NCCL warm-up/arrivals"
 _VERDICT: Final = "NCCL warm-up/verdict"
 
@@ -46,6 +52,7 @@ class NcclLinks:
         self._session = session
         self._backend = backend
         self._device = device
+        self._has_launched = False
         options = getattr(backend, "options", None)
         is_lazy = device is None or "lazy" in replaced or getattr(options, "lazy_init", False)
         self.needs_warm_up = bool(replaced) and is_lazy and backend.size() > 1
@@ -63,18 +70,44 @@ class NcclLinks:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"not connected after {CONNECT_TIMEOUT:g} s")
 
+        def connect() -> None:
+            torch.cuda.set_device(chosen)  # a new thread would use device 0
+            make_room(chosen)
+            warm_up(self._backend, chosen)
+
         try:
-            connect_in_background(lambda: warm_up(self._backend, chosen), check)
+            connect_in_background(connect, check)
         except GradsumError:
             raise
         except (RuntimeError, TimeoutError) as error:
+            remedy = _NETWORK_REMEDY
+            if shortage := describe_shortage(chosen, error, is_connecting=True):
+                remedy = f"{shortage}; {MEMORY_REMEDY}"
             log.warning(
-                "NCCL could not connect rank %d to the other ranks of a process group: %s. Sums do "
-                "not need it, but other collectives on GPUs do: check NCCL_SOCKET_IFNAME and the "
-                "firewall, and call torch.cuda.set_device() before the first barrier",
+                "NCCL could not connect rank %d to the other ranks of a process group. Sums do "
+                "not need it, but other collectives on GPUs do: %s. The error was: %s",
                 self._session.rank,
+                remedy,
                 error,
             )
+
+    def launch(self, start: Callable[[], Any], device: torch.device) -> Any:
+        """Start one of the script's calls on NCCL, and make room for the first one.
+
+        NCCL allocates its memory in that call. If gradsum has run the group's earlier calls, that
+        is later than under torchrun, and torch's cache may have filled the GPU meanwhile.
+        """
+        if self._has_launched or is_capturing(device):
+            return start()
+        make_room(device)
+        try:
+            work = start()
+        except RuntimeError as error:  # it may also concern the script's arguments
+            if shortage := describe_shortage(device, error, is_connecting=False):
+                error.args = (f"{shortage}; {MEMORY_REMEDY}. {error}",)
+            raise
+        self._has_launched = True
+        return work
 
     def _are_all_here(self, store: Store) -> bool:
         """Return whether all ranks warm up now. Otherwise NCCL would match that with another call.

@@ -502,12 +502,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
         if any(op == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
-        group = self._plain
+        start = partial(self._forward, call, method)
         is_rejected = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
         if is_rejected and method == "allreduce":
-            group = self._gloo
+            start = partial(self._calls.forward, call, self._gloo, method)
             call.uses_gloo = True
-        work = _call(partial(self._calls.forward, call, group, method), "allreduce", args, kwargs)
+        work = _call(start, "allreduce", args, kwargs)
         self._follow_nccl(call, work)
         return work
 
@@ -571,7 +571,16 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._calls.set_last_nccl(work)
 
     def _forward(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
-        return self._calls.forward(call, self._plain, name, *args, **kwargs)
+        start = partial(self._calls.forward, call, self._plain, name, *args, **kwargs)
+        if name in TRANSFERS and self._calls.batch is None:  # the pair has its own communicator
+            return start()
+        return self._launch(call, start, call.device)
+
+    def _launch(self, call: OpenCall, start: Callable[[], Any], device: torch.device | None) -> Any:
+        links = self.parts.nccl_links
+        if links is None or call.uses_gloo or device is None or device.index is None:
+            return start()
+        return links.launch(start, device)
 
     @raises_runtime_errors
     def _forward_barrier(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
@@ -587,7 +596,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._calls.wait_for_sums(lambda each: is_between_passes or self._precedes_barrier(each))
         if self.parts.shards is not None:
             self.parts.shards.require_results()
-        work = self._forward(call, name, *args, **kwargs)
+        start = partial(self._forward, call, name, *args, **kwargs)
+        work = self._launch(call, start, getattr(opts, "device", None))
         if links := self._find_cold_links():
             if is_nccl:
                 links.needs_warm_up = False
