@@ -17,11 +17,8 @@ import threading
 import time
 import weakref
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
-
-import torch
 
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
@@ -30,6 +27,7 @@ from gradsum.system import process_work
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.stack import C10D, find_current_frame
 from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall, OpenCalls
+from gradsum.worker.exchange import gloo
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.tensors.lanes import STALL_THREAD
 
@@ -43,7 +41,6 @@ BLOCKED_CHECKS: Final = 10
 
 _POLL_SECONDS: Final = 0.02  # torch sleeps for less while it waits for a GPU
 _ROLL: Final = "lost ranks/roll"
-_UNUSED_TAGS: Final = range(0x7FFF_6500, 0x7FFF_6508)  # a tag also selects one of Gloo's interfaces
 _CLOSE_SECONDS: Final = 1.0
 
 
@@ -58,18 +55,12 @@ class WatchedGroup:
         self.is_disconnected = False
 
     def disconnect_gloo(self) -> None:
-        """Make Gloo's calls raise. It has no abort, but closes all connections after a timeout."""
-
-        def time_out() -> None:
-            for peer in map(self._ranks.index, self.peers):
-                for tag in _UNUSED_TAGS:
-                    with suppress(RuntimeError):
-                        work = self._plain.recv([torch.empty(1, device="cpu")], peer, tag)
-                        work.wait(timedelta(milliseconds=1))
-
+        """Make Gloo's calls raise."""
         if not self.is_disconnected:
             self.is_disconnected = True
-            thread = threading.Thread(target=time_out, name="gradsum-disconnect", daemon=True)
+            thread = threading.Thread(
+                target=gloo.disconnect, args=(self._plain,), name="gradsum-disconnect", daemon=True
+            )
             with suppress(RuntimeError):  # Python 3.12 starts no thread in an exit handler
                 thread.start()
                 thread.join(_CLOSE_SECONDS)  # a backend that connects on demand may block

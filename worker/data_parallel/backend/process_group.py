@@ -289,6 +289,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def abort(self) -> None:
         """Abort the group's backends, and stop waiting for its calls."""
         self._order.forget_calls()
+        if self.parts.shards is not None:
+            self.parts.shards.release_optimizers()
         self._forward(self._open_call("abort", ()), "abort")
 
     @raises_runtime_errors

@@ -298,6 +298,11 @@ class ShardedCalls(Resource):
         if self._queue is not None and self._queue.failure is not None:
             raise self._queue.failure
 
+    def release_optimizers(self) -> None:
+        """Let optimizers step even if a gather has failed, since the group is ending."""
+        for levels in self._levels.values():
+            forget_gathers(levels.confirmations)
+
     def prepare_to_leave(self, timeout: float) -> None:
         self.wait_for_calls()  # as long as Gloo would, since a late rank needs them
         for levels in self._levels.values():
@@ -312,11 +317,11 @@ class ShardedCalls(Resource):
 
     def abort(self) -> None:
         self._is_closed = True
+        self.release_optimizers()
         self._client.features.remove(self)
         timeout = self._client.session.settings.shutdown_timeout
         if self._queue is not None:
             self._queue.close(timeout)
         for levels in self._levels.values():
-            forget_gathers(levels.confirmations)
             for thread in levels.threads:
                 thread.close(timeout)
