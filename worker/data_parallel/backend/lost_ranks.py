@@ -49,7 +49,6 @@ class WatchedGroup:
 
     def __init__(self, plain: Any, calls: OpenCalls) -> None:
         self._plain = plain
-        self._ranks = calls.ranks
         self.calls = calls
         self.peers = calls.peers
         self.is_disconnected = False
