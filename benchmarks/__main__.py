@@ -40,19 +40,23 @@ from benchmarks.harness.results import (
 )
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.row import Row
-from benchmarks.rows import COST_ROWS, CUDA_ROWS, ROWS, SHORT_ROWS
+from benchmarks.rows import COST_ROWS, CUDA_ROWS, ROWS, SCALE_ROWS, SHORT_ROWS
+from benchmarks.scale.costs import KINDS
+from benchmarks.scale.machines import Machine, parse_machine
+from benchmarks.scale.rows import create_row
 from gradsum.deploy.plan.costs import MEASURED
 
 SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
 _CITED: Final = manual.list_cited_rows()
+_EMULATED: Final = (*CUDA_ROWS, *SCALE_ROWS)
 _PAPER: Final = [
-    row for row in ROWS if (row.name in _CITED or row.target is not None) and row not in CUDA_ROWS
+    row for row in ROWS if (row.name in _CITED or row.target is not None) and row not in _EMULATED
 ]
 SUITES: Final[dict[str, tuple[str, Sequence[Row]]]] = {
     "run": ("any rows; by default all", ROWS),
     "short": ("the data plane against its targets", SHORT_ROWS),
     "paper": ("all figures and targets but those of cuda, with plots", _PAPER),
-    "cuda": ("steps on emulated GPUs against NCCL; use make bench-cuda", CUDA_ROWS),
+    "cuda": ("steps on emulated GPUs against NCCL; use make bench-cuda", _EMULATED),
     "costs": ("the planner's CPU costs", list(COST_ROWS.values())),
 }
 
@@ -81,6 +85,10 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
         add("--resume", action="store_true", help="keep the rows that the file has already")
         if name == "paper":
             add("--out", type=Path, default="build/paper", help="the directory for the plots")
+        elif name == "cuda":
+            summary = "another machine for the scale model, such as 4x40,link=100,compute=2"
+            add("--machine", type=_parse_machine, metavar="[NAME,]FIELD=VALUE,...", help=summary)
+            add("--kind", action="append", choices=KINDS, help="what it trains (default fsdp)")
         elif name == "costs":
             add("--out", type=Path, metavar="FILE", help="write the costs for gradsum plan")
     add = commands.add_parser("show", help="print a result file again").add_argument
@@ -91,7 +99,20 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     add("results", type=Path, metavar="FILE", nargs="*", default=[manual.RESULTS])
     summary = "why this row, or the rows of this pattern, lost a guard; the manual shows it"
     add("--reason", nargs=2, action="append", default=[], metavar=("ROW", "TEXT"), help=summary)
-    return parser.parse_args(words)
+    args = parser.parse_args(words)
+    if args.command == "cuda":
+        if args.kind and not args.machine:
+            parser.error("--kind needs --machine; select published rows as in 'scale-*-ddp'")
+        if args.machine and (args.rows or args.resume):
+            parser.error("--machine takes neither rows nor --resume; select its rows with --kind")
+    return args
+
+
+def _parse_machine(text: str) -> Machine:
+    try:
+        return parse_machine(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _match_rows(rows: Sequence[Row], pattern: str, *, by_claim: bool) -> list[str]:
@@ -105,10 +126,18 @@ def _match_rows(rows: Sequence[Row], pattern: str, *, by_claim: bool) -> list[st
     raise argparse.ArgumentTypeError(f"no row {pattern!r}; choose from {choices}")
 
 
+def select_rows(args: argparse.Namespace) -> list[Row]:
+    """Return the rows that a suite's command line asks for."""
+    if machine := vars(args).get("machine"):
+        kinds = args.kind or ["fsdp"]
+        return [create_row("custom", machine, kind) for kind in KINDS if kind in kinds]
+    selected = {name for names in args.rows for name in names}
+    return [row for row in SUITES[args.command][1] if not selected or row.name in selected]
+
+
 def _run_suite(args: argparse.Namespace, words: Sequence[str]) -> None:
     """Measure the selected rows, and print each group as soon as it is in the file."""
-    selected = {name for names in args.rows for name in names}
-    rows = [row for row in SUITES[args.command][1] if not selected or row.name in selected]
+    rows = select_rows(args)
     settings = tuple((k.upper(), v) for k, _, v in (text.partition("=") for text in args.set))
     run, results = describe_run(words), list[Result]()
     if args.resume and args.results.exists():
@@ -172,7 +201,7 @@ def _publish(runs: Sequence[dict[str, Any]], reasons: Sequence[Sequence[str]]) -
         merged = merge_results(merged, run, names)
     rows = [row for row in merged["rows"] if "seconds" in row]
     if missing := cited - {row["name"] for row in rows}:
-        target = "bench-cuda" if missing <= {row.name for row in CUDA_ROWS} else "paper"
+        target = "bench-cuda" if missing <= {row.name for row in _EMULATED} else "paper"
         raise Failed(f"not measured: {', '.join(sorted(missing))}; run make {target} ARGS=--resume")
     record = read_results(manual.GUARDS)
     latest = {row["name"]: {"run": run} | row for run in runs for row in run["rows"]}

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from benchmarks.harness.results import JobResult, Result
 
-NAME_WIDTH: Final = 18
+NAME_WIDTH: Final = 21
 TITLE_WIDTH: Final = 76
 _FORMATS: Final = {"kept": "thread keeps {:.2f}", "p99_ms": "p99 {:.1f} ms"}
 

@@ -13,6 +13,7 @@ from benchmarks import claims, measures
 from benchmarks.harness.spec import FrontEnd, Network, Spec, Tcp
 from benchmarks.measures import SPEEDUP, TIME, reduce_samples
 from benchmarks.row import Claim, Measure, Row
+from benchmarks.scale.rows import list_scale_rows
 from gradsum.deploy.plan.run import GOODPUT
 
 KIB: Final = 1 << 10
@@ -873,6 +874,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
     "Emulated GPUs": _list_cuda_rows(),
+    "A scale model of real machines": list_scale_rows(),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
     "Throughput": (
         *_list_loopback_rows(),
@@ -899,6 +901,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
 ROWS: Final = tuple(replace(row, section=name) for name, rows in _SECTIONS.items() for row in rows)
 SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and not row.claim)
 CUDA_ROWS: Final = tuple(row for row in ROWS if row.section == "Emulated GPUs")
+SCALE_ROWS: Final = tuple(row for row in ROWS if row.section == "A scale model of real machines")
 HEADLINES: Final = (
     *("amp-4+0", "amp-4+0-1g", "amp-4+0-10g"),
     *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),

@@ -24,6 +24,9 @@ _BRIDGE: Final = "common"
 _HZ: Final = 250  # timer ticks of the kernel per second
 _SEGMENT: Final = 64 << 10  # bytes of the largest packet that TCP passes to an interface
 _QUEUE_MS: Final = 50  # milliseconds that a packet can wait in the switch before it is dropped
+_SMOOTH_SECONDS: Final = 0.002  # of traffic in the token bucket of ``change_rate``
+_SMOOTH_QUEUE: Final = 400_000  # bytes that can wait for that bucket
+_TWO_FRAMES: Final = 3200  # bytes
 _LOTS: Final = 1_000_000  # random numbers, of which a fraction drops a packet
 _BUFFERS: Final = {  # limits of the kernel's TCP buffers on each node, in bytes
     "net.ipv4.tcp_wmem": "4096 65536 524288",
@@ -161,6 +164,13 @@ class Lab:
         limit_rate(self.switch, port, mbit)
         if self._network.loss:
             _drop_packets(space, self._network.loss)
+
+    def change_rate(self, mbit: float) -> None:
+        """Let all nodes send at another rate up to the lab's own, with almost no bursts."""
+        size = max(int(mbit * 1e6 / 8 * _SMOOTH_SECONDS), _TWO_FRAMES)
+        bucket = f"tbf rate {mbit * 1e3:.0f}kbit burst {size} limit {_SMOOTH_QUEUE}"
+        for node in self.nodes:
+            self.space(node).run_script(f"tc qdisc change dev eth0 root {bucket}")
 
     def set_connected(self, node: str, is_connected: bool) -> None:
         """Let the switch forward a node's packets, or drop them without a sign."""

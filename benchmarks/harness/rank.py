@@ -47,6 +47,7 @@ def run_rank(
         raise ImportError(f"gradsum was imported from {gradsum.__file__}, not from {spec.tree}")
     rank = int(os.environ["RANK"])
     workload = create_workload(spec, rank, folder)
+    workload.prepare_process()
     join_job(spec, rank, folder)
     driver.send(workload.traits)
     while driver.poll(_IDLE):

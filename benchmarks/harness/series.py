@@ -26,7 +26,7 @@ def time_in_series(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
     series: dict[Spec, list[Spec]] = {}
     for spec in dict.fromkeys(specs):
         processes = replace(spec, workload="", options=(), needs=(), compression="none")
-        series.setdefault(processes, []).append(spec)
+        series.setdefault(replace(processes, timed_mbit=0.0), []).append(spec)
     timings, results = {}, {}
     for members in series.values():
         first = members[0]
@@ -36,20 +36,24 @@ def time_in_series(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
             job.wait_until_joined()
             for spec in members:
                 job.replace_workload(spec)
-                timings[spec], results[spec] = _time_rounds(job, turns), job.read_results()
+                timings[spec], results[spec] = _time_rounds(job, lab, turns), job.read_results()
                 _compare_ranks(spec, results)
     return timings
 
 
-def _time_rounds(job: Job, turns: int) -> Timing:
-    """Time the last rounds. One is enough for NCCL, whose transfers take a calculated time."""
+def _time_rounds(job: Job, lab: Lab, turns: int) -> Timing:
+    """Time the last rounds. One can be enough for NCCL, whose transfers take a calculated time."""
     spec = job.spec
-    timed = 1 if spec.system == "nccl" else turns
+    timed = 1 if spec.system == "nccl" and not job.traits.repeats_nccl else turns
     job.set_up()
     for _ in range((job.traits.warmup_rounds or 0) + turns - timed):
         job.run_round()
     job.end_warm_up()
+    if spec.timed_mbit:
+        lab.change_rate(spec.timed_mbit)
     rounds = [job.run_round() for _ in range(timed)]
+    if spec.timed_mbit:
+        lab.change_rate(spec.mbit)
     samples = {quantity: [sample[quantity] for sample in rounds] for quantity in rounds[0]}
     timing = Timing(spec, job.nbytes, 0, samples, job.read_summary())
     print(f"{spec.system} {dict(spec.options)}: {timing.seconds:.2f} s", file=sys.stderr)

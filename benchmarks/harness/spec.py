@@ -69,6 +69,7 @@ class Spec:
     fake_cuda: bool = False  # whether each rank has an emulated GPU; needs ``launched``
 
     mbit: float = 0.0  # rate of the shaped links; 0 is loopback
+    timed_mbit: float = 0.0  # a lower rate for the rounds after the warm-up; needs ``fake_cuda``
     latency: float = 0.0  # milliseconds that each of them adds in each direction
     tcp: Tcp = USUAL_TCP
     network: Network = EQUAL_LINKS
@@ -147,3 +148,4 @@ class Traits(NamedTuple):
     takes_mean: bool = False  # of the rounds, since their median would hide slow steps
     tolerance: float = 0.0  # the absolute one of ``read_result``; 0 allows for rounding only
     deadline: float = 180.0  # seconds for a round
+    repeats_nccl: bool = False  # whether NCCL is timed in every turn, and not only in the last

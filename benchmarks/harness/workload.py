@@ -35,6 +35,9 @@ class Workload(ABC):
     nbytes: int = field(default=0, init=False)  # that this rank contributes to a round, if known
     round: int = field(default=0, init=False)  # counted from 1, including the warm-up
 
+    def prepare_process(self) -> None:  # noqa: B027
+        """Change this process before it joins the job. Called only for its first workload."""
+
     def set_up(self) -> None:  # noqa: B027
         """Create what all rounds use. No other job is active meanwhile."""
 

@@ -14,7 +14,7 @@ import time
 import zlib
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
@@ -78,6 +78,7 @@ class CudaSteps(Workload):
     """Times a step of DDP, FSDP2 or FSDP1 with AdamW. Only the biases of ``lora`` are trained."""
 
     traits = Traits(warmup_rounds=3)
+    width: ClassVar[int] = WIDTH
 
     kind: str = "fsdp"  # a key of RING_BYTES
     ratio: float = 2.0  # NCCL's time on the link, divided by that of the computation
@@ -88,24 +89,28 @@ class CudaSteps(Workload):
         os.environ["MBIT"] = "0"
         seed = zlib.crc32(repr(self.spec.options).encode())  # other rows' weights are still cached
         torch.manual_seed(seed)
-        self._blocks = [_Block(is_frozen=self.kind == "lora") for _ in range(self.blocks)]
+        self._blocks = [self._create_block() for _ in range(self.blocks)]
         self._model = self._wrap(nn.Sequential(*self._blocks).cuda())
         trained = [weight for weight in self._model.parameters() if weight.requires_grad]
         self._optimizer = torch.optim.AdamW(trained, 2e-5, fused=True)
         self._losses: list[float] = []
         torch.manual_seed(seed + 1 + self.rank)
 
+    def _create_block(self) -> Any:
+        return _Block(is_frozen=self.kind == "lora")
+
     def _wrap(self, model: nn.Module) -> Any:
         spec = self.spec
         if self.kind == "ddp":
-            ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=4 * WIDTH**2 >> 20)
+            bucket_mb = self._blocks[0].weight.nbytes / 2**20
+            ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket_mb)
             if spec.compression == "bf16":
                 ddp.register_comm_hook(None, bf16_compress_hook)
             return ddp
         if self.kind == "fsdp1":
             return fsdp.FullyShardedDataParallel(
                 model,
-                auto_wrap_policy=ModuleWrapPolicy({_Block}),
+                auto_wrap_policy=ModuleWrapPolicy({type(self._blocks[0])}),
                 mixed_precision=fsdp.MixedPrecision(torch.bfloat16),
             )
         sizes = {"shard": spec.workers}
@@ -126,7 +131,7 @@ class CudaSteps(Workload):
         gc.freeze()  # with torch's objects, a full collection would take a large part of a step
 
     def prepare_round(self) -> None:
-        self._batches = torch.randn(self.microbatches, TOKENS, WIDTH).cuda()
+        self._batches = torch.randn(self.microbatches, TOKENS, self.width).cuda()
         self._sent, self._sent_by_nccl = count_sent_bytes(), _count_nccl_bytes()
 
     def time_round(self) -> float:
@@ -139,10 +144,13 @@ class CudaSteps(Workload):
         self._optimizer.zero_grad()
         for batch in self._batches:
             with torch.autocast("cuda", torch.bfloat16, enabled=self.kind == "ddp"):
-                loss = self._model(batch).float().square().mean()
+                loss = self._compute_loss(batch)
             loss.backward()
         self._optimizer.step()
         return loss
+
+    def _compute_loss(self, batch: Tensor) -> Any:
+        return self._model(batch).float().square().mean()
 
     def check_round(self) -> int:
         if self.round == 1:  # only now does the optimizer's state list ZeRO's master weights
@@ -178,7 +186,7 @@ class ZeroSteps(CudaSteps):
 
     def set_up(self) -> None:
         super().set_up()
-        block = WIDTH**2 + WIDTH
+        block = self.width**2 + self.width
         config = {
             "train_micro_batch_size_per_gpu": TOKENS,
             "gradient_accumulation_steps": self.microbatches,
@@ -202,7 +210,7 @@ class ZeroSteps(CudaSteps):
 
     def _take_step(self) -> Any:
         for batch in self._batches:
-            loss = self._model(batch.bfloat16()).float().square().mean()
+            loss = self._compute_loss(batch.bfloat16())
             self._model.backward(loss)
             self._model.step()
         return loss

@@ -66,3 +66,16 @@ def test_the_rows_are_skipped_without_the_fake_and_are_not_in_the_paper():
     ((result,),) = measure_rows(CUDA_ROWS[:1], Options())
     assert result["skipped"] == "fake_cuda is not installed"
     assert not any(row in CUDA_ROWS for row in SUITES["paper"][1])
+
+
+def test_scaled_rows_share_processes_and_slow_the_link_only_for_timed_rounds(jobs, monkeypatch):
+    rates = []
+    lab = nullcontext()
+    lab.change_rate = lambda mbit: rates.append(round(mbit))
+    monkeypatch.setattr("benchmarks.harness.series.Lab", lambda *_: lab)
+    jobs.traits = Traits(warmup_rounds=3, repeats_nccl=True)
+    jobs.read_results = list
+    (results,) = measure_rows([find_row("scale-4x40-ddp"), find_row("scale-8x25-ddp")], Options())
+    assert jobs.started == [("gradsum", 2), ("nccl", 2)]
+    assert rates == 2 * [16, 1000, 10, 1000]
+    assert [result["seconds"] for result in results] == 2 * [{"gradsum": 5, "NCCL": 5}]

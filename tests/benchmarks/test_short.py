@@ -15,7 +15,7 @@ from benchmarks.harness.errors import Failed, Unavailable
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import time_in_turns
 from benchmarks.planner import predict_gain
-from benchmarks.report import format_row
+from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.rows import SHORT_ROWS
 from benchmarks.workloads.sleeping_model import Pace, SleepingLayer
 from benchmarks.workloads.stopwatch import Stopwatch
@@ -85,7 +85,7 @@ def test_a_row_prints_its_fastest_floor_and_the_earlier_commit():
     old = replace(row.contenders["gradsum"], tree=before)
     timings[old] = make_timing(old, 1.8)
     _, *lines = format_row(compute_result(row, timings, Options(before)))
-    assert [line[18:] for line in lines] == [
+    assert [line[NAME_WIDTH:] for line in lines] == [
         "gradsum    1200.000 ms    5.00 s/GB",
         "floor      1000.000 ms    5.00 s/GB  slices of 512 KiB",
         "before     1800.000 ms    5.00 s/GB, 1.50 times as long",

@@ -1,20 +1,21 @@
-"""Every row of ``make bench-cuda`` runs at a tiny size, and has NCCL's values."""
+"""Every kind of row of ``make bench-cuda`` runs at a tiny size, and has NCCL's values."""
 
 from dataclasses import replace
 
 import pytest
 
 from benchmarks.driver import Options, measure_rows
-from benchmarks.rows import CUDA_ROWS
+from benchmarks.rows import CUDA_ROWS, SCALE_ROWS
+from benchmarks.scale.costs import RESOURCES
 
 pytestmark = pytest.mark.long
 
 MBIT, BLOCKS = 1000, 2
 
 
-def shrink_row(row):
+def shrink_row(row, blocks=BLOCKS):
     jobs = {
-        label: replace(spec, mbit=MBIT).with_options(blocks=BLOCKS)
+        label: replace(spec, mbit=MBIT).with_options(blocks=blocks)
         for label, spec in row.contenders.items()
     }
     return replace(row, contenders=jobs)
@@ -33,3 +34,16 @@ def test_tiny_rows_are_measured_at_their_ratios():
         if name not in ("cuda-ddp-hook-2", "cuda-zero3-2", "cuda-2x2-2"):
             ratio = sent * 1514 / 1448 * 8e-6 / MBIT / nccl["summary"]["compute_s"]
             assert ratio == pytest.approx(nccl["summary"]["ratio"], rel=0.01), name
+
+
+def test_a_step_of_the_scale_model_takes_no_less_than_its_busiest_resource():
+    rows = [replace(row, group="all") for row in SCALE_ROWS if "-4x40-" in row.name]
+    (results,) = measure_rows([shrink_row(row, blocks=4) for row in rows], Options(turns=1))
+    for result in results:
+        if "skipped" in result:
+            pytest.skip(result["skipped"])
+        assert "failed" not in result, result["failed"]
+        for (job,) in result["contenders"].values():
+            busy = {name: job["samples"][f"{name}_s"][0] for name in RESOURCES}
+            assert busy["gpu"] == pytest.approx(5 / 3)
+            assert job["samples"]["seconds"][0] > max(busy.values()), result["name"]

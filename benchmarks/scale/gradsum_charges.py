@@ -1,0 +1,136 @@
+"""Gives each part of gradsum's calls its time, by wrapping the functions that do the work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from benchmarks.harness.errors import Failed
+from benchmarks.scale.costs import BLOCK_BYTES, STAGING_BYTES, WINDOWS
+from benchmarks.scale.resources import Resources, precede_calls, wrap_calls
+from gradsum.worker.calls.chunked_sums import ChunkedSums
+from gradsum.worker.calls.entry import Sum
+from gradsum.worker.compat.autograd import call_after_backward
+from gradsum.worker.data_parallel.sharded import pieces, windows
+from gradsum.worker.data_parallel.sharded.channel import Channel
+from gradsum.worker.data_parallel.sharded.neighbors import Neighbors
+from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter
+from gradsum.worker.tensors.lanes import Lanes
+
+
+def charge_gradsum(resources: Resources) -> None:
+    """Wrap gradsum's functions, for the life of this process. Call it before any group exists."""
+    vars(windows)["SCRATCH_SHARE"] = STAGING_BYTES * WINDOWS // BLOCK_BYTES
+    _charge_bus(resources)
+    _charge_shards(resources)
+    _charge_service(resources)
+    _charge_gpu_sums(resources)
+
+
+def _charge_bus(resources: Resources) -> None:
+    def charge_copy(target: Tensor, source: Any, *_: Any) -> None:
+        if isinstance(source, Tensor) and target.is_cuda != source.is_cuda:
+            resources.delay_stream("upload" if target.is_cuda else "download", source.nbytes)
+
+    def charge_sums(scatter: Scatter, sums: Tensor) -> None:
+        if scatter.is_redirected:  # these are uploaded by Tensor.to
+            resources.delay_stream("upload", sums.nbytes)
+
+    precede_calls(Tensor, "copy_", charge_copy)
+    precede_calls(Scatter, "upload_sums", charge_sums)
+
+
+def _charge_shards(resources: Resources) -> None:
+    """Charge the host's work for gathers and scatters, and their NCCL calls within the machine."""
+
+    def charge_pieces(batch: Sequence[Any], *_: Any) -> None:
+        # A step gathers each changed weight before it repeats any. The pass would not tell them
+        # apart, since ZeRO-3 prefetches for the backward pass during the forward pass.
+        nbytes = sum(piece[0].size for piece in batch)
+        charge = "changed gather"
+        if resources.ledger is None or resources.ledger.count_missing(charge) < nbytes / 2:
+            charge = "repeated gather"
+        resources.delay_thread(charge, nbytes)
+
+    def charge_rows(channel: Channel, rows: Sequence[Any], *_: Any) -> None:
+        resources.delay_thread("scatter", sum(row.size for row in rows))
+
+    def charge_gather(neighbors: Neighbors, window: windows.Window, *_: Any) -> None:
+        resources.run_work("local gather", _count_bytes(window))
+
+    def charge_scatter(neighbors: Neighbors, window: windows.Window, *_: Any) -> None:
+        resources.run_work("local scatter", _count_bytes(window))
+
+    precede_calls(pieces, "encode_pieces", charge_pieces)
+    precede_calls(pieces, "decode_pieces", charge_pieces)
+    precede_calls(Channel, "reduce", charge_rows)
+    precede_calls(Neighbors, "gather_window", charge_gather)
+    precede_calls(Neighbors, "reduce_window", charge_scatter)
+
+
+def _count_bytes(window: windows.Window) -> int:
+    nbytes = len(window.column) * window.column[0].nbytes
+    if nbytes > BLOCK_BYTES // WINDOWS:
+        raise Failed(f"a window has {nbytes:,} bytes, but a block must have {WINDOWS} windows")
+    return nbytes
+
+
+def _charge_service(resources: Resources) -> None:
+    """Charge workers, relays and servers for an all-reduce, between its download and its upload.
+
+    At full size a tensor has hundreds of slices, so all three work beside each other and the link.
+    The machines are equal, so this machine's servers stand for those of the other too.
+    """
+    pending: dict[int, list[torch.cuda.Event]] = {}  # by the address on the device
+
+    def copy(original: Callable[..., None], lanes: Lanes, target: Tensor, source: Tensor) -> None:
+        if resources.ledger is None:
+            original(lanes, target, source)
+            return
+        if target.is_cuda:
+            for event in pending.pop(target.data_ptr()):
+                event.synchronize()
+        whole = "whole upload" if target.is_cuda else "whole download"
+        if whole in resources.ledger.costs:
+            resources.delay_stream(whole, source.nbytes)
+        original(lanes, target, source)
+        if source.is_cuda:
+            charges = resources.ledger.costs.keys() & {"send", "relay", "serve"}
+            streams = [resources.start_work(charge, source.nbytes) for charge in charges]
+            pending[source.data_ptr()] = [stream.record_event() for stream in streams]
+
+    wrap_calls(Lanes, "copy", copy)
+
+
+def _charge_gpu_sums(resources: Resources) -> None:
+    """Charge the NCCL calls with which several GPUs would sum DDP's buckets, as ``GpuSums`` does.
+
+    A bucket is scattered before it is sent. All are gathered in order at the end of the pass.
+    """
+    begun: list[Sum] = []
+
+    def gather_buckets() -> None:
+        local = resources.streams["local"]
+        for bucket in begun:
+            bucket.handle.wait()  # for at most stall_timeout
+            with torch.cuda.stream(local):
+                resources.delay_stream("local gather", bucket.finish().nbytes)
+        begun.clear()
+        torch.cuda.current_stream().wait_stream(local)
+
+    def start_sum(
+        original: Callable[..., Sum], series: ChunkedSums, tensor: Tensor, *args: Any, **kwargs: Any
+    ) -> Sum:
+        if resources.kind != "ddp":
+            resources.wait_for_scatter()
+            return original(series, tensor, *args, **kwargs)
+        if not begun:
+            call_after_backward(gather_buckets)
+        with torch.cuda.stream(resources.start_work("local scatter", tensor.nbytes)):
+            begun.append(original(series, tensor, *args, **kwargs))
+        return begun[-1]
+
+    wrap_calls(ChunkedSums, "sum_in_place", start_sum)

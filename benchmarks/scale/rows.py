@@ -1,0 +1,62 @@
+"""The rows of the scale model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from benchmarks.harness.spec import Spec, Tcp
+from benchmarks.measures import SPEEDUP
+from benchmarks.row import Row
+from benchmarks.scale.costs import KINDS, STAGING_BYTES, scale_link
+from benchmarks.scale.machines import MACHINES, Machine
+
+# The rows of a group share processes. After about nine models, torch would give FSDP2 streams that
+# gradsum uses already.
+_GROUPS: Final[dict[str, dict[str, float | None]]] = {
+    "several GPUs": {
+        "4x40-fsdp": 1.22,
+        "4x40-lora": 0.97,
+        "4x40-fsdp1": 0.87,
+        "8x25pcie-fsdp": 2.35,
+        "8x100pcie-fsdp": 0.88,
+        "8x25-fsdp": 2.48,
+        "8x100-fsdp": 0.91,
+        "azure-fsdp": 4.15,
+        "azure-fsdp1": 3.57,
+    },
+    "one GPU": {"1x10-fsdp": 1.15, "1x2.5-fsdp": None},
+    "replicas": dict.fromkeys(("4x40-ddp", "8x25-ddp", "4x40-hsdp", "8x25-hsdp")),
+    "DeepSpeed": dict.fromkeys(("4x40-zero2", "8x25-zero2", "4x40-zero3", "8x25-zero3")),
+}
+
+# Slices and shares are fixed, since they would adapt to the fast link of the warm-up.
+_JOB: Final = Spec(
+    workload="scaled_steps.ScaledSteps",
+    keys=True,
+    slice_bytes=32 << 10,
+    servers=0,
+    launched=True,
+    fake_cuda=True,
+    mbit=1000,
+    tcp=Tcp(small_buffers=False),
+).with_settings(COLLECTIVES="all", STAGING_BYTES=str(STAGING_BYTES), PROBE_LINKS="0")
+
+
+def create_row(name: str, machine: Machine, kind: str) -> Row:
+    """Return the row that trains on two such machines, with gradsum and with NCCL."""
+    ours = replace(_JOB, timed_mbit=scale_link(machine)).with_options(machine=machine, kind=kind)
+    if kind.startswith("zero"):
+        ours = replace(ours, workload="scaled_steps.ScaledZeroSteps", needs=("deepspeed",))
+    jobs = {"gradsum": ours, "NCCL": ours.with_nccl()}
+    title = f"{KINDS[kind]}, {name}: speedup"
+    return Row(f"scale-{name}-{kind}", title, jobs, SPEEDUP, turns=3)
+
+
+def list_scale_rows() -> Iterator[Row]:
+    """Yield the published rows."""
+    for group, targets in _GROUPS.items():
+        for case, target in targets.items():
+            name, kind = case.split("-")
+            yield replace(create_row(name, MACHINES[name], kind), target=target, group=group)

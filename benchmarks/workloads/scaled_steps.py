@@ -1,0 +1,153 @@
+"""Trains on the scale model of benchmarks/scale, where all rates are as small as the model."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+from benchmarks.harness.errors import Failed
+from benchmarks.harness.spec import Traits
+from benchmarks.scale import costs
+from benchmarks.scale.blocks import Block, HybridPasses, Passes
+from benchmarks.scale.gradsum_charges import charge_gradsum
+from benchmarks.scale.ledger import TOLERANCE, Ledger, is_close
+from benchmarks.scale.machines import MACHINES, Machine
+from benchmarks.scale.nccl_charges import charge_nccl
+from benchmarks.scale.resources import Resources
+from benchmarks.workloads.cuda_steps import TOKENS, CudaSteps, ZeroSteps
+
+WARMUP_ROUNDS: Final = 5
+
+
+@cache
+def _install_charges(system: str) -> Resources:
+    resources = Resources()
+    if system == "nccl":
+        charge_nccl(resources)
+    else:
+        charge_gradsum(resources)
+    return resources
+
+
+def _count_bus_bytes() -> Counter[str]:
+    """Return what the fake CUDA has copied between this rank's GPU and the host."""
+    count = ctypes.CDLL(None).fake_bus_bytes
+    count.restype = ctypes.c_int64
+    return Counter(upload=count(0), download=count(1))
+
+
+@dataclass
+class ScaledSteps(CudaSteps):
+    """Times a step on two such machines. Its details have the busy seconds of each resource."""
+
+    traits = Traits(warmup_rounds=WARMUP_ROUNDS, deadline=900, repeats_nccl=True)
+    width = costs.WIDTH
+
+    machine: Machine = MACHINES["4x40"]
+    blocks: int = costs.BLOCKS  # fewer stand for a smaller model, with a shorter computation
+
+    def prepare_process(self) -> None:
+        _install_charges(self.spec.system)
+
+    def set_up(self) -> None:
+        self._resources = _install_charges(self.spec.system)
+        self._resources.kind = self.kind
+        self._resources.is_timed = False
+        self._costs = costs.list_costs(self.machine, self.kind)
+        self._passes = Passes(self._resources)
+        if self.kind == "hsdp":
+            self._passes = HybridPasses(self._resources, self.blocks)
+        super().set_up()
+        gc.freeze()
+
+    def _create_block(self) -> Any:
+        return Block(self._passes, is_frozen=self.kind == "lora")
+
+    def _wrap(self, model: nn.Module) -> Any:
+        if self.kind != "ddp":
+            return super()._wrap(model)
+        self._add_neighbors_gradients(model)
+        ddp = super()._wrap(model)
+        if self.spec.system == "nccl":  # without a hook, DDP's calls would bypass Python
+            ddp.register_comm_hook(None, allreduce_hook)
+        return ddp
+
+    def _add_neighbors_gradients(self, model: nn.Module) -> None:
+        """Add a fixed gradient for each other GPU, since a machine's float32 sum condenses less."""
+        generator = torch.Generator().manual_seed(self.rank)
+        for batch in torch.randn(self.machine.gpus - 1, TOKENS, self.width, generator=generator):
+            with torch.autocast("cuda", torch.bfloat16):
+                loss = model(batch.cuda()).float().square().mean()
+            loss.backward()
+        for weight in model.parameters():
+            if weight.grad is not None:
+                weight.register_hook(weight.grad.add)
+        model.zero_grad()
+
+    def end_warm_up(self) -> None:
+        self._idle_seconds = self._seconds
+        self._resources.is_timed = True
+
+    def time_round(self) -> float:
+        expected = costs.expect_bytes(self.machine, self.kind, self.spec.system, self.blocks)
+        self._ledger = Ledger(self._costs, expected)
+        self._resources.ledger = self._ledger
+        copied = _count_bus_bytes()
+        self._seconds = super().time_round()
+        self._copied = _count_bus_bytes() - copied
+        self._resources.ledger = None
+        return self._seconds
+
+    def _compute_loss(self, batch: Tensor) -> Any:
+        loss = super()._compute_loss(batch)
+        loss.item()  # as in a script that logs it
+        return loss
+
+    def check_round(self) -> int:
+        if self.round >= WARMUP_ROUNDS and (faults := list(self._list_faults())):
+            remedy = "make the charges of benchmarks/scale follow the code that does this work"
+            raise Failed(f"{self.kind} with {self.spec.system}: {'; '.join(faults)}; {remedy}")
+        return super().check_round()
+
+    def _list_faults(self) -> Iterator[str]:
+        """Compare the charges with their formulas, and with the counters of the emulation."""
+        seen = self._ledger.seen
+        yield from self._ledger.list_faults()
+        for charge, nbytes in self._copied.items():
+            if not is_close(seen[charge], nbytes):
+                yield f"the charge {charge!r} saw {seen[charge]:,} of {nbytes:,} copied bytes"
+        details = self.read_details()
+        free = details["nccl_bytes"] - seen["ring"] / 2 - seen["tree"]
+        if free > TOLERANCE * self.blocks * costs.BLOCK_BYTES:
+            yield f"NCCL sent {free:,.0f} bytes without a charge"
+        calls = costs.count_calls(self.kind, self.blocks)
+        least = (calls.scattered / 2 + calls.summed) / 4  # no gradients here condense that far
+        if self.spec.system == "gradsum" and details["link_bytes"] < least:
+            yield f"only {details['link_bytes']:,} bytes crossed the link"
+
+    def read_details(self) -> dict[str, float]:
+        details = super().read_details()
+        busy = self._ledger.sum_busy_times()
+        if self.spec.system == "gradsum":
+            busy["link"] = details["link_bytes"] * 8e-6 / self.spec.timed_mbit
+        return details | {f"{resource}_s": seconds for resource, seconds in busy.items()}
+
+    def read_summary(self) -> dict[str, float]:
+        summary = {"idle_s": self._idle_seconds}
+        if self._ledger.seen["scatter"]:
+            summary["threads"] = costs.count_shard_threads(self.machine)
+        return summary
+
+
+@dataclass
+class ScaledZeroSteps(ScaledSteps, ZeroSteps):
+    """The same for DeepSpeed's ZeRO."""

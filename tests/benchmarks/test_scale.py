@@ -1,0 +1,158 @@
+"""The table, formulas and command line of the scale model. tests/cuda runs its rows."""
+
+from dataclasses import replace
+
+import pytest
+
+from benchmarks import manual
+from benchmarks.__main__ import SUITES, parse_arguments, select_rows
+from benchmarks.harness.results import read_results
+from benchmarks.rows import SCALE_ROWS
+from benchmarks.scale import costs
+from benchmarks.scale.ledger import Ledger
+from benchmarks.scale.machines import CORE_SECONDS, MACHINES, Assumed, Machine, Reported
+
+
+def charge_step(name, kind, system):
+    """Return the ledger of a faultless step, and its expected bytes."""
+    expected = costs.expect_bytes(MACHINES[name], kind, system)
+    ledger = Ledger(costs.list_costs(MACHINES[name], kind), expected)
+    for charge, nbytes in expected.items():
+        ledger.add_charge(charge, nbytes)
+    return ledger, expected
+
+
+def format_rate(rate):
+    if rate is None:
+        return "-"
+    return {Reported: "{:g} R", Assumed: "{:g} A"}[type(rate)].format(rate)
+
+
+def test_the_manual_has_each_rate_with_its_source():
+    page = manual.PAGES[1].read_text("utf-8")
+    for name, it in MACHINES.items():
+        rates = " | ".join(map(format_rate, (it.link, it.nccl, it.bus, it.local, it.compute)))
+        assert f"| `{name}` | {it.gpus} | {it.vcpus} | {rates} |" in page
+    for seconds in CORE_SECONDS.values():
+        assert f"| {seconds:.2f} |" in page
+
+
+def test_the_hosts_rates_are_those_of_published_rows():
+    rows = {row["name"]: row for row in read_results(manual.RESULTS)["rows"]}
+
+    def read_median(name, quantity):
+        job = rows[name]["contenders"]["gradsum"][0]
+        median = job["spread"][quantity]["median"]
+        if quantity.endswith("_cpu"):
+            return 1e9 * median / job["spec"]["nbytes"] / job["spec"].get("workers", 2)
+        return median
+
+    published = {
+        "changed gather": read_median("shards-host", "changed"),
+        "repeated gather": read_median("shards-host", "repeated"),
+        "scatter": read_median("shards-host", "scatter"),
+        "send": read_median("amp-cpu", "workers_cpu"),
+        "serve": read_median("amp-cpu", "servers_cpu"),
+        "send locally": read_median("shm", "workers_cpu"),
+        "serve locally": read_median("shm", "servers_cpu"),
+    }
+    for name, seconds in CORE_SECONDS.items():  # the machine's speed varies by 1.4 times
+        assert seconds >= published[name] / 1.4, f"{name} has become slower than the model says"
+
+
+@pytest.mark.parametrize(
+    ("case", "seconds"),
+    [
+        ("4x40 fsdp nccl", {"link": 48 * 7 / 8 / 4.78}),
+        ("4x40 lora nccl", {"link": 32 * 7 / 8 / 4.78}),
+        ("azure fsdp1 nccl", {"gpu": 0.53, "link": 48 * 15 / 16 / (25.5 / 8)}),
+        ("8x25 ddp nccl", {"link": 32 / 2.99}),
+        ("4x40 ddp nccl", {"link": 32 * 1.5 / 7}),
+        ("4x40 hsdp nccl", {"link": 16 / 4.78, "local": 36 / 7}),
+        ("1x10 fsdp gradsum", {"down": 32 / 12, "host": 16 * 1.73 / 2.3, "up": 2}),
+        ("4x40 fsdp gradsum", {"down": 0.8, "host": 4 * 1.73 / 2.3, "up": 0.6, "local": 36 / 7}),
+        (
+            "8x25 ddp gradsum",
+            {"down": 0.4, "host": 2.44, "up": 0.4, "local": 0.28, "servers": 2.24},
+        ),
+        (
+            "8x25 zero2 gradsum",
+            {"down": 1.7, "host": 4.2, "up": 1.7, "local": 0.07, "servers": 1.12, "relay": 2.74},
+        ),
+    ],
+)
+def test_the_busy_times_are_those_of_the_full_size(case, seconds):
+    ledger, _ = charge_step(*case.split())
+    expected = dict.fromkeys(costs.RESOURCES, 0) | {"gpu": 5} | seconds
+    assert ledger.sum_busy_times() == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize(("threads", "gain"), [(0, 1), (2, 2), (3, 2.3)])
+def test_the_small_machine_has_the_threads_that_gradsum_gives_it(monkeypatch, threads, gain):
+    def count_threads(settings, *, is_worker):
+        assert is_worker and settings.carries_shards
+        assert (settings.local_size, costs.machine_limits.cores()) == (1, 4)
+        return threads
+
+    monkeypatch.setattr(costs.payload_threads, "count_payload_threads", count_threads)
+    assert costs.list_costs(MACHINES["1x2.5"], "fsdp")["scatter"] == ("host", 0.73 / gain)
+
+
+@pytest.mark.parametrize("system", ["gradsum", "nccl"])
+@pytest.mark.parametrize("kind", costs.KINDS)
+def test_a_charge_that_misses_bytes_or_sees_too_many_is_a_fault(kind, system):
+    ledger, expected = charge_step("4x40", kind, system)
+    assert not list(ledger.list_faults())
+    for charge, nbytes in (+expected).items():
+        for share, text in (0, "never fired"), (0.9, "saw"), (2, "saw"):
+            ledger.seen[charge] = int(share * nbytes)
+            (fault,) = ledger.list_faults()
+            assert fault.startswith(f"the charge {charge!r} {text}")
+        ledger.seen[charge] = nbytes
+
+
+def test_the_rows_belong_to_the_suite_cuda():
+    assert select_rows(parse_arguments(["cuda", "scale-*"])) == list(SCALE_ROWS)
+    assert not any(row in SCALE_ROWS for row in SUITES["paper"][1])
+
+
+@pytest.mark.parametrize(
+    ("text", "machine"),
+    [
+        ("azure", MACHINES["azure"]),
+        ("4x40,link=100, compute=2.5", replace(MACHINES["4x40"], link=100, compute=2.5)),
+        ("4x40,vcpus=8", replace(MACHINES["4x40"], vcpus=8, threads=None)),
+        ("gpus=1,vcpus=8,link=16,bus=12,threads=0", Machine(1, 8, 16, 12, threads=0)),
+    ],
+)
+def test_the_command_line_gives_another_machine(text, machine):
+    rows = select_rows(parse_arguments(["cuda", "--machine", text, "--kind=ddp", "--kind=zero3"]))
+    assert [row.name for row in rows] == ["scale-custom-ddp", "scale-custom-zero3"]
+    for spec in rows[0].contenders.values():
+        assert dict(spec.options) == {"machine": machine, "kind": "ddp"}
+        assert spec.timed_mbit == pytest.approx(machine.link / 2.543, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--machine=", "no machine ''"),
+        ("--machine=4x41", "no machine '4x41'; choose from 1x2.5, "),
+        ("--machine=4x40,speed=1", "no field 'speed'; choose from gpus, "),
+        ("--machine=4x40,link=0", "link must be a number of Gbit/s from 1 to 800, not '0'"),
+        ("--machine=4x40,bus=nan", "bus must be a number of GB/s"),
+        ("--machine=4x40,link", "link must be"),
+        ("--machine=4x40,gpus=2.5", "gpus must be a whole number"),
+        ("--machine=4x40,link=1,link=2", "link is given twice"),
+        ("--machine=4x40,vcpus=2", "each of 4 GPUs needs one"),
+        ("--machine=gpus=1,link=10", "add vcpus, bus, or begin with a machine"),
+        ("--machine=1x10,gpus=2", "several GPUs need local"),
+        ("--machine=4x40 --kind=zero4", "invalid choice: 'zero4'"),
+        ("--machine=4x40 --resume", "takes neither rows nor --resume"),
+        ("--kind=ddp", "--kind needs --machine"),
+    ],
+)
+def test_a_bad_machine_is_refused(capsys, words, message):
+    with pytest.raises(SystemExit, match="2"):
+        parse_arguments(["cuda", *words.split()])
+    assert message in capsys.readouterr().err
