@@ -21,16 +21,19 @@ globals().update(gather_checks.CHECKS)
 
 
 def zero3():
-    """Return the early gathers and the results of ZeRO-3, and then those of calls that block."""
+    """Train with early gathers and without. Return how many the backward passes have made."""
     from tests.cuda.cases import zero  # only the long tests have DeepSpeed
 
-    blocking = mock.patch.object(sharded_calls, "is_scheduled_gather", lambda: False)
-    results = []
-    for context in gather_checks.delay_kernels(), blocking:
-        with context, gather_checks.count_early() as early:
-            values = zero.stage3_bf16()
-        results.append([early.call_count, values])
-    return results
+    def train():
+        # Without this limit, the forward pass would prefetch all of the backward pass's weights.
+        engine = zero._make_engine(3, torch.bfloat16, 6, stage3_max_live_parameters=70_000)
+        return zero._take_steps(engine, torch.bfloat16)
+
+    with gather_checks.delay_kernels(), gather_checks.count_early() as early:
+        values = train()
+    with mock.patch.object(sharded_calls, "is_scheduled_gather", return_value=False) as blocking:
+        assert train() == values
+    return early.call_count, blocking.call_count
 
 
 def _find_error(call):

@@ -7,7 +7,7 @@ from deepspeed.utils import safe_get_full_fp32_param
 from tests.cuda.cases.common import BF16, compute_loss, make_batch, make_model, within
 
 
-def _make_engine(stage, dtype):
+def _make_engine(stage, dtype, layers=3, **options):
     config = {
         "zero_optimization": {
             "stage": stage,
@@ -18,12 +18,13 @@ def _make_engine(stage, dtype):
             "stage3_param_persistence_threshold": 1000,
             "stage3_max_reuse_distance": 0,
             "stage3_prefetch_bucket_size": 70_000,
+            **options,
         },
         "bf16": {"enabled": dtype == torch.bfloat16},
         "train_micro_batch_size_per_gpu": 8,
         "gradient_clipping": 1.0,
     }
-    model = make_model()
+    model = make_model(layers=layers)
     optimizer = torch.optim.AdamW(model.parameters(), eps=1e-4)
     return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
 
