@@ -77,8 +77,14 @@ class Communicator:
         deadline = time.monotonic() + (connect_timeout or watchdog)
         index = self._ranks.index(self._rank)
         size = len(self._ranks)
+        stream = None
+        if self._gpu is not None and torch.cuda.is_initialized():
+            stream = torch.cuda.current_stream(self._gpu)
 
         def create() -> Any:
+            if stream is not None:  # the default stream may wait for a rank that connects first
+                torch.cuda.set_device(stream.device)
+                torch.cuda.set_stream(stream)
             if self._gpu is not None:
                 return nccl.connect(store, index, size, self._gpu, timedelta(seconds=watchdog))
             limit = timedelta(seconds=timeout)

@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 END_TIMEOUT: Final = 10.0
 """Seconds to wait for NCCL to shut down, and to abort."""
 
+DRAIN_TIMEOUT: Final = 10.0
+"""Seconds to wait for a GPU's kernels before its cache is emptied."""
+
 MEMORY_REMEDY: Final = (
     "NCCL allocates outside of torch's cache, so leave about 1 GiB of the GPU free: use a smaller "
     "batch, stop other processes on it, or lower NCCL_BUFFSIZE or NCCL_MAX_NCHANNELS"
@@ -49,10 +52,24 @@ def make_room(device: torch.device) -> None:
     """Empty torch's cache if the GPU may lack the memory for a new communicator.
 
     Emptying it waits for all kernels. One of them may be a receive whose sender wants to connect
-    first, so the cache stays as it is while there is ample memory.
+    first, and that wait cannot be interrupted. So another thread waits for the kernels, and the
+    cache stays as it is if they do not end in time.
     """
     free, _ = torch.cuda.mem_get_info(device)
-    if free < _AMPLE_BYTES:
+    if free >= _AMPLE_BYTES:
+        return
+
+    def drain() -> None:
+        torch.cuda.set_device(device)
+        synchronize_device(device)
+
+    thread = threading.Thread(target=drain, name="gradsum-drain", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+        return
+    thread.join(DRAIN_TIMEOUT)
+    if not thread.is_alive():
         torch.cuda.empty_cache()
 
 

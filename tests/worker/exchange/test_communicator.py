@@ -32,6 +32,7 @@ def job(monkeypatch):
         monkeypatch.setattr(torch.cuda, name, getattr(job, name))
     monkeypatch.setattr(nccl, "create_nccl_backend", job.create)
     monkeypatch.setattr(nccl, "create_nccl_options", Mock())
+    monkeypatch.setattr(nccl, "synchronize_device", job.synchronize)
     monkeypatch.setattr(nccl, "warm_up", Mock())
     return job
 
@@ -60,6 +61,16 @@ def test_the_cache_is_emptied_first_unless_memory_is_ample(job, gather, gib, cal
     job.mem_get_info.return_value = (gib << 30, 16 << 30)
     gather(job)
     assert [name for name, *_ in job.mock_calls if name in ("empty_cache", "create")] == calls
+
+
+@for_both
+def test_the_cache_stays_if_a_receive_waits_for_the_connection(job, gather, monkeypatch):
+    monkeypatch.setattr(nccl, "DRAIN_TIMEOUT", 0.01)
+    has_connected = threading.Event()
+    job.synchronize.side_effect = lambda device: has_connected.wait(LIMIT)
+    gather(job)
+    has_connected.set()
+    assert (job.empty_cache.call_count, job.create.call_count) == (0, 1)
 
 
 @for_both

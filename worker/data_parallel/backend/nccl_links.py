@@ -52,9 +52,9 @@ class NcclLinks:
         self._session = session
         self._backend = backend
         self._device = device
-        self._has_launched = False
         options = getattr(backend, "options", None)
         is_lazy = device is None or "lazy" in replaced or getattr(options, "lazy_init", False)
+        self._is_connected = not is_lazy
         self.needs_warm_up = bool(replaced) and is_lazy and backend.size() > 1
         self.runs_barriers = "cpu" not in replaced or device is not None
 
@@ -74,6 +74,7 @@ class NcclLinks:
             torch.cuda.set_device(chosen)  # a new thread would use device 0
             make_room(chosen)
             warm_up(self._backend, chosen)
+            self._is_connected = True
 
         try:
             connect_in_background(connect, check)
@@ -97,7 +98,7 @@ class NcclLinks:
         NCCL allocates its memory in that call. If gradsum has run the group's earlier calls, that
         is later than under torchrun, and torch's cache may have filled the GPU meanwhile.
         """
-        if self._has_launched or is_capturing(device):
+        if self._is_connected or is_capturing(device):
             return start()
         make_room(device)
         try:
@@ -106,7 +107,7 @@ class NcclLinks:
             if shortage := describe_shortage(device, error, is_connecting=False):
                 error.args = (f"{shortage}; {MEMORY_REMEDY}. {error}",)
             raise
-        self._has_launched = True
+        self._is_connected = True
         return work
 
     def _are_all_here(self, store: Store) -> bool:
