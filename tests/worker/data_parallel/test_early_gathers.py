@@ -4,8 +4,10 @@ from unittest import mock
 
 import pytest
 import torch
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from gradsum.errors import PeerLost
+from gradsum.worker.data_parallel.backend import early_gathers
 from gradsum.worker.data_parallel.backend.early_gathers import forget_gathers, guard_gather
 
 
@@ -24,7 +26,15 @@ class Descent(torch.optim.Optimizer):
 @pytest.fixture
 def confirmations():
     confirmations = mock.Mock()
-    yield confirmations
+    early_gathers._install_step_hook()
+    # Earlier tests may have left the hooks of other features, which break the graph.
+    hooks = _global_optimizer_pre_hooks
+    own = {key: hook for key, hook in hooks.items() if hook is early_gathers._before_step}
+    with (
+        mock.patch.dict(hooks, own, clear=True),
+        mock.patch.dict(_global_optimizer_post_hooks, clear=True),
+    ):
+        yield confirmations
     forget_gathers(confirmations)
 
 
