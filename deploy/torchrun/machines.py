@@ -24,6 +24,8 @@ _REMEDIES: Final = {
     "keys": "copy one directory of gradsum keygen to all machines, and pass it as --keys",
     "nodes": "pass the same --nnodes on all machines",
     "compare": "pass --compare on all machines or on none",
+    "compare_all": "pass --compare-all on all machines or on none",
+    "verify": "pass --verify on all machines or on none",
     "collectives": "pass the same --collectives on all machines",
     "division": "pass --divide-last on all machines or on none",
 }

@@ -164,6 +164,8 @@ class _LocalMachine:
             "keys": f"keys with the fingerprint {make_id(public)[:8]}" if keys else "no keys",
             "nodes": f"--nnodes {nodes[0]}" + (f":{nodes[-1]}" if len(nodes) > 1 else ""),
             "compare": "--compare" if settings.compare else "no --compare",
+            "compare_all": "--compare-all" if settings.compare_all else "no --compare-all",
+            "verify": "--verify" if settings.verify else "no --verify",
             "collectives": f"--collectives {settings.collectives}",
             "division": "--divide-last" if settings.divide_last else "no --divide-last",
         }

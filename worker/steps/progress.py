@@ -150,7 +150,7 @@ class StepCounter(Resource):
             coded = carried * (now.shards_sent - start.shards_sent) / plain
             notes[FORWARDED] = forwarded > 2 * (served + coded)
         self._transfers.end_step(now.served + now.forwarded + now.carried)
-        if self._session.settings.compare:  # the path changes, so only the last step counts
+        if self._session.settings.compares_times:  # the path changes, so only the last step counts
             self._start = now
         self._bypass.check_steps(rounds, self._last - self._first)
 

@@ -437,7 +437,8 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
     parser.usage = "gradsum run [options] [torchrun's options] train.py [arguments]"
     parser.epilog = _RUN_EXAMPLE
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    _add_flags(parser, ("keys", "insecure", "compare", "collectives", "divide_last"))
+    checks = ("compare", "compare_all", "verify")
+    _add_flags(parser, ("keys", "insecure", *checks, "collectives", "divide_last"))
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
     network = ("coordinator", "bind", "advertise", "port_range", "site", "encrypt", *MONITORING)

@@ -368,6 +368,22 @@ class Settings:
         "native threads of a process that condense, encrypt, add and copy payloads; auto: "
         "follows the free cores, at most 3",
     )
+    compare_all: bool = _option(
+        False,
+        FLAG,
+        "like compare, but also for the all-gathers and reduce-scatters that collectives carries",
+    )
+    verify: bool = _option(
+        False,
+        FLAG,
+        "check the results of the first steps against the script's own backend, which gets "
+        "samples of them without encryption, and end the job if they differ",
+    )
+
+    @property
+    def compares_times(self) -> bool:
+        """Whether the first steps are timed against the script's own backend."""
+        return self.compare or self.compare_all
 
     @property
     def carries_shards(self) -> bool:

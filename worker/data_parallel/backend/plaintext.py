@@ -46,7 +46,7 @@ def warn_of_kept_call(client: Client, reason: str) -> None:
 def warn_of_gradients(client: Client, name: str, arguments: Any) -> None:
     """Warn once if the call ``name``, which Gloo or NCCL runs, may carry gradients."""
     settings = client.session.settings
-    is_announced = settings.compare if name == "all_reduce" else not settings.drop_in
+    is_announced = settings.compares_times if name == "all_reduce" else not settings.drop_in
     if is_announced or name == "broadcast":
         return
     tensors = _list_tensors(arguments)
