@@ -28,7 +28,8 @@ from gradsum.worker.data_parallel import node_group
 from gradsum.worker.data_parallel import sparse_option as sparse
 from gradsum.worker.data_parallel.backend import creation, override, process_group
 from gradsum.worker.data_parallel.backend.timeouts import find_script_timeout
-from gradsum.worker.data_parallel.ddp import ddp_hook, fsdp_hook
+from gradsum.worker.data_parallel.ddp import ddp_hook
+from gradsum.worker.data_parallel.fsdp import fsdp_hook
 from gradsum.worker.features.conflicts import FSDP, SPARSE, refuse
 from gradsum.worker.public import api
 from gradsum.worker.session.exit_report import exit_report

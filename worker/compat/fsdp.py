@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 from torch.nn import Module
@@ -15,6 +15,8 @@ from gradsum.worker.compat.missing import (
 )
 from gradsum.worker.compat.modules import get_child_dict, plain_name
 from gradsum.worker.compat.stack import Conversion
+
+LOCAL_SHARD: Final = "_local_tensor"  # the attribute of a DTensor
 
 
 def is_fsdp_module(module: object) -> bool:
@@ -124,7 +126,7 @@ def call_when_final(owner: Any, call: Callable[[], None]) -> None:
 
 def get_local_shard(tensor: Tensor) -> Tensor:
     """Return this rank's shard of a DTensor, outside of autograd, or else ``tensor``."""
-    return getattr(tensor, "_local_tensor", tensor)
+    return getattr(tensor, LOCAL_SHARD, tensor)
 
 
 @report_missing_names("torch")

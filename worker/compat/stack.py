@@ -33,6 +33,10 @@ class Conversion(NamedTuple):
         has_hook: Whether it first calls the hook of ``set_all_reduce_hook``.
         has_all_reduce: Whether an all-reduce follows its reduce-scatter, now or in a later pass.
         is_custom: Whether the script's own reduce-scatter has allocated the buffer.
+        is_scatter: Whether the collective is the reduce-scatter, and not an all-reduce.
+        is_wrapped: Whether other code stands between FSDP2 and the backend.
+        has_group_hooks: Whether the process group calls hooks after the collective.
+        missing: The name that this release of torch lacks, if the above are unknown.
     """
 
     divisor: float = 1
@@ -41,6 +45,10 @@ class Conversion(NamedTuple):
     has_hook: bool = False
     has_all_reduce: bool = False
     is_custom: bool = False
+    is_scatter: bool = False
+    is_wrapped: bool = False
+    has_group_hooks: bool = False
+    missing: str = ""
 
 
 class Origin(NamedTuple):
@@ -312,13 +320,13 @@ def is_torch_collective(function: Callable[..., Any]) -> bool:
     return getattr(function, "__globals__", {}).get("__name__") in _C10D_AND_LOGGER
 
 
-def find_fsdp_conversion() -> Conversion | None:
-    """Return what FSDP2 will do to the running collective's result, or None if that is unknown."""
+def find_fsdp_conversion() -> Conversion:
+    """Return what FSDP2 will do to the running collective's result."""
     for frame in islice(_walk(), 2 * _DEPTH):
         if frame.f_code.co_name == "foreach_reduce":
             values = frame.f_locals
             if not {"postdivide_factor", "fsdp_params", "all_reduce_group"} <= values.keys():
-                return None
+                return Conversion(missing="a variable of foreach_reduce()")
             records, scatter = tuple(values["fsdp_params"]), values.get("reduce_scatter_comm")
             dtypes = [values.get("orig_dtype")] * len(records)
             if "orig_dtype" not in values:  # since torch 2.15 each parameter has its own
@@ -332,7 +340,7 @@ def find_fsdp_conversion() -> Conversion | None:
                 has_all_reduce=values["all_reduce_group"] is not None,
                 is_custom=not is_stock,
             )
-    return None
+    return Conversion(missing="foreach_reduce()")
 
 
 def find_current_frame(thread: int) -> FrameType | None:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import logging
+from typing import Final
 
 import torch
 
 from gradsum.worker.calls.client import Client
 
 log = logging.getLogger(__name__)
+
+WRAPPED_ALL_REDUCE: Final = (
+    "the script wraps torch.distributed.all_reduce, and may read each sum at once"
+)
 
 
 def explain_relay(client: Client, reason: str) -> None:

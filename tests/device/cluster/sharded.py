@@ -15,7 +15,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import fully_shard
 
-from gradsum.worker.data_parallel.ddp.late_sums import LateSum
+from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from tests.device import simulator
 from tests.device.cluster import GRADIENT_BYTES, WIDTH, cases, models
 from tests.device.simulator import costs, nccl

@@ -25,7 +25,7 @@ SETS = {  # in the order of their import
         "gradsum.worker.data_parallel.backend.creation",
         "gradsum.worker.data_parallel.backend.override",
         "gradsum.worker.data_parallel.ddp.ddp_hook",
-        "gradsum.worker.data_parallel.ddp.fsdp_hook",
+        "gradsum.worker.data_parallel.fsdp.fsdp_hook",
         "gradsum.worker.public.api",
         "gradsum.worker.public.wrappers",
     ),

@@ -12,7 +12,7 @@ from torch import nn
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.worker.compat.stack import NO_CONVERSION, find_fsdp_conversion
-from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
+from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from tests.support.backward_hooks import HOOKS, tensor_hook
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.7", reason="FSDP2 has no all-reduce hook")

@@ -11,7 +11,7 @@ from torch import nn
 from gradsum.config import load
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.ddp import fsdp_hook
+from gradsum.worker.data_parallel.fsdp import fsdp_hook
 from gradsum.worker.session.local_session import LocalSession
 
 

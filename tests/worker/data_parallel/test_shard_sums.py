@@ -13,7 +13,7 @@ from torch import nn
 from gradsum.errors import UsageError
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.ddp.fsdp_hook import ShardSums
+from gradsum.worker.data_parallel.fsdp.fsdp_hook import ShardSums
 from tests.worker.naive import NaiveCluster
 
 

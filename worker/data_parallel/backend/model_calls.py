@@ -38,24 +38,29 @@ from gradsum.worker.compat.stack import (
     DEFAULT_HOOKS,
     FSDP1,
     POWERSGD,
+    Conversion,
     Origin,
     calling_module,
     find_fsdp_conversion,
     is_torch_collective,
     read_all_variables,
 )
-from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
+from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
+from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import Seats, choose_series, judge_order
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
-from gradsum.worker.data_parallel.slow_paths import explain_blocking, explain_relay_on
+from gradsum.worker.data_parallel.slow_paths import (
+    WRAPPED_ALL_REDUCE,
+    explain_blocking,
+    explain_relay_on,
+)
 from gradsum.worker.steps.parallel_models import ParallelModels
 
 _HOOK_PATIENCE: Final = 20.0
 """Seconds after which a rank is assumed to have the same hook. It may be in ``gradsum.join()``."""
 _LARGE_ELEMENTS: Final = 1 << 18
 """Smaller all-reduces in a backward pass, such as SyncBatchNorm's, are not taken for gradients."""
-_WRAPPED: Final = "the script wraps torch.distributed.all_reduce, and may read each sum at once"
 
 
 class Hook(Enum):
@@ -170,7 +175,8 @@ class ModelCalls:
             return None
         if origin.shards is not None:
             if origin.is_wrapped:
-                explain_blocking(self._client, _WRAPPED)
+                conversion = Conversion(is_wrapped=True)
+                self._shards.must_block(origin.shards, tensor, conversion)  # which says why
             return Caller(origin.shards)
         if not tensor.is_floating_point() and not tensor.is_complex():
             return None
@@ -275,9 +281,12 @@ class ModelCalls:
 
     def defer_shards(
         self, caller: Caller, tensor: torch.Tensor, wait: Callable[[], object]
-    ) -> None:
-        """Call ``wait`` for a sum of FSDP2, after the backward pass if nothing reads it before."""
-        self._shards.add_sum(caller.shards, tensor, wait, find_fsdp_conversion())
+    ) -> LateSum | None:
+        """Call ``wait`` for a sum of FSDP2, after the backward pass if nothing reads it before.
+
+        Return the late sum if ``wait`` has been deferred.
+        """
+        return self._shards.add_sum(caller.shards, tensor, wait, find_fsdp_conversion())
 
 
 def explain_model(client: Client, reason: str, ddp: Any) -> None:
@@ -302,7 +311,7 @@ def _update_reducer(reducer: _Reducer, ddp: Any) -> None:
     elif reducer.has_hook and reducer.hook is Hook.OTHER:
         reducer.obstacle = f"the communication hook {hook} is not one of torch's 16-bit hooks"
     elif reducer.has_hook and not is_torch_collective(torch.distributed.all_reduce):
-        reducer.hook, reducer.obstacle = Hook.OTHER, _WRAPPED
+        reducer.hook, reducer.obstacle = Hook.OTHER, WRAPPED_ALL_REDUCE
     reducer.total = reducer.left = total
     reducer.is_delayed = delays_buckets(ddp)
 

@@ -20,7 +20,7 @@ from gradsum.ranges import format_ranges
 from gradsum.system.kept_backend import record_kept_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
-from gradsum.worker.compat.stack import find_fsdp_conversion, find_origin, is_scheduled_gather
+from gradsum.worker.compat.stack import find_origin, is_scheduled_gather
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.early_gathers import (
     LaunchedWork,
@@ -33,7 +33,8 @@ from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.plaintext import warn_of_kept_call
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
-from gradsum.worker.data_parallel.ddp.deferred_shards import DeferredShards
+from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
+from gradsum.worker.data_parallel.fsdp.obstacles import describe_scatter
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.sharded.calls import (
     GATHERS,
@@ -111,8 +112,7 @@ class ShardedCalls(Resource):
         self._gpu_lock = threading.RLock()
         self._is_on_gpu = self._is_closed = False
         self._calls = calls
-        self._explain = partial(explain_blocking, client)
-        self._deferred = DeferredShards(explain=self._explain)
+        self._deferred = DeferredShards(explain=partial(explain_blocking, client))
         self._reported: set[str] = set()
         self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
         if job is not None:
@@ -219,21 +219,15 @@ class ShardedCalls(Resource):
         output = call.outputs[0]
         if origin.shards is None or lanes is None or output.is_complex():
             return False
-        conversion = find_fsdp_conversion()
-        if origin.is_wrapped or (conversion is not None and conversion.is_custom):
-            self._explain("the script wraps or replaces FSDP2's reduce-scatter, and may read it")
-        elif group.has_post_hooks:
-            self._explain("FSDP2's process group has a hook that may read each reduce-scatter")
-        elif conversion is not None and conversion.has_all_reduce:
-            self._explain("HSDP passes each reduce-scatter to an all-reduce or a partial sum")
-        else:
-            with self._use_gpu(levels, call.describe_pair(0)):
-                self._calls.wait_for_nccl()
-                scatter = levels.start_scatter(call.detach(), timeout, lanes)
-            finish = partial(self._finish_scatter, levels, scatter)
-            self._deferred.add_sum(origin.shards, output, finish, conversion, scatter.redirect_sums)
-            return True
-        return False
+        conversion = describe_scatter(origin, group)
+        if self._deferred.must_block(origin.shards, output, conversion):
+            return False
+        with self._use_gpu(levels, call.describe_pair(0)):
+            self._calls.wait_for_nccl()
+            scatter = levels.start_scatter(call.detach(), timeout, lanes)
+        finish = partial(self._finish_scatter, levels, scatter)
+        self._deferred.add_sum(origin.shards, output, finish, conversion, scatter.redirect_sums)
+        return True
 
     @raises_runtime_errors
     def _finish_scatter(self, levels: TwoLevels, scatter: Scatter) -> None:

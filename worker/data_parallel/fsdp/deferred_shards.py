@@ -15,27 +15,16 @@ from gradsum.worker.compat.autograd import (
     call_after_backward,
     get_backward_id,
     get_running_node,
-    has_accumulation_hooks,
     is_in_backward,
     protect_hook,
 )
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.compat.fsdp import (
-    Part,
-    call_when_final,
-    get_local_shard,
-    list_parts,
-    list_shards,
-)
+from gradsum.worker.compat.fsdp import call_when_final, list_parts
 from gradsum.worker.compat.stack import NO_CONVERSION, Conversion
-from gradsum.worker.data_parallel.ddp.guarded_gradients import (
-    guard_gradient,
-    has_aliases,
-    remove_guard,
-)
-from gradsum.worker.data_parallel.ddp.late_sums import LateSum, Redirect
+from gradsum.worker.data_parallel.fsdp.guarded_gradients import guard_gradient, remove_guard
+from gradsum.worker.data_parallel.fsdp.late_sums import LateSum, Redirect
+from gradsum.worker.data_parallel.fsdp.obstacles import UNKNOWN, find_obstacle, list_gradients
 
-_UNKNOWN: Final = f"gradsum does not know how FSDP2 of torch {torch.__version__} uses them"
 _HELD_SHARE: Final = 0.5  # of staging_bytes, for the earlier sums that wait beside their gradients
 
 _Form = tuple[float, frozenset[Any]]
@@ -91,20 +80,27 @@ class DeferredShards:
         self._confirmed: weakref.WeakKeyDictionary[Any, _Form] = weakref.WeakKeyDictionary()
         self._hooks: list[RemovableHandle] = []  # of the last sum
 
+    def must_block(self, module: Any, buffer: torch.Tensor, conversion: Conversion) -> bool:
+        """Return whether FSDP or the script needs the sum of ``buffer`` at once, and say why."""
+        self._remove_hooks()
+        self._finish_earlier(module)
+        if obstacle := find_obstacle(module, buffer, conversion):
+            self._explain(obstacle)
+        return bool(obstacle)
+
     def add_sum(
         self,
         module: Any,
         buffer: torch.Tensor,
         finish: Callable[[], object],
-        conversion: Conversion | None = NO_CONVERSION,
+        conversion: Conversion = NO_CONVERSION,
         redirect: Redirect | None = None,
-    ) -> None:
+    ) -> LateSum | None:
         """Call ``finish``, which waits for the sum of ``buffer``, now or after the backward pass.
 
         ``module`` is an FSDP module or parameter group. The sum must be written to ``buffer.data``,
-        until ``redirect`` is called. ``conversion`` is None if it is unknown what FSDP does next.
+        until ``redirect`` is called. Return the late sum if ``finish`` has been deferred.
         """
-        self._remove_hooks()
         task = get_backward_id()
         running = self._passes.get(task)
         if running is None and task != -1:
@@ -112,15 +108,11 @@ class DeferredShards:
         if running is not None and not running.has_callback:
             running.has_callback = True  # again, if a second model's callback reduces after ours
             call_after_backward(partial(self._finish, running))
-        self._finish_earlier(module)
-        parts = [] if conversion is None else list_parts(module, buffer, conversion)
-        conversion = conversion or NO_CONVERSION
-        late = LateSum(buffer, parts, conversion.divisor, self._remedy)
-        if obstacle := _find_obstacle(module, buffer, conversion, parts, late):
-            self._explain(obstacle)
-        if obstacle or running is None:
+        if self.must_block(module, buffer, conversion) or running is None:
             finish()
-            return
+            return None
+        parts = list_parts(module, buffer, conversion)
+        late = LateSum(buffer, parts, conversion.divisor, self._remedy)
         form = conversion.divisor, frozenset(conversion.dtypes)
         if self._confirmed.get(module) == form:
             late.defer(buffer, finish, redirect)
@@ -132,6 +124,7 @@ class DeferredShards:
         adopt = partial(self._adopt_gradient, weakref.ref(late))
         hooks = (part.parameter.register_post_accumulate_grad_hook(adopt) for part in parts)
         self._hooks = list(map(protect_hook, hooks))
+        return late if late.is_pending else None
 
     @untraced
     def _adopt_gradient(self, reference: weakref.ref[LateSum], parameter: torch.Tensor) -> None:
@@ -183,47 +176,10 @@ class DeferredShards:
         for _, late in ended.deferred:
             late.wait()
         for module, _ in ended.deferred:
-            for gradient in _list_gradients(module):
+            for gradient in list_gradients(module):
                 remove_guard(gradient)
         for module, form, late in ended.trials:
             if late.is_confirmed:
                 self._confirmed[module] = form
             else:
-                self._explain(_UNKNOWN)
-
-
-def _find_obstacle(
-    module: Any, buffer: torch.Tensor, conversion: Conversion, parts: list[Part], late: LateSum
-) -> str:
-    """Return why a sum is needed at once, or "" if it can be added to the gradients later."""
-    shards = [part.parameter for part in parts]
-    if not shards or not all(shard.requires_grad for shard in shards):
-        return _UNKNOWN
-    if conversion.has_hook:
-        return "FSDP2 passes them to the hook of set_all_reduce_hook()"
-    if any(get_local_shard(shard).device != buffer.device for shard in shards):
-        return "FSDP2 offloads the gradients to the CPU"
-    if any(map(has_accumulation_hooks, shards)):
-        return "a parameter of FSDP2 has a hook from register_post_accumulate_grad_hook()"
-    if late.only_stores_views:
-        return ""
-    if conversion.is_custom:
-        return "the buffer of FSDP2's all-reduce belongs to a custom reduce-scatter"
-    gradients = _list_gradients(module)
-    if buffer.is_complex() or not all(map(_is_plain, gradients)):
-        return "FSDP2 adds them to gradients that are not contiguous DTensors of real numbers"
-    if gradients and has_aliases(gradients):
-        return (
-            "the script holds an alias of a gradient to which FSDP2 adds them, such as the result "
-            "of to_local() or detach(); delete it before backward()"
-        )
-    return ""
-
-
-def _is_plain(gradient: torch.Tensor) -> bool:
-    shard = get_local_shard(gradient)
-    return shard is not gradient and type(shard) is torch.Tensor and shard.is_contiguous()
-
-
-def _list_gradients(module: Any) -> list[torch.Tensor]:
-    return [p.grad for _, p in list_shards(module) if p.grad is not None]
+                self._explain(UNKNOWN)

@@ -42,6 +42,8 @@ class LateSum:
         remedy: What the user can do if FSDP does something else than ``parts`` and ``divisor`` say.
 
     Attributes:
+        parts: The elements of the buffer that belong to each parameter.
+        divisor: By which FSDP divides the buffer before it casts the parts.
         is_confirmed: Whether FSDP has stored all gradients, and in the expected way.
         only_stores_views: Whether FSDP will not read the buffer.
         held_bytes: The device memory that the sum takes beside the gradients.
@@ -52,11 +54,13 @@ class LateSum:
         self.held_bytes = 0
         self._buffer: Tensor | None = buffer  # until FSDP is done with it
         self._version = get_version(buffer) + (divisor != 1)
-        self._divisor, self._remedy = divisor, remedy
+        self.parts = parts
+        self.divisor = divisor
+        self._remedy = remedy
+        self._callbacks: list[Callable[[], object]] = []
         self._unstored = {id(it.parameter): (it, it.parameter.grad is None) for it in parts}
         self._is_cast = any(part.dtype != buffer.dtype for part in parts)
-        are_new = all(is_new for _, is_new in self._unstored.values())
-        self.only_stores_views = are_new and divisor == 1 and not self._is_cast
+        self.only_stores_views = only_stores_views(buffer, parts, divisor)
         self._is_expected = True
         self._targets: list[_Target] = []
         self._sum: Tensor | None = None  # of an all-reduce, if FSDP has got zeros
@@ -75,13 +79,20 @@ class LateSum:
     ) -> None:
         """Prepare the buffer for FSDP, and leave ``finish`` to ``wait``."""
         self._finish = finish
-        zero = math.copysign(0.0, -self._divisor)
+        zero = math.copysign(0.0, -self.divisor)
         if redirect is not None:
             receive = partial(_call_if_alive, weakref.WeakMethod(self._add_values))
             buffer.data[redirect(receive) :].fill_(zero)
         elif not self.only_stores_views:
             self._sum, self.held_bytes = buffer.data, buffer.nbytes
             buffer.data = torch.full_like(buffer, zero)
+
+    def call_when_written(self, callback: Callable[[], object]) -> None:
+        """Have the first successful ``wait`` call ``callback``, before the script uses a gradient.
+
+        By then, the current stream waits for the gradients. Read them with ``peek_shard``.
+        """
+        self._callbacks.append(callback)
 
     def adopt_gradient(self, parameter: Tensor) -> Tensor | None:
         """Record and return a gradient if FSDP has just stored this sum's part, on this stream."""
@@ -113,10 +124,19 @@ class LateSum:
             except BaseException as error:
                 self._error = error
                 raise
-        if self._lanes is not None and self._written is not None:
-            self._lanes.wait_event(self._written)
-            if on_host:
-                self._written.wait()
+            if self._lanes is not None and self._written is not None:
+                self._lanes.wait_event(self._written)
+            self._run_callbacks()
+        if on_host and self._written is not None:
+            self._written.wait()
+
+    def _run_callbacks(self) -> None:
+        if not self._callbacks:
+            return
+        while self._callbacks:
+            self._callbacks.pop(0)()
+        if self._lanes is not None:  # the script may overwrite what they read, on another stream
+            self._written = self._lanes.record_event()
 
     def _is_unchanged_part(self, buffer: Tensor, shard: Tensor, part: Part, is_new: bool) -> bool:
         if get_version(buffer) != self._version or shard.device != buffer.device:
@@ -149,8 +169,8 @@ class LateSum:
             return
         self._follow_writes(values)
         with torch.inference_mode():
-            if self._divisor != 1:
-                values.div_(self._divisor)
+            if self.divisor != 1:
+                values.div_(self.divisor)
             for part, memory, is_new in self._targets:
                 first, last = max(start, part.start), min(start + len(values), part.stop)
                 if first >= last:
@@ -170,6 +190,13 @@ class LateSum:
     def _record_write(self) -> None:
         if self._lanes is not None and self.is_pending:
             self._written = self._lanes.record_event()
+
+
+def only_stores_views(buffer: Tensor, parts: list[Part], divisor: float) -> bool:
+    """Return whether FSDP will store views of the buffer as new gradients, without reading it."""
+    return divisor == 1 and all(
+        part.parameter.grad is None and part.dtype == buffer.dtype for part in parts
+    )
 
 
 def _call_if_alive(method: weakref.WeakMethod[Callable[..., None]], *args: object) -> None:

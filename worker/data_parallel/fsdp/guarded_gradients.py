@@ -17,7 +17,7 @@ from typing import Any, Final
 import torch
 
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.compat.fsdp import get_local_shard
+from gradsum.worker.compat.fsdp import LOCAL_SHARD, get_local_shard
 from gradsum.worker.compat.tensors import (
     count_storage_users,
     count_tensor_users,
@@ -44,6 +44,12 @@ def remove_guard(gradient: torch.Tensor) -> None:
     if (guard := attributes.get(_GUARD)) is not None:
         gradient.__class__ = guard[0]
         attributes.pop(_GUARD, None)
+
+
+def peek_shard(gradient: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a gradient, without waiting for its sum if it is guarded."""
+    shard: torch.Tensor = _get_attributes(gradient).get(LOCAL_SHARD, gradient)
+    return shard
 
 
 def has_aliases(gradients: list[torch.Tensor]) -> bool:
