@@ -30,7 +30,7 @@ _PROBES: Final = ("__torch_function__", "__torch_dispatch__")
 """Attributes whose errors torch does not pass on."""
 
 
-def guard_gradient(gradient: torch.Tensor, wait: Callable[[], None]) -> None:
+def guard_gradient(gradient: torch.Tensor, wait: Callable[[], object]) -> None:
     """Call ``wait`` before a DTensor is used. If it raises, the next use calls it again."""
     remove_guard(gradient)
     kind: type = type(gradient)
@@ -48,7 +48,10 @@ def remove_guard(gradient: torch.Tensor) -> None:
 
 def peek_shard(gradient: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a gradient, without waiting for its sum if it is guarded."""
-    shard: torch.Tensor = _get_attributes(gradient).get(LOCAL_SHARD, gradient)
+    try:
+        shard: torch.Tensor = object.__getattribute__(gradient, LOCAL_SHARD)
+    except AttributeError:  # it is no DTensor
+        return gradient
     return shard
 
 
