@@ -25,6 +25,7 @@ def test_a_killed_node_returns(tmp_path):
     assert "nccl" in first["backend"] and alone > 0 and reunited == 5
     assert len(first["losses"]) == steps, "the surviving node has restarted"
     assert first["losses"][-1] < first["losses"][0] / 2
+    assert all(each["child_survives"] for each in (first, *others))
     for other in others:
         assert (other["steps"], other["weights"]) == (first["steps"], first["weights"])
     jobs.assert_finalized(job)

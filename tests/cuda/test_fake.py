@@ -119,6 +119,71 @@ ctypes.string_at(pointer, 8)
     assert -done.returncode in (signal.SIGSEGV, signal.SIGBUS)
 
 
+FORKING = """
+import ctypes, os
+fake = ctypes.CDLL(None)
+out = ctypes.byref(ctypes.c_void_p())
+
+def use_cuda(name):
+    statuses = fake.cudaGetDevice(out), fake.cudaMalloc(out, 8), fake.cudaEventCreate(out)
+    print(name, *statuses, fake.cudaDeviceSynchronize(), fake.fake_refused_calls(), flush=True)
+
+def fork(name):
+    if not (child := os.fork()):
+        use_cuda(name)
+        os._exit(0)
+    os.waitpid(child, 0)
+
+fork("before")
+fake.cudaSetDevice(0)
+fork("after")
+use_cuda("parent")
+"""
+
+
+def test_calls_fail_in_a_child_that_was_forked_after_the_first_use():
+    done = run_python("-c", FORKING)
+    expected = ["before 0 0 0 0 0", "after 3 3 3 3 4", "parent 0 0 0 0 0"]
+    assert done.stdout.splitlines() == expected, done.stderr
+
+
+class UniqueId(ctypes.Structure):
+    _fields_ = (("bytes", ctypes.c_char * 128),)
+
+
+def create_communicator():
+    """Return NCCL's status, and a communicator of one rank."""
+    name = UniqueId()
+    communicator = ctypes.c_void_p()
+    assert fake.ncclGetUniqueId(ctypes.byref(name)) == 0
+    return fake.ncclCommInitRank(ctypes.byref(communicator), 1, name, 0), communicator
+
+
+@pytest.mark.parametrize("end", ["ncclCommDestroy", "ncclCommAbort"])
+def test_a_communicator_takes_device_memory_until_its_end(end, tmp_path, monkeypatch):
+    monkeypatch.setenv("FAKE_DIR", str(tmp_path))
+    free = torch.cuda.mem_get_info()[0]
+    reserved = torch.cuda.memory_reserved()
+    status, communicator = create_communicator()
+    assert (status, torch.cuda.memory_reserved()) == (0, reserved)
+    assert free - torch.cuda.mem_get_info()[0] == 400 << 20
+    assert getattr(fake, end)(communicator) == 0
+    assert torch.cuda.mem_get_info()[0] == free
+
+
+def test_the_cache_of_torch_can_leave_no_room_for_a_communicator(tmp_path, monkeypatch):
+    monkeypatch.setenv("FAKE_DIR", str(tmp_path))
+    tensors = []
+    while torch.cuda.mem_get_info()[0] > 300 << 20:  # they are never written, so they cost no RAM
+        tensors.append(torch.empty(200 << 20, dtype=torch.uint8, device="cuda"))
+    tensors.clear()
+    refused, _ = create_communicator()
+    torch.cuda.empty_cache()
+    status, communicator = create_communicator()
+    assert (refused, status) == (1, 0)  # ncclUnhandledCudaError, ncclSuccess
+    fake.ncclCommDestroy(communicator)
+
+
 def test_restoring_the_generator_repeats_its_draws():
     x = torch.ones(256, device="cuda")
     state = torch.cuda.get_rng_state()

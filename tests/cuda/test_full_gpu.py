@@ -1,28 +1,20 @@
 """A nearly full GPU opens a communicator, or all ranks get an error that names its memory."""
 
-import os
 import re
-import subprocess
 from importlib.metadata import version
-from pathlib import Path
 
 import pytest
 from packaging.version import Version
 
 from tests.cuda import jobs
-from tests.cuda.fake.build import COMPILE_SECONDS, COMPILER
 
 VALUES = {"gather": [0, 1, 2, 3], "ddp": [1.5], "broadcast": [3]}
 SHORTAGE = r"GPU cuda:1 of \S+ is probably out of memory, with \d{2,3} MiB free of 40960 MiB"
 
 
 def run(folder, names):
-    library = folder / "communicator_memory.so"
-    source = Path(__file__).with_name("communicator_memory.cpp")
-    command = [*COMPILER, "-shared", "-fPIC", source, "-o", library]
-    subprocess.run(command, check=True, timeout=COMPILE_SECONDS)
     # A rank that waited for the lease, or for a stall, would be ended before it records an error.
-    variables = {"LD_PRELOAD": f"{library}:{os.environ['LD_PRELOAD']}", "CASE_SECONDS": "110"}
+    variables = {"CASE_SECONDS": "110"}
     cases = [f"full_gpu.{name}" for name in names]
     return jobs.run_job(
         folder, "gradsum", cases, device_id=False, flags="--collectives all", variables=variables

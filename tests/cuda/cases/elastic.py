@@ -10,7 +10,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum
-from tests.cuda.cases.common import DEVICE, RANK, make_model, train
+from tests.cuda.cases.common import DEVICE, RANK, child_survives, make_model, train
 
 
 def a_rank_is_killed_in_its_backward_pass():
@@ -34,7 +34,13 @@ def a_rank_is_killed_in_its_backward_pass():
         elif state.alone:
             state.reunited += 1
         losses += train(model, optimizer, steps=1)
+
+    def take_step():
+        state.sync()
+        train(model, optimizer, steps=1)
+
     return {
+        "child_survives": child_survives(take_step),
         "backend": torch.distributed.get_backend_config(),
         "losses": losses,
         "steps": [step, state.alone, state.reunited],

@@ -55,7 +55,10 @@ def _prepare_broadcast():
 
 def _run_with_a_full_cache(call):
     _fill_gpu()
-    return call()
+    try:
+        return call()
+    finally:
+        torch.cuda.empty_cache()  # the call has left it full if NCCL was already connected
 
 
 def _run_without_memory(call, ranks):

@@ -6,6 +6,8 @@
 
 using namespace fake;
 
+// Its buffers lie outside of torch's allocator, so torch's cache can leave no room for them.
+constexpr size_t COMMUNICATOR_BYTES = 400 << 20;
 static std::atomic<int64_t> communicators;
 
 extern "C" int64_t fake_communicators() {
@@ -41,6 +43,9 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
+  if (initialize() != cudaSuccess || !take_memory(use_device(), COMMUNICATOR_BYTES)) {
+    return ncclUnhandledCudaError;
+  }
   *comm = new ncclComm{std::string(id.internal, sizeof id), rank, size, use_device()};
   return start(*comm, !config || config->blocking);
 }
@@ -63,6 +68,9 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* ch
   *child = nullptr;
   if (members.empty() || color == NCCL_SPLIT_NOCOLOR) {
     return members.empty() ? ncclRemoteError : ncclSuccess;
+  }
+  if (!take_memory(parent->device, COMMUNICATOR_BYTES)) {
+    return ncclUnhandledCudaError;
   }
   int rank = 0;
   int size = 0;
@@ -99,6 +107,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
       close(connection);
     }
   }
+  return_memory(comm->device, COMMUNICATOR_BYTES);
   communicators--;
   return ncclSuccess;
 }

@@ -1,4 +1,6 @@
 // The GPUs of a machine and their contexts, as the runtime, the driver and NVML describe them.
+#include <pthread.h>
+
 #include <atomic>
 #include <cstring>
 #include <sstream>
@@ -12,6 +14,8 @@ constexpr int COMPUTE_CAPABILITY = 8;
 static thread_local int current_device = 0;
 static thread_local cudaError_t last_error = cudaSuccess;
 static std::atomic<int> contexts;  // a bit for each device
+static bool is_bad_fork = false;
+static std::atomic<int> refused_calls;
 
 static std::vector<int> read_visible() {
   std::vector<int> found;
@@ -59,7 +63,20 @@ cudaError_t fake::fail(cudaError_t error) {
   return error;
 }
 
+cudaError_t fake::initialize() {
+  [[maybe_unused]] static int once = pthread_atfork(nullptr, nullptr, [] { is_bad_fork = true; });
+  if (is_bad_fork) {
+    refused_calls++;
+    return fail(cudaErrorInitializationError);
+  }
+  return cudaSuccess;
+}
+
 extern "C" {
+int fake_refused_calls() {  // in a forked child; destructors may ignore their errors
+  return refused_calls;
+}
+
 int fake_contexts() {
   return contexts;
 }
@@ -87,11 +104,13 @@ cudaError_t cudaGetDeviceCount(int* count) {
 }
 
 cudaError_t cudaGetDevice(int* device) {
+  INITIALIZE_OR_RETURN();
   *device = current_device;
   return cudaSuccess;
 }
 
 cudaError_t cudaSetDevice(int device) {
+  INITIALIZE_OR_RETURN();
   if (size_t(device) >= get_visible().size()) {
     return fail(cudaErrorInvalidDevice);
   }

@@ -5,12 +5,14 @@
 using namespace fake;
 
 cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
+  INITIALIZE_OR_RETURN();
   stream = resolve(stream);
   stream->capture = new CUgraph_st{.streams = {stream}};
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
+  INITIALIZE_OR_RETURN();
   *graph = resolve(stream)->capture;
   if (!*graph) {
     return fail(cudaErrorIllegalState);
@@ -23,6 +25,7 @@ cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
 }
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
+  INITIALIZE_OR_RETURN();
   bool is_active = stream && resolve(stream)->capture;
   *status = is_active ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
   return cudaSuccess;
@@ -35,6 +38,7 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
                                      const cudaGraphEdgeData**,
 #endif
                                      size_t* dependencies) {
+  INITIALIZE_OR_RETURN();
   cudaGraph_t capture = stream ? resolve(stream)->capture : nullptr;
   if (id) {
     *id = uintptr_t(capture);  // unique, since graphs are never freed
@@ -60,6 +64,7 @@ cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph
 }
 
 cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   for (auto& node : cudaGraph_t(executable)->nodes) {
     node(resolve(stream));
   }

@@ -28,6 +28,7 @@ static int refuse_driver_call() {
 extern "C" {
 cudaError_t cudaLaunchKernel(const void* kernel, dim3, dim3, void** arguments, size_t,
                              cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   const char* name = get_kernel_names().contains(kernel) ? get_kernel_names()[kernel] : "a kernel";
   if (!strstr(name, "spin_kernel")) {
     // torch does not check the status of every launch, and would go on with wrong values.

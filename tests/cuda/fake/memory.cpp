@@ -25,17 +25,31 @@ static cudaMemoryType classify(const void* pointer) {
   return is_pinned ? cudaMemoryTypeHost : cudaMemoryTypeUnregistered;
 }
 
+bool fake::take_memory(int device, size_t bytes) {
+  if (used_bytes[device] + bytes >= MEMORY_BYTES) {
+    return false;
+  }
+  used_bytes[device] += bytes;
+  return true;
+}
+
+void fake::return_memory(int device, size_t bytes) {
+  used_bytes[device] -= bytes;
+}
+
 extern "C" int64_t fake_bus_bytes(int is_to_host) {
   return bus_bytes[is_to_host];
 }
 
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
+  INITIALIZE_OR_RETURN();
   *free = MEMORY_BYTES - used_bytes[use_device()];
   *total = MEMORY_BYTES;
   return cudaSuccess;
 }
 
 cudaError_t cudaMalloc(void** pointer, size_t size) {
+  INITIALIZE_OR_RETURN();
   int device = use_device();
   void* block = used_bytes[device] + size < MEMORY_BYTES ? memalign(PAGE_BYTES, size) : nullptr;
   if (!block) {
@@ -47,18 +61,20 @@ cudaError_t cudaMalloc(void** pointer, size_t size) {
 }
 
 cudaError_t cudaFree(void* pointer) {
+  INITIALIZE_OR_RETURN();
   if (!pointer) {
     use_device();  // the usual way to create a context
     return cudaSuccess;
   }
   int owner = get_device(pointer);
   cudaError_t status = synchronize(owner);
-  used_bytes[owner] -= malloc_usable_size(to_host(pointer));
+  return_memory(owner, malloc_usable_size(to_host(pointer)));
   free(to_host(pointer));
   return status;
 }
 
 cudaError_t cudaHostRegister(void* pointer, size_t size, unsigned) {
+  INITIALIZE_OR_RETURN();
   use_device();
   std::lock_guard lock(pinned_mutex);
   pinned_sizes[uintptr_t(pointer)] = size;
@@ -66,6 +82,7 @@ cudaError_t cudaHostRegister(void* pointer, size_t size, unsigned) {
 }
 
 cudaError_t cudaHostUnregister(void* pointer) {
+  INITIALIZE_OR_RETURN();
   for (int device = 0; device < MAX_GPUS; device++) {
     synchronize(device);
   }
@@ -75,23 +92,27 @@ cudaError_t cudaHostUnregister(void* pointer) {
 }
 
 cudaError_t cudaHostAlloc(void** pointer, size_t size, unsigned) {
+  INITIALIZE_OR_RETURN();
   *pointer = memalign(PAGE_BYTES, size);
   return *pointer ? cudaHostRegister(*pointer, size, 0) : fail(cudaErrorMemoryAllocation);
 }
 
 cudaError_t cudaFreeHost(void* pointer) {
+  INITIALIZE_OR_RETURN();
   cudaError_t status = cudaHostUnregister(pointer);
   free(pointer);
   return status;
 }
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* pointer) {
+  INITIALIZE_OR_RETURN();
   *attributes = {.type = classify(pointer), .device = get_device(pointer)};
   return cudaSuccess;
 }
 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind,
                             cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   auto copy = [=] { memmove(to_host(to), to_host(from), size); };
   bool is_to_host = get_device(to) < 0;
   bool is_from_host = get_device(from) < 0;
@@ -118,6 +139,7 @@ cudaError_t cudaMemcpyPeerAsync(void* to, int, const void* from, int, size_t siz
 }
 
 cudaError_t cudaMemsetAsync(void* pointer, int value, size_t size, cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   resolve(stream)->push([=] { memset(to_host(pointer), value, size); });
   return cudaSuccess;
 }

@@ -20,6 +20,12 @@ fake = ctypes.CDLL(None)
 assert_close = functools.partial(torch.testing.assert_close, check_device=False)
 
 
+def count_outside_bytes():
+    """Return the device memory that is in use outside of torch's allocator."""
+    free, total = torch.cuda.mem_get_info()
+    return total - free - torch.cuda.memory_reserved()
+
+
 def check_reductions(rank):
     ops = dist.ReduceOp
     cases = [
@@ -68,11 +74,13 @@ def check_ring(rank):
 
 
 def check_split(rank):
+    before = count_outside_bytes()
     group = dist.split_group(split_ranks=[[0, 2]])
     if rank != 1:
         x = ROWS[rank].cuda()
         dist.all_reduce(x, group=group)
         assert_close(x, ROWS[0] + ROWS[2])
+    assert (count_outside_bytes() - before) >> 20 == (0 if rank == 1 else 400)
 
 
 def check_sync_batch_norm(rank, shape, is_affine):
@@ -113,6 +121,7 @@ def main(rank):
         assert fake.fake_communicators() > 0
         dist.destroy_process_group()
         assert fake.fake_communicators() == 0
+        assert count_outside_bytes() < 1 << 20
         print(f"passed on {backend}.", flush=True)
     assert fake.fake_crossing_bytes() > 0
     assert fake.fake_contexts() == 1 << rank

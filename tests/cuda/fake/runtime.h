@@ -34,6 +34,15 @@ int identify_gpu(int device);         // unique among all emulated machines
 cudaError_t fail(cudaError_t error);  // keeps it for cudaGetLastError
 cudaStream_t resolve(cudaStream_t);   // replaces the handles of the default stream
 cudaError_t synchronize(int device);
+bool take_memory(int device, size_t bytes);  // only counts them; false if they are not free
+void return_memory(int device, size_t bytes);
+cudaError_t initialize();  // fails in a child that was forked after the first call
+
+// Begins each call of the runtime that needs the driver's state, which a fork does not inherit.
+#define INITIALIZE_OR_RETURN()                   \
+  if (cudaError_t status = fake::initialize()) { \
+    return status;                               \
+  }
 
 // The point at which a stream has finished its first `count` tasks.
 struct Position {

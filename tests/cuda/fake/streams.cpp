@@ -99,6 +99,7 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 }
 
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int priority) {
+  INITIALIZE_OR_RETURN();
   std::lock_guard lock(registry_mutex);
   *stream = new CUstream_st{use_device(), priority};
   all_streams.push_back(*stream);
@@ -110,15 +111,18 @@ cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned flags) {
 }
 
 cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) {
+  INITIALIZE_OR_RETURN();
   *priority = resolve(stream)->priority;
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamQuery(cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   return resolve(stream)->is_idle() ? cudaSuccess : cudaErrorNotReady;
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   if (resolve(stream)->capture) {
     return fail(cudaErrorStreamCaptureUnsupported);
   }
@@ -136,15 +140,18 @@ cudaError_t fake::synchronize(int device) {
 }
 
 cudaError_t cudaDeviceSynchronize() {
+  INITIALIZE_OR_RETURN();
   return synchronize(use_device());
 }
 
 cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t call, void* data) {
+  INITIALIZE_OR_RETURN();
   resolve(stream)->push([=] { call(data); });
   return cudaSuccess;
 }
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned flags) {
+  INITIALIZE_OR_RETURN();
   *event = new CUevent_st{use_device(), !(flags & cudaEventDisableTiming)};
   return cudaSuccess;
 }
@@ -154,11 +161,13 @@ cudaError_t cudaEventCreate(cudaEvent_t* event) {
 }
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  INITIALIZE_OR_RETURN();
   delete event;
   return cudaSuccess;
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  INITIALIZE_OR_RETURN();
   stream = resolve(stream);
   if (stream->device != event->device) {
     return fail(cudaErrorInvalidResourceHandle);
@@ -178,6 +187,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  INITIALIZE_OR_RETURN();
   if (snapshot(event->capture)) {
     return fail(cudaErrorCapturedEvent);
   }
@@ -185,11 +195,13 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  INITIALIZE_OR_RETURN();
   snapshot(event->position).wait();
   return snapshot(event->capture) ? fail(cudaErrorCapturedEvent) : cudaSuccess;
 }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+  INITIALIZE_OR_RETURN();
   stream = resolve(stream);
   std::lock_guard lock(registry_mutex);
   if (event->capture && !event->capture->streams.empty()) {  // the stream joins the capture
@@ -202,6 +214,7 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 }
 
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEvent_t end) {
+  INITIALIZE_OR_RETURN();
   if (!start->time || !end->time) {
     return fail(cudaErrorInvalidResourceHandle);
   }
