@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 from gradsum.ranges import format_bytes
 from gradsum.worker.compat.c10d import PrefixStore, get_default_store
-from gradsum.worker.data_parallel.backend import model_calls
+from gradsum.worker.data_parallel.backend import model_calls, sharded_calls
 from gradsum.worker.data_parallel.hierarchical import choice
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.public.api import load_settings
@@ -64,7 +64,8 @@ def _make_values(rank: int) -> Tensor:
 
 
 @contextmanager
-def _replace(owner: Any, name: str, value: Any) -> Iterator[None]:
+def replace_attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
+    """Give an attribute another value within the context."""
     original = getattr(owner, name)
     setattr(owner, name, value)
     try:
@@ -91,9 +92,15 @@ class PathTrial:
         self.warnings: list[str] = []
         self._store = PrefixStore(f"doctor {name}", get_default_store())
 
-    def divide_gpus(self, machines: int) -> AbstractContextManager[None]:
-        """Return a context in which new process groups take the GPUs for that many machines."""
-        return _replace(choice, "machine", lambda: f"machine {self.rank * machines // self.size}")
+    @contextmanager
+    def divide_gpus(self, machines: int) -> Iterator[None]:
+        """Make the process groups of a block take the GPUs for that many machines."""
+        name = f"machine {self.rank * machines // self.size}"
+        with (
+            replace_attribute(choice, "machine", lambda: name),
+            replace_attribute(sharded_calls, "identify_place", name.encode),
+        ):
+            yield
 
     def train(self, model: nn.Module, machines: int, *, is_sharded: bool = False) -> None:
         """Run backward passes as one of ``machines``. In the last, the second machine is late."""
@@ -144,8 +151,8 @@ class PathTrial:
             return chosen[-1]
 
         with (
-            _replace(model_calls, "choose_series", choose_series),
-            _replace(lanes, "allocate_pinned", allocate_pinned),
+            replace_attribute(model_calls, "choose_series", choose_series),
+            replace_attribute(lanes, "allocate_pinned", allocate_pinned),
         ):
             yield
         self._describe_path(chosen, gpus, is_sharded)
@@ -210,11 +217,3 @@ PATH_CHECKS: Final[Mapping[str, Callable[[PathTrial], None]]] = {
     "hsdp": _check_hsdp,
     "capture": _check_capture,
 }
-
-
-def list_path_checks(workers: int) -> list[str]:
-    """Return the checks that this many workers can run, if each has a GPU and NCCL."""
-    omitted = {"two-machines", "hsdp"} if workers % 2 else set()
-    if not hasattr(importlib.import_module("torch.distributed.fsdp"), "fully_shard"):
-        omitted.add("hsdp")
-    return [name for name in PATH_CHECKS if name not in omitted]

@@ -79,6 +79,10 @@ def format_report(summary: Mapping[str, Any], results: Sequence[Result], *, colo
         if each.notes:
             lines.append(f"{each.name}: {'; '.join(each.notes)}")
         lines += [f"warning: {each.name}: {text}; please report this" for text in each.warnings]
+    omitted: dict[str, list[str]] = {}
+    for check in summary.get("not_checked", ()):
+        omitted.setdefault(check["reason"], []).append(check["name"])
+    lines += [f"not checked: {', '.join(names)}, because {why}" for why, names in omitted.items()]
     agreed = sum(each.status == "ok" for each in results)
     lines.append(f"{agreed} of {len(results)} checks agree with the CPU ({summary['seconds']:g} s)")
     return "\n".join(lines)

@@ -11,7 +11,7 @@ import math
 import statistics
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,8 +21,9 @@ from torch import Tensor
 
 import gradsum
 from gradsum.deploy.device.front_ends import COUNTED, FRONT_ENDS, Trial
-from gradsum.deploy.device.gpu_path import PATH_CHECKS, TOLERANCE, PathTrial, list_path_checks
+from gradsum.deploy.device.gpu_path import PATH_CHECKS, TOLERANCE, PathTrial
 from gradsum.deploy.device.report import count_workers
+from gradsum.deploy.device.sharded_path import SHARDED_CHECKS
 from gradsum.worker.tensors import accelerators
 
 _COPIES: Final = "copies"
@@ -37,10 +38,16 @@ def describe_machine() -> dict[str, Any]:
         module = accelerators.get_module(kind)
         get_name = getattr(module, "get_device_name", lambda index: kind)
         names = [get_name(index) for index in range(module.device_count())]
-    checks = [_COPIES, *FRONT_ENDS]
     has_nccl = kind == "cuda" and dist.is_nccl_available()
+    obstacles = {
+        name: obstacle
+        for name in (*PATH_CHECKS, *SHARDED_CHECKS)
+        if (obstacle := _find_obstacle(name, len(names), has_nccl))
+    }
+    if has_nccl and len(names) < 4:
+        obstacles["NCCL within each of two machines"] = "it needs four GPUs"
+    checks = [_COPIES, *FRONT_ENDS, *PATH_CHECKS, *SHARDED_CHECKS]
     if has_nccl and len(names) > 1:
-        checks += list_path_checks(count_workers(len(names)))
         path = "the GPUs of a machine sum first, with NCCL"
     else:
         path = "whole tensors go through host memory; to sum on GPUs first needs NCCL and two GPUs"
@@ -51,8 +58,24 @@ def describe_machine() -> dict[str, Any]:
         "device_type": kind,
         "devices": names,
         "path": path,
-        "checks": checks,
+        "checks": [name for name in checks if name not in obstacles],
+        "sharded_checks": list(SHARDED_CHECKS),
+        "not_checked": [{"name": name, "reason": text} for name, text in obstacles.items()],
     }
+
+
+def _find_obstacle(name: str, gpus: int, has_nccl: bool) -> str:
+    """Return why this machine cannot run one of the checks with NCCL, or ""."""
+    if not has_nccl:
+        return "torch has no NCCL for these devices"
+    if name in PATH_CHECKS and gpus == 1:
+        return "NCCL needs two GPUs"
+    if name in ("two-machines", "hsdp") and count_workers(gpus) % 2:
+        return "an odd number of GPUs cannot act as two machines"
+    if name in ("hsdp", "fsdp2"):
+        if not hasattr(importlib.import_module("torch.distributed.fsdp"), "fully_shard"):
+            return "FSDP2 needs torch 2.6 or newer"
+    return ""
 
 
 def _read_nccl_version() -> str:
@@ -83,11 +106,13 @@ def _check_front_end(name: str, device: torch.device) -> dict[str, Any]:
     }
 
 
-def _check_path(name: str, device: torch.device) -> dict[str, Any]:
-    PATH_CHECKS[name](trial := PathTrial(name, device))
+def _check_path(
+    name: str, device: torch.device, run: Callable[[PathTrial], None], tolerance: float
+) -> dict[str, Any]:
+    run(trial := PathTrial(name, device))
     return {
         "difference": compute_difference(trial.found, trial.expected),
-        "tolerance": TOLERANCE,
+        "tolerance": tolerance,
         "notes": trial.notes,
         "warnings": trial.warnings,
     }
@@ -96,7 +121,11 @@ def _check_path(name: str, device: torch.device) -> dict[str, Any]:
 def _run_check(name: str, device: torch.device) -> dict[str, Any]:
     if name == _COPIES:
         return _check_copies(device)
-    return _check_path(name, device) if name in PATH_CHECKS else _check_front_end(name, device)
+    if name in PATH_CHECKS:
+        return _check_path(name, device, PATH_CHECKS[name], TOLERANCE)
+    if name in SHARDED_CHECKS:
+        return _check_path(name, device, *SHARDED_CHECKS[name])
+    return _check_front_end(name, device)
 
 
 def _check_copies(device: torch.device) -> dict[str, Any]:

@@ -24,9 +24,27 @@ def test_all_checks_of_the_doctor_agree_with_the_cpu(variables):
     assert done.returncode == 0, done.stdout + done.stderr
     checks = {each["name"]: each for each in json.loads(done.stdout)["checks"]}
     assert checks.keys() >= {"backend", "two-machines", "one-machine", "hsdp", "capture"}
+    assert checks.keys() >= {"all-gather", "reduce-scatter", "fsdp2"}
     for check in checks.values():
         assert (check["status"], check["warnings"]) == ("ok", []), check
     assert "reduce-scatter on 2 GPUs, all-gather" in checks["one-machine"]["notes"]
+
+
+@pytest.mark.parametrize(
+    ("gpus", "wait"),
+    [
+        (1, "upload"),
+        pytest.param(1, "input", marks=pytest.mark.long),
+        pytest.param(4, "upload", marks=pytest.mark.long),
+    ],
+)
+def test_the_doctor_finds_a_missing_stream_wait(variables, gpus, wait):
+    variables["FAKE_GPUS"] = str(gpus)
+    command = [sys.executable, "-m", "tests.cuda.missing_wait", wait]
+    done = run(command, DOCTOR_SECONDS + 30, PYTHONPATH=f"{ROOT}/src:{ROOT}", **variables)
+    assert done.returncode == 1, done.stdout + done.stderr
+    statuses = {each["name"]: each["status"] for each in json.loads(done.stdout)["checks"]}
+    assert (statuses["all-gather"], statuses["reduce-scatter"]) == ("differs", "ok"), done.stdout
 
 
 def test_the_gpu_tests_that_the_simulated_device_skips_pass(variables, tmp_path):

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import torch.cuda.nccl
 
-from gradsum.deploy.device import front_ends, gpu_path
+from gradsum.deploy.device import front_ends, gpu_path, sharded_path
 from gradsum.worker.data_parallel.backend.model_calls import ModelCalls
 from tests.device import simulator
 from tests.device.simulator import nccl
@@ -19,6 +19,7 @@ simulator.Graph.replay = lambda graph: simulator.module.synchronize()  # the cap
 KEPT = {"attach", "backend"} if simulator.module.device_count() == 2 else set()
 for name in set(front_ends.FRONT_ENDS) - KEPT:
     del front_ends.FRONT_ENDS[name]
+sharded_path.SHARDED_CHECKS.clear()  # see sharded_machine.py
 if os.environ.get("PLANTED") == "plain path":
     ModelCalls.find_caller = lambda self, tensor: None
 else:

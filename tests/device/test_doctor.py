@@ -52,6 +52,7 @@ def test_planted_faults_are_reported_and_the_other_checks_still_run():
     assert "cuda:0:" in rows and "cuda:1:" not in rows
     assert "NCCL not found" in done.stdout and "open files (hard limit" in done.stdout
     assert "7 of 9 checks agree" in done.stdout
+    assert "all-gather, reduce-scatter, fsdp2, because torch has no NCCL" in done.stdout
 
 
 PATHS = {
@@ -90,6 +91,54 @@ def test_a_wait_and_unbounded_memory_are_warnings():
     ):
         assert f"warning: {text}" in done.stdout
     assert "NCCL 2.27.3" in done.stdout
+
+
+SHARDED = ["all-gather", "reduce-scatter", "fsdp2"]
+
+
+def run_sharded_checks(gpus, planted="", **variables):
+    """Return the exit code, the checks of ``--collectives all``, and what was not checked."""
+    plugin = {"SIM_PLUGIN": "tests.device.sharded_machine", "SIM_DEVICES": str(gpus)}
+    done = run_doctor("--json", PLANTED=planted, **plugin, **variables)
+    print(done.stdout, done.stderr)
+    report = json.loads(done.stdout)
+    assert [each["name"] for each in report["checks"]] == ["copies", *SHARDED]
+    return done.returncode, report["checks"][1:], report["not_checked"]
+
+
+@pytest.mark.parametrize("gpus", [5, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 6))])
+def test_carried_gathers_and_scatters_are_checked(gpus, tmp_path):
+    (faults := tmp_path / "faults").touch()
+    code, checks, omitted = run_sharded_checks(gpus, SIM_FAULTS=str(faults))
+    assert code == 0
+    assert [(each["difference"], each["warnings"]) for each in checks] == [(0, [])] * 3
+    assert "with its cache" in checks[0]["notes"][1]
+    assert checks[2]["notes"][1:] == [
+        "gathers return early in the backward pass",
+        "the backward pass does not wait for its sums",
+    ]
+    assert [each["reason"] for each in omitted] == (["it needs four GPUs"] if gpus == 1 else [])
+    for fault in faults.read_text().splitlines():
+        assert gpus == 1 and "a context on device 0" in fault  # which both ranks share
+
+
+def test_a_stale_piece_and_a_call_that_stays_with_nccl_fail_their_checks():
+    code, (gather, scatter, fsdp), _ = run_sharded_checks(2, "stale piece,kept sums")
+    assert (code, gather["status"]) == (1, "differs")
+    for check in scatter, fsdp:
+        assert check["status"] == "failed" and "stayed with NCCL or Gloo" in check["error"]
+
+
+@pytest.mark.long
+def test_a_stale_piece_changes_the_gradients_of_fsdp():
+    _, checks, _ = run_sharded_checks(2, "stale piece")
+    assert [each["status"] for each in checks] == ["differs", "ok", "differs"]
+
+
+@pytest.mark.long
+def test_an_unused_cache_and_blocking_calls_are_warnings():
+    code, checks, _ = run_sharded_checks(2, "no cache,no overlap")
+    assert (code, [len(each["warnings"]) for each in checks]) == (0, [1, 0, 2])
 
 
 def test_a_machine_without_an_accelerator_is_told_so():

@@ -16,10 +16,11 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import checkpoint
 
+from gradsum.deploy.device.shard_data import reduce_scatter
 from gradsum.worker.data_parallel.sharded.priority import GatherPriority
 from gradsum.worker.data_parallel.sharded.scatter_queue import ScatterQueue
 from gradsum.worker.session.global_session import default
-from tests.gpu.sharded_checks import POLICIES, WIDTH, reduce_scatter
+from tests.gpu.sharded_checks import POLICIES, WIDTH
 from tests.support.backward_hooks import tensor_hook
 
 BLOCKS = 3

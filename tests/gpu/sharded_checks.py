@@ -13,6 +13,7 @@ import torch.distributed._functional_collectives as functional
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
+from gradsum.deploy.device.shard_data import ShardData, count_carried, draw_rows
 from gradsum.worker.data_parallel.backend.override import suspend_override
 from gradsum.worker.session.global_session import default
 
@@ -26,14 +27,6 @@ POLICIES = {
 }
 TOLERANCES = {"float32": 1e-5, "mixed": 0.01, "bfloat16": 0.04}
 """The rounding errors of these policies, relative to the largest change of a weight."""
-
-all_gather = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
-reduce_scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
-
-
-def count_carried():
-    """Return the bytes of shards that this rank has had for the other machine."""
-    return default.client.session.notes["shards_plain"]
 
 
 def carries_scatters():
@@ -49,23 +42,12 @@ def expect_carried(gathers=0, scatters=0, nbytes=4 * COUNT):
     assert found == gathers + scatters * carries_scatters(), f"{found} shards were carried"
 
 
-class Data:
-    """The tensors of a gather and a scatter in a group, and their expected results."""
+class Data(ShardData):
+    """The tensors of a gather and a scatter in a group, with assertions about their results."""
 
     def __init__(self, seed=0, group=None, count=COUNT, dtype=torch.float32):
-        self.rank, size = dist.get_rank(group), dist.get_world_size(group)
-        generator = torch.Generator().manual_seed(seed)
-        self.rows = torch.randint(8, (size, count), generator=generator, dtype=dtype)
-        self.sum = size * self.rows[self.rank] + size // 2
-        self.shard = self.rows[self.rank].cuda()
-        self.parts = (self.rows + self.rank % 2).flatten().cuda()
-        self.gathered, self.reduced = torch.zeros_like(self.parts), torch.zeros_like(self.shard)
-
-    def gather(self, **options):
-        return all_gather(self.gathered, self.shard, **options)
-
-    def scatter(self, **options):
-        return reduce_scatter(self.reduced, self.parts, **options)
+        rows = draw_rows(seed, dist.get_world_size(group), count, dtype)
+        super().__init__(rows, dist.get_rank(group))
 
     def check_gather(self):
         assert torch.equal(self.gathered.cpu(), self.rows.flatten()), "the gather is wrong"

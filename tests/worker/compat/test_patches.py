@@ -47,6 +47,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "distributed.checkpoint.state_dict",
     "overrides": "nn.modules.module",
     "profiler": "autograd.profiler",
+    "streams": "cuda",
     "tensors": "_utils _ops nn.parameter",
 }
 EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
