@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from benchmarks.harness.spec import Spec, Tcp
-from benchmarks.measures import SPEEDUP
+from benchmarks.measures import SECONDS, SPEEDUP
 from benchmarks.row import Row
 from benchmarks.scale.costs import KINDS, STAGING_BYTES, scale_link
 from benchmarks.scale.machines import MACHINES, Machine
@@ -52,6 +52,15 @@ def create_row(name: str, machine: Machine, kind: str) -> Row:
     jobs = {"gradsum": ours, "NCCL": ours.with_nccl()}
     title = f"{KINDS[kind]}, {name}: speedup"
     return Row(f"scale-{name}-{kind}", title, jobs, SPEEDUP, turns=3)
+
+
+def create_comparison(name: str, kind: str) -> Row:
+    """Return the row in which ``--compare-all`` chooses for FSDP. Its summary has the verdict."""
+    row = create_row(name, MACHINES[name], kind)
+    (ours,) = row.list_jobs()["gradsum"]
+    job = replace(ours, workload="scaled_steps.ComparedSteps").with_settings(COMPARE_ALL="1")
+    title = f"{row.case}: seconds of a step after --compare-all"
+    return Row(f"compare-{name}-{kind}", title, {"gradsum": job}, SECONDS, turns=1)
 
 
 def list_scale_rows() -> Iterator[Row]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import pathlib
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -21,9 +22,13 @@ from benchmarks.scale.blocks import Block, HybridPasses, Passes
 from benchmarks.scale.gradsum_charges import charge_gradsum
 from benchmarks.scale.ledger import TOLERANCE, Ledger, is_close
 from benchmarks.scale.machines import MACHINES, Machine
-from benchmarks.scale.nccl_charges import charge_nccl
+from benchmarks.scale.nccl_charges import charge_diverted_shards, charge_nccl
 from benchmarks.scale.resources import Resources
 from benchmarks.workloads.cuda_steps import TOKENS, CudaSteps, ZeroSteps
+from gradsum.system.verdict_file import read_verdict
+from gradsum.worker.data_parallel.backend.comparison import Comparison
+from gradsum.worker.data_parallel.backend.comparison_core import Path
+from gradsum.worker.session.global_session import default
 
 WARMUP_ROUNDS: Final = 5
 
@@ -60,6 +65,7 @@ class ScaledSteps(CudaSteps):
 
     def set_up(self) -> None:
         self._resources = _install_charges(self.spec.system)
+        self._system = self.spec.system  # that runs the next step's calls
         self._resources.kind = self.kind
         self._resources.is_timed = False
         self._costs = costs.list_costs(self.machine, self.kind)
@@ -98,7 +104,7 @@ class ScaledSteps(CudaSteps):
         self._resources.is_timed = True
 
     def time_round(self) -> float:
-        expected = costs.expect_bytes(self.machine, self.kind, self.spec.system, self.blocks)
+        expected = costs.expect_bytes(self.machine, self.kind, self._system, self.blocks)
         self._ledger = Ledger(self._costs, expected)
         self._resources.ledger = self._ledger
         copied = _count_bus_bytes()
@@ -115,7 +121,7 @@ class ScaledSteps(CudaSteps):
     def check_round(self) -> int:
         if self.round >= WARMUP_ROUNDS and (faults := list(self._list_faults())):
             remedy = "make the charges of benchmarks/scale follow the code that does this work"
-            raise Failed(f"{self.kind} with {self.spec.system}: {'; '.join(faults)}; {remedy}")
+            raise Failed(f"{self.kind} with {self._system}: {'; '.join(faults)}; {remedy}")
         return super().check_round()
 
     def _list_faults(self) -> Iterator[str]:
@@ -131,7 +137,7 @@ class ScaledSteps(CudaSteps):
             yield f"NCCL sent {free:,.0f} bytes without a charge"
         calls = costs.count_calls(self.kind, self.blocks)
         least = (calls.scattered / 2 + calls.summed) / 4  # no gradients here condense that far
-        if self.spec.system == "gradsum" and details["link_bytes"] < least:
+        if self._system == "gradsum" and details["link_bytes"] < least:
             yield f"only {details['link_bytes']:,} bytes crossed the link"
 
     def read_details(self) -> dict[str, float]:
@@ -151,3 +157,33 @@ class ScaledSteps(CudaSteps):
 @dataclass
 class ScaledZeroSteps(ScaledSteps, ZeroSteps):
     """The same for DeepSpeed's ZeRO."""
+
+
+@dataclass
+class ComparedSteps(ScaledSteps):
+    """Lets ``--compare-all`` choose for FSDP, and times the steps after its verdict.
+
+    The comparison's steps follow the warm-up, and each must see the charges of its own path.
+    """
+
+    def prepare_process(self) -> None:
+        charge_diverted_shards(_install_charges(self.spec.system))
+
+    def prepare_round(self) -> None:
+        comparison = default.get().features.find(Comparison)
+        if comparison is None or not comparison.covers_shards:
+            raise Failed("the job needs the settings compare_all and collectives")
+        while True:
+            self._system = "gradsum" if comparison.schedule.path is Path.SERVICE else "nccl"
+            super().prepare_round()
+            if self.round <= WARMUP_ROUNDS or comparison.schedule.is_decided:
+                return
+            self.time_round()
+            if self.check_round():
+                raise Failed("the loss is not finite")
+
+    def read_summary(self) -> dict[str, Any]:
+        node = default.get().session.settings.node
+        if self.rank or not node or (verdict := read_verdict(pathlib.Path(node))) is None:
+            return {}
+        return {"verdict": verdict.text}

@@ -41,7 +41,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     job = None if status is None else _find_job(status)
     lines = [_describe_all_steps(latest, read_earlier_steps(folder))]
     if verdict := read_verdict(folder):
-        lines.append(printable(f"compare: {verdict.text}"))
+        lines.append(printable(f"{verdict.flag.removeprefix('--')}: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
     if kinds := " and ".join(read_large_transfers(folder)):
         text = f"{kinds} between machines were a large part of it, and stayed with Gloo or NCCL"
@@ -50,10 +50,11 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
         lines.append(_describe_network(network))
     if any(worker.shards_plain for worker in workers):
-        lines += _describe_shards(workers)
+        lines += _describe_shards(workers, verdict)
     lines += [printable(f"shards: {reason}") for reason in read_kept_calls(folder)[:_MAX_REASONS]]
     bottleneck = _describe_bottleneck(job, verdict)
-    if latest.carried > latest.served and job is not None and not job.get("bottleneck"):
+    is_unmeasured = job is not None and not job.get("bottleneck")
+    if latest.carried > latest.served and is_unmeasured and not _has_left_exchange(verdict):
         bottleneck = (
             "bottleneck: not measured; that takes some seconds of steps in which gradsum sends at "
             "least a third of the bytes"
@@ -62,6 +63,11 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if has_early_division(folder) and _gains_from_shorter_sums(job or {}):
         lines.append(_DIVISION_HINT)
     return lines
+
+
+def _has_left_exchange(verdict: Verdict | None) -> bool:
+    """Return whether a comparison has given the shards back to the script's own backend."""
+    return verdict is not None and verdict.has_switched and verdict.flag == "--compare-all"
 
 
 def _gains_from_shorter_sums(job: Mapping[str, Any]) -> bool:
@@ -111,8 +117,8 @@ def _explain_traffic(verdict: Verdict | None) -> str:
     if verdict is None or not verdict.backend:
         return ""
     if verdict.has_switched:
-        return f", since --compare chose {verdict.backend} for the remaining steps"
-    return f", since --compare ran some steps with {verdict.backend}"
+        return f", since {verdict.flag} chose {verdict.backend} for the remaining steps"
+    return f", since {verdict.flag} ran some steps with {verdict.backend}"
 
 
 def _describe_network(network: Mapping[str, float]) -> str:
@@ -125,14 +131,18 @@ def _describe_network(network: Mapping[str, float]) -> str:
     )
 
 
-def _describe_shards(workers: Sequence[Totals]) -> Iterator[str]:
+def _describe_shards(workers: Sequence[Totals], verdict: Verdict | None) -> Iterator[str]:
     plain = sum(worker.shards_plain for worker in workers)
     sent = sum(worker.shards_sent for worker in workers)
     cached = sum(worker.cached for worker in workers)
+    scope = ""
+    if verdict is not None and verdict.backend and verdict.flag == "--compare-all":
+        scope = "in the steps with gradsum, "
+    cache = "was freed" if _has_left_exchange(verdict) else f"held {format_bytes(cached)}"
     yield (
-        f"shards: this machine's {format_bytes(plain)} for other machines took "
+        f"shards: {scope}this machine's {format_bytes(plain)} for other machines took "
         f"{format_bytes(sent)} on the network ({sent / plain:.1%}), which saved "
-        f"{format_bytes(plain - sent)}; its gather cache held {format_bytes(cached)}"
+        f"{format_bytes(plain - sent)}; its gather cache {cache}"
     )
     waited = sum(worker.shards_waited for worker in workers) / len(workers)
     host = sum(worker.shards_host for worker in workers) / len(workers)

@@ -7,6 +7,7 @@ import pytest
 from benchmarks.driver import Options, measure_rows
 from benchmarks.rows import CUDA_ROWS, SCALE_ROWS
 from benchmarks.scale.costs import RESOURCES
+from benchmarks.scale.rows import create_comparison
 
 pytestmark = pytest.mark.long
 
@@ -47,3 +48,13 @@ def test_a_step_of_the_scale_model_takes_no_less_than_its_busiest_resource():
             busy = {name: job["samples"][f"{name}_s"][0] for name in RESOURCES}
             assert busy["gpu"] == pytest.approx(5 / 3)
             assert job["samples"]["seconds"][0] > max(busy.values()), result["name"]
+
+
+@pytest.mark.parametrize(("machine", "winner"), [("8x25", "gradsum"), ("8x100pcie", "NCCL")])
+def test_compare_all_picks_the_winner_of_a_row_of_the_scale_model(machine, winner):
+    row = shrink_row(create_comparison(machine, "fsdp"), blocks=4)
+    ((result,),) = measure_rows([row], Options(turns=1))
+    assert "failed" not in result, result["failed"]
+    (job,) = result["contenders"]["gradsum"]
+    print(f"{row.name}: {job['summary']['verdict']}")
+    assert f"Continuing with {winner}" in job["summary"]["verdict"]

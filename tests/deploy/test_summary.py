@@ -55,6 +55,17 @@ def test_the_verdict_of_compare_explains_the_traffic(tmp_path, verdict, cause, b
     assert traffic.startswith("traffic: 9% ") and traffic.endswith(cause)
 
 
+@pytest.mark.parametrize(("has_switched", "cache"), [(True, "was freed"), (False, "held 7 B")])
+def test_the_summary_follows_the_verdict_of_compare_all(tmp_path, has_switched, cache):
+    with closing(ProgressFile(str(tmp_path), 9)) as file:
+        file.write(Totals(40, 5.0, 10.0, 0, 60, 40, 20, 10, 7))
+    write_verdict(str(tmp_path), 9, Verdict("why", "NCCL", has_switched, "--compare-all"))
+    _, compare, traffic, shards, _, last = describe_run(tmp_path, {"job": "a"})
+    assert compare == "compare-all: why" and ", since --compare-all " in traffic
+    assert shards.startswith("shards: in the steps with gradsum, ") and shards.endswith(cache)
+    assert ("training continued with NCCL" in last) == has_switched
+
+
 @pytest.mark.parametrize(
     "kind, sent, is_suggested", [("link", 9, True), ("link", 0, False), ("server", 9, False)]
 )

@@ -11,7 +11,9 @@ SHORT = (Block(Path.SERVICE, 2, 1), Block(Path.BACKEND, 2, 0), Block(Path.SERVIC
 
 
 def shorten_comparison(winner=Path.BACKEND, blocks=SHORT):
-    return mock.patch.multiple(comparison_core, BLOCKS=blocks, choose_path=lambda _: winner)
+    return mock.patch.multiple(
+        comparison_core, BLOCKS=blocks, SHARDED_BLOCKS=blocks, choose_path=lambda _: winner
+    )
 
 
 def get_comparison():

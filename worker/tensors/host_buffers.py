@@ -220,6 +220,12 @@ def release_unused(lanes: Lanes) -> None:
     pool.begin_period()
 
 
+def release_dropped(device: torch.device) -> None:
+    """Return the pinned buffers that have been dropped to the system. This waits for the device."""
+    if _cache.prepare(device):
+        _cache.empty(device)
+
+
 def view_like(
     host: torch.Tensor, like: torch.Tensor, dtype: torch.dtype | None = None
 ) -> torch.Tensor:

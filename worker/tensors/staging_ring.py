@@ -63,6 +63,12 @@ class SegmentPool:
         """Take back a segment whose sums have all started their copies to the device."""
         self._idle[segment.lanes].append(segment)
 
+    def drop_idle(self) -> None:
+        """Drop the unused segments. Torch keeps their memory until its copies have ended."""
+        with self.lock:
+            self._unallocated += sum(map(len, self._idle.values()))
+            self._idle.clear()
+
 
 class _Filling(Staging):
     """The chunks that share a segment at one time."""

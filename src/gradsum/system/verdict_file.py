@@ -1,4 +1,4 @@
-"""The file in which a worker leaves the result of ``--compare`` for its launcher."""
+"""The file in which a worker leaves the result of a comparison for its launcher."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ class Verdict(NamedTuple):
 
     Attributes:
         text: The report that rank 0 prints.
-        backend: "Gloo" or "NCCL" if that has run some of the gradients' all-reduces, else "".
+        backend: "Gloo" or "NCCL" if that has run some of the compared calls, else "".
         has_switched: Whether it has also run all of them after the comparison.
+        flag: The option with which the user has asked for it.
     """
 
     text: str
     backend: str = ""
     has_switched: bool = False
+    flag: str = "--compare"
 
 
 def write_verdict(folder: str | None, rank: int, verdict: Verdict) -> None:

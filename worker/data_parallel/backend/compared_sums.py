@@ -15,14 +15,14 @@ from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, 
 from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
 
 _FLOATS: Final = frozenset((torch.float16, torch.bfloat16, torch.float32, torch.float64))
-_DTYPES: Final = _FLOATS | {torch.uint8, torch.int8, torch.int32, torch.int64}
+BACKEND_DTYPES: Final = _FLOATS | {torch.uint8, torch.int8, torch.int32, torch.int64}
 
 
 def is_diverted(route: Route, tensors: Sequence[torch.Tensor], average: bool) -> bool:
     """Return whether a sum leaves the service. One that the backend cannot run never does."""
     first = tensors[0]
     uses_gloo = not (route.has_nccl and first.is_cuda)
-    if first.dtype not in (_FLOATS if average and uses_gloo else _DTYPES):
+    if first.dtype not in (_FLOATS if average and uses_gloo else BACKEND_DTYPES):
         return False
     if any(t.dtype != first.dtype or t.device != first.device for t in tensors[1:]):
         return False

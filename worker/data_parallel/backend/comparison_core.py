@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 
 class Path(Enum):
-    """The way that an all-reduce takes."""
+    """The way that a call takes. The exchange of shards counts as the service."""
 
     SERVICE = "service"
     BACKEND = "backend"
@@ -31,6 +31,19 @@ BLOCKS: Final = (
     Block(Path.BACKEND, 6, 1),
 )
 
+SHARDED_BLOCKS: Final = (
+    Block(Path.SERVICE, 12, 7),  # weights are sent whole until their third gather
+    Block(Path.BACKEND, 6, 1),
+    Block(Path.SERVICE, 7, 3),
+    Block(Path.BACKEND, 5, 1),
+)
+"""The blocks if gathers change paths too.
+
+The gather cache counts time in its own gathers, so nothing expires while the backend runs them. But
+the weights move on meanwhile. Their first differences are larger than usual, and those that the
+cache no longer recognizes need three gathers again, which are three steps of ZeRO-2.
+"""
+
 MARGIN: Final = 0.01
 """The fraction of a step that the backend must save to be worth giving up encryption."""
 
@@ -42,12 +55,14 @@ class Schedule:
     """One rank's progress through the blocks.
 
     Attributes:
+        total_steps: The steps of all blocks.
         block: The index of the current block, or the number of blocks after the verdict.
         path: The path of that block, or of the verdict.
     """
 
-    def __init__(self) -> None:
-        self._blocks = BLOCKS
+    def __init__(self, *, covers_shards: bool = False) -> None:
+        self._blocks = SHARDED_BLOCKS if covers_shards else BLOCKS
+        self.total_steps = sum(block.steps for block in self._blocks)
         self.block, self.path = 0, self._blocks[0].path
         self._steps = 0  # of this block
         self._paths: set[Path] = set()  # of this step
@@ -74,7 +89,7 @@ class Schedule:
         self.block, self.path, self._steps = self.block + 1, path, 0
 
     def count_call(self, group: str, path: Path) -> None:
-        """Record an all-reduce of the current step."""
+        """Record a call of the current step."""
         self._calls[group] += 1
         self._paths.add(path)
 

@@ -189,7 +189,7 @@ class Batch:
 
     tensors: list[torch.Tensor] = field(default_factory=list)  # of the calls that have an order
     forwarded: list[OpenCall] = field(default_factory=list)  # to NCCL, if losses are watched
-    carried: list[Callable[[], None]] = field(default_factory=list)  # to run after NCCL's launch
+    carried: list[Callable[[], object]] = field(default_factory=list)  # to run after NCCL's launch
     has_nccl_collective: bool = False
     transfers_left: int = 0  # of ``batch_isend_irecv``, if the group itself has begun the batch
 

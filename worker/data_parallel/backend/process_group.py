@@ -59,6 +59,7 @@ from gradsum.worker.compat.stack import (
     find_argument,
     find_origin,
 )
+from gradsum.worker.data_parallel.backend.compared_shards import ShardRoutes
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
@@ -179,6 +180,8 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
             self._report_plaintext(name, arguments)
             traffic.count_transfer(name, [*args, *kwargs.values()], self.parts.remote_ranks)
         elif carried := shards.choose_call(name, args, kwargs):
+            if self._shard_routes is not None and self._shard_routes.is_diverted(carried):
+                return self._divert(self._shard_routes, carried)
             return self._carry(shards, carried)
         call = self._open_call(name, [*args, *kwargs.values()])
         start = partial(getattr(self, route), call, name)
@@ -219,6 +222,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._divisors: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self._training_thread = threading.current_thread()
         self._excluded_devices = {"meta", *parts.excluded_devices}
+        self._shard_routes: ShardRoutes | None = None
+        if parts.shards is not None and parts.route is not None and parts.route.covers_shards:
+            self._shard_routes = ShardRoutes(parts.route, parts.shards, parts.calls, rank)
 
         gloo = parts.links.backend
         nccl = parts.nccl
@@ -561,6 +567,17 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             operation, call.inputs, call.outputs, start, is_async=call.is_async
         )
         return self._order.add_call(opened, work)
+
+    def _divert(self, routes: ShardRoutes, call: Call) -> Any:
+        """Give Gloo or NCCL an all-gather or reduce-scatter that ``--compare-all`` times there."""
+        if call.op:
+            self._inspect_gradients(call.inputs)
+        traffic.count_forwarded(call.name, [call.inputs, call.outputs])
+        opened = self._open_call(call.name, call.inputs)
+        self._order.begin_call(opened, call.pairs)
+        work, is_nccl = routes.start_call(call, partial(self._forward, opened))
+        self._follow_nccl(opened, work)
+        return self._order.add_call(opened, work, is_nccl=is_nccl)
 
     def _follow_nccl(self, call: OpenCall, work: Any) -> None:
         """Note that a forwarded collective on a GPU connects NCCL, and precedes carried calls."""

@@ -277,8 +277,28 @@ class ShardedCalls(Resource):
 
     @property
     def is_connected(self) -> bool:
-        """Whether the exchange can carry calls of this group."""
-        return bool(self._levels)
+        """Whether the exchange can carry calls of this group that NCCL would run."""
+        return "cuda" in self._levels
+
+    @raises_runtime_errors
+    def finish_calls(self, device_type: str) -> None:
+        """Block until the calls of an order have ended, including late sums and early gathers."""
+        if device_type == "cpu":
+            self.wait_for_calls()
+        elif (levels := self._levels.get(device_type)) is not None:
+            self._deferred.finish_deferred()
+            with self._use_gpu(levels, "a switch of --compare-all"):
+                levels.finish_calls()
+
+    def release_calls(self, device_type: str) -> None:
+        """Free the cache, the buffers and the communicator of an order that has no more calls."""
+        self.finish_calls(device_type)
+        if (levels := self._levels.pop(device_type, None)) is None:
+            return
+        forget_gathers(levels.confirmations)
+        levels.release(self._client.session.settings.shutdown_timeout)
+        if device_type == "cuda":
+            self._calls.forget_last_nccl()
 
     def wait_for_calls(self) -> None:
         """Block until the asynchronous calls so far have ended."""

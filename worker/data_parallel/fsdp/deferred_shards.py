@@ -117,7 +117,7 @@ class DeferredShards:
         if self._confirmed.get(module) == form:
             late.defer(buffer, finish, redirect)
             running.deferred.append((module, late))
-            call_when_final(module, self._finish_deferred)
+            call_when_final(module, self.finish_deferred)
         else:
             finish()
             running.trials.append((module, form, late))
@@ -159,7 +159,8 @@ class DeferredShards:
                 late.wait()
 
     @untraced
-    def _finish_deferred(self) -> None:
+    def finish_deferred(self) -> None:
+        """Wait for all sums that have been deferred so far."""
         for _, late in self._list_deferred():
             late.wait()
 

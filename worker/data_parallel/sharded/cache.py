@@ -303,9 +303,12 @@ class Mirrors:
     def __init__(self) -> None:
         self.nbytes = 0
         self._entries: dict[tuple[int, int], Entry] = {}  # by owner and number
+        self._channels: dict[tuple[int, int], str] = {}  # of the entries
         self._last_versions: dict[tuple[int, int], int] = {}  # of evictions that came early
 
-    def advance_entry(self, owner: int, number: int, version: int, nbytes: int) -> Entry:
+    def advance_entry(
+        self, owner: int, number: int, version: int, nbytes: int, channel: str = ""
+    ) -> Entry:
         """Return an entry for its update to ``version``. Raise ProtocolError if it is stale."""
         key = owner, number
         held = self._entries.get(key) or Entry(number, 0, _allocate(nbytes))
@@ -316,6 +319,7 @@ class Mirrors:
             )
         if version == 1:
             self.nbytes += nbytes
+            self._channels[key] = channel
         entry = self._entries[key] = Entry(number, version, held.data)
         if key in self._last_versions:
             self.evict_entry(owner, number, self._last_versions.pop(key))
@@ -325,6 +329,15 @@ class Mirrors:
         """Drop an entry after its use in ``version``, which may still be queued."""
         key = owner, number
         if key in self._entries and self._entries[key].version == version:
-            self.nbytes -= self._entries.pop(key).data.size
+            self._drop_entry(key)
         else:
             self._last_versions[key] = version
+
+    def close_channel(self, channel: str) -> None:
+        """Drop the entries of a channel that has ended. Their evictions may never be read."""
+        for key in [key for key, name in self._channels.items() if name == channel]:
+            self._drop_entry(key)
+
+    def _drop_entry(self, key: tuple[int, int]) -> None:
+        self.nbytes -= self._entries.pop(key).data.size
+        del self._channels[key]

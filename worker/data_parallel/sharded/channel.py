@@ -137,7 +137,9 @@ class Channel:
                 (versions, are_differences, self._overfull[rank]), bodies = self._receive(rank)
                 with self._blame(rank):
                     entries = [
-                        job.advance_mirror(rank, number, version, out.size) if number else None
+                        job.advance_mirror(rank, number, version, out.size, self.name)
+                        if number
+                        else None
                         for (number, version), out in zip(versions, outs, strict=True)
                     ]
                     batch = zip(outs, entries, are_differences, bodies, strict=True)

@@ -7,6 +7,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+import torch
+
 from gradsum.proto import condensing
 from gradsum.proto.shm.segment import machine
 from gradsum.ranges import format_bytes
@@ -18,6 +20,7 @@ from gradsum.worker.data_parallel.sharded.meter import Meter
 from gradsum.worker.data_parallel.sharded.priority import GatherPriority
 from gradsum.worker.data_parallel.sharded.windows import create_segments
 from gradsum.worker.exchange import open_exchange
+from gradsum.worker.tensors.host_buffers import release_dropped
 
 CACHE_FRACTION: Final = 0.25
 """The default size of a machine's cache, as a part of the memory that it or its cgroup has."""
@@ -125,17 +128,27 @@ class ShardedJob:
             self._send_evictions()
         return entry
 
-    def advance_mirror(self, owner: int, number: int, version: int, nbytes: int) -> Entry:
+    def advance_mirror(
+        self, owner: int, number: int, version: int, nbytes: int, channel: str
+    ) -> Entry:
         """Return the entry for a received piece; see ``Mirrors.advance_entry``."""
         with self._lock:
             self._receive_evictions(owner)
-            return self._mirrors.advance_entry(owner, number, version, nbytes)
+            return self._mirrors.advance_entry(owner, number, version, nbytes, channel)
 
     def close_channel(self, channel: str) -> None:
         """Free the entries of a channel that has ended."""
         with self._lock:
             self._owner.close_channel(channel)
+            self._mirrors.close_channel(channel)
             self._send_evictions()
+
+    def release_staging(self, device: torch.device | None) -> None:
+        """Free the idle pinned memory of a GPU, if any, and report the cache's remaining size."""
+        self.count_bytes(0, 0)
+        if device is not None:
+            self.segments.drop_idle()
+            release_dropped(device)
 
     def count_bytes(self, plain: int, sent: int) -> None:
         """Report that ``plain`` bytes of shards took ``sent`` bytes, and the cache's size."""

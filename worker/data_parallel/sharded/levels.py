@@ -54,6 +54,7 @@ class TwoLevels:
         self._layout = WindowLayout(machines, ranks, job.staging_bytes)
         self._neighbors = Neighbors(job, machines, self._channel)
         self._last_upload: Ready | None = None
+        self._gpu: torch.device | None = None  # of the calls so far
         self.scatters = ScatterQueue(job, machines, name)
         self.confirmations = Confirmations(job, machines, self._channel)
         self.threads = self.scatters.thread, self.confirmations.thread
@@ -78,6 +79,7 @@ class TwoLevels:
     def start_scatter(self, call: Call, timeout: float, lanes: Lanes) -> Scatter:
         """Start the reduce-scatter of one flat tensor of real numbers into another, on a GPU."""
         ((shard, full),) = call.pairs
+        self._gpu = call.device
         scratch = self._layout.allocate_scratch(call)
         with self._run_part():
             self._channel.begin_call(call.describe_pair(0), timeout)
@@ -91,6 +93,19 @@ class TwoLevels:
             self.scatters.finish_scatter(scatter)
             if not scatter.is_redirected:
                 wait_for_device(self._job, self._channel, scatter.lanes)
+
+    def finish_calls(self) -> None:
+        """Block until the background threads have ended their parts of the calls so far."""
+        for thread in self.threads:
+            thread.wait_for_tasks()
+        self.confirmations.require_all()
+
+    def release(self, timeout: float) -> None:
+        """Free all that these calls hold, while the job goes on. They must have ended."""
+        for thread in self.threads:
+            thread.close(timeout)
+        self.close()
+        self._job.release_staging(self._gpu)
 
     def close(self) -> None:
         """Free the cached pieces, and the connections within the machine."""
@@ -108,6 +123,8 @@ class TwoLevels:
     def _run_pairs(self, call: Call, timeout: float) -> None:
         scratch = self._layout.allocate_scratch(call)
         on_gpu = self._prepare_gpu_gather(call)
+        if call.device.type != "cpu":
+            self._gpu = call.device
         with self._run_part():
             for index, pair in enumerate(call.pairs):
                 self._channel.begin_call(call.describe_pair(index), timeout)
@@ -132,7 +149,7 @@ class TwoLevels:
         return GpuGather(self._job, self._channel, lanes, row_bytes, call.shard_bytes)
 
     def _gather(self, pair: Pair, scratch: Tensor | None, on_gpu: GpuGather | None) -> None:
-        outputs = list(map(_make_dense, pair.full))
+        outputs = list(map(make_dense, pair.full))
         if on_gpu is not None and _overlap_each_other(outputs):
             outputs = list(map(torch.empty_like, outputs))  # the neighbors get their contents
         shard, *full = _view_words([self._separate_shard(pair.shard, outputs), *outputs])
@@ -163,7 +180,7 @@ class TwoLevels:
             self._neighbors.gather_window(window)
 
     def _scatter(self, call: Call, pair: Pair, scratch: Tensor | None) -> None:
-        inputs = list(map(_make_dense, pair.full))
+        inputs = list(map(make_dense, pair.full))
         output = self._separate_shard(pair.shard, inputs)
         shard = reals(output)
         windows = self._layout.list_windows(list(map(reals, inputs)), scratch)
@@ -197,7 +214,7 @@ class TwoLevels:
 
     def _separate_shard(self, shard: Tensor, full: list[Tensor]) -> Tensor:
         """Return a dense shard that is this rank's part of ``full``, or lies outside of it."""
-        dense = _make_dense(shard)
+        dense = make_dense(shard)
         tensor, offset = self._locate_shard(full, dense.nbytes)
         is_in_place = dense.data_ptr() == tensor.data_ptr() + offset
         if not is_in_place and any(_overlap(dense, other) for other in full):
@@ -205,7 +222,7 @@ class TwoLevels:
         return dense
 
 
-def _make_dense(tensor: Tensor) -> Tensor:
+def make_dense(tensor: Tensor) -> Tensor:
     return tensor.resolve_conj().resolve_neg().contiguous()
 
 
