@@ -17,11 +17,12 @@ from benchmarks.harness.errors import Failed
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing
 from gradsum.deploy.plan.costs import read_costs
-from gradsum.deploy.plan.run import GOODPUT, LATENCY_US
+from gradsum.deploy.plan.options import LATENCY_US
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.fluid_model import fifo, optimum
 from gradsum.scheduler.estimator.link_bytes import Encoding
 from gradsum.scheduler.estimator.profiles import Layer, Profile, parse
+from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.scheduler.estimator.run import simulate
 
 _WITHIN: Final = 120  # seconds for ``gradsum plan``

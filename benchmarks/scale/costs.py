@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 from benchmarks.scale.machines import CORE_SECONDS, THREADED_SHARE, Machine
 from gradsum.deploy.launch.service import count_servers
+from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, payload_threads
 
@@ -23,7 +24,6 @@ WIDTH: Final = 510  # leaves room for the bias, which would otherwise need a fif
 WINDOWS: Final = 4  # of a block, as for a layer at full size
 STAGING_BYTES: Final = 4 << 20
 SCALE: Final = MODEL_GB * 1e9 / (BLOCKS * BLOCK_BYTES)
-GOODPUT: Final = 1448 / 1514  # TCP's payload in Ethernet frames
 KEPT_BLOCKS: Final = 3  # that ZeRO-3 does not gather again for the backward pass
 
 KINDS: Final = {

@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from gradsum.scheduler.estimator import rates
+
 
 class Measured(float):
     """A rate from a published row of these benchmarks."""
@@ -55,19 +57,11 @@ MACHINES: Final = {
     ),
 }
 
-CORE_SECONDS: Final = {
-    "changed gather": Measured(0.69),  # shards-host
-    "repeated gather": Measured(0.31),  # shards-host
-    "scatter": Measured(0.73),  # shards-host
-    "send": Measured(1.22),  # amp-cpu: a worker pushes over the network, and receives the sum
-    "serve": Measured(1.12),  # amp-cpu: the servers of one machine
-    "send locally": Measured(0.45),  # shm: a worker
-    "serve locally": Measured(0.19),  # shm: the server, for each worker
-}
+CORE_SECONDS: Final = {work: Measured(seconds) for work, seconds in rates.CORE_SECONDS.items()}
 """The seconds of one core for each GB of a call's whole tensor, on all machines."""
 
-THREADED_SHARE: Final = Assumed(0.75)  # of that work, which payload threads divide
-LAUNCH_SHARE: Final = Assumed(0.2)  # of the computation's time, for which Python launches kernels
+THREADED_SHARE: Final = Assumed(rates.THREADED_SHARE)
+LAUNCH_SHARE: Final = Assumed(rates.LAUNCH_SHARE)
 
 # Beyond these limits, a step would miss its deadline, or only the emulation would be measured.
 _FIELDS: Final[dict[str, tuple[type, float, float, str]]] = {

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
+from gradsum.deploy.plan.quantities import parse_gbps
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator.topology import Site, Topology
 
@@ -49,7 +50,7 @@ def parse_positive(text: str) -> float:
 
 def parse_rates(text: str) -> tuple[float, ...]:
     """Parse a list of link rates."""
-    return parse_list(text, parse_positive)
+    return parse_list(text, parse_gbps)
 
 
 def _parse_round_trip(text: str) -> float:
@@ -184,7 +185,7 @@ def _refuse_simulation_options(args: argparse.Namespace) -> None:
     given = {
         "--plot": args.plot is not None,
         "--costs": args.costs not in (None, "none"),
-        "--frame-us": args.frame_given,
+        "--frame-us": "--frame-us" in args.given,
         "--cores": args.cores is not None,
         "--shards": args.shards != 1,
         "--io-threads": args.io_threads != 1,

@@ -1,4 +1,4 @@
-"""``gradsum plan``: estimates the training step for different numbers of CPU servers.
+"""``gradsum plan`` without ``--strategy``: estimates a step for different numbers of CPU servers.
 
 Steps with gradsum are simulated (scheduler/estimator), with the real queue, flow control and
 slicing. They are compared with lower bounds (scheduler/estimator/fluid_model.py), which no
@@ -16,38 +16,26 @@ import signal
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from gradsum.deploy.plan.costs import MEASURED, count_cores, read_costs
 from gradsum.deploy.plan.machine import estimate_machine
 from gradsum.deploy.plan.network import describe_network, estimate_network
-from gradsum.deploy.plan.network_options import (
-    MAX_MACHINES,
-    add_network_arguments,
-    describes_network,
-    parse_count,
-    parse_positive,
-    parse_rates,
-    read_topology,
-)
+from gradsum.deploy.plan.network_options import describes_network, read_topology
+from gradsum.deploy.plan.options import DEFAULT_ROWS, LATENCY_US
 from gradsum.deploy.plan.report import PlanReport, StepEstimate, ahead, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.estimator.fluid_model import all_reduce, fifo, optimum, service_cost
-from gradsum.scheduler.estimator.link_bytes import COMPRESSIONS, PRECISIONS, UNCONDENSED, Encoding
-from gradsum.scheduler.estimator.profiles import MODELS, Profile, parse, profile
+from gradsum.scheduler.estimator.link_bytes import UNCONDENSED, Encoding
+from gradsum.scheduler.estimator.profiles import Profile, parse, profile
+from gradsum.scheduler.estimator.rates import GOODPUT as GOODPUT
 from gradsum.scheduler.estimator.run import simulate
-from gradsum.settings.values import split_list
 from gradsum.system import textfile
 from gradsum.system.parent_death import end_with_parent
-from gradsum.system.paths import typed
-
-GOODPUT: Final = 1448 / 1514
-"""Fraction of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""
 
 BYTES_PER_GBIT: Final = 1e9 / 8 * GOODPUT
 """Bytes of payload in a gigabit on the link."""
@@ -56,142 +44,12 @@ KNEE_TOLERANCE: Final = 1.02
 """The recommended number of servers (the knee) is the smallest one whose step takes at most this
 factor times the best step."""
 
-MAX_PER_MACHINE: Final = 64
-"""Maximum number of workers on one machine to plan for."""
-
 MAX_SERIAL_ROWS: Final = 4
 """Maximum number of rows to compute serially; starting a process pool would take longer."""
-
-DEFAULT_ROWS: Final = 65
-"""Maximum number of rows without --servers. Each takes a fraction of a second, so 10,000 would take
-an hour."""
 
 MAX_PROFILE_SECONDS: Final = 60.0
 """Maximum total of a profile's times that is taken for seconds. Larger ones are proportions, such
 as counts of multiplications."""
-
-LATENCY_US: Final = 100.0
-"""Microseconds from one machine to another, as in a data center."""
-
-FRAME_US: Final = 150.0
-"""Microseconds that sending or receiving one slice occupies a thread without measured costs."""
-
-
-class _StoreFrame(argparse.Action):
-    """Stores ``--frame-us`` and notes that it overrides the measured costs."""
-
-    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: Any = None) -> None:
-        namespace.frame_us, namespace.frame_given = values, True
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of ``gradsum plan`` to the parser."""
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--model", choices=MODELS, help="a model whose profile is built in")
-    what.add_argument("--profile", type=typed, metavar="FILE", help="a model profile (JSON)")
-    parser.add_argument(
-        "--workers", type=parse_count, required=True, metavar="N", help="number of worker machines"
-    )
-    parser.add_argument(
-        "--workers-per-machine",
-        type=partial(parse_count, most=MAX_PER_MACHINE),
-        default=1,
-        metavar="W",
-        help="workers per machine, usually one per GPU (default %(default)s)",
-    )
-    parser.add_argument(
-        "--gbps",
-        type=parse_rates,
-        required=True,
-        metavar="G",
-        help="rate of each machine's link in Gbit/s, or one for each worker machine, such as "
-        "10,10,10,1 or 3x10,1",
-    )
-    add_network_arguments(parser)
-    parser.add_argument(
-        "--servers",
-        type=_range,
-        metavar="K",
-        help="numbers of CPU servers, such "
-        f"as 4 or 0..64 or 0,8,16 (default 0..N in at most {DEFAULT_ROWS} "
-        "steps)",
-    )
-    parser.add_argument(
-        "--step-ms",
-        type=parse_positive,
-        metavar="MS",
-        help="compute time per step "
-        "in ms (default: the seconds in --profile, or as long as plain gradients take with one "
-        "server per worker)",
-    )
-    parser.add_argument(
-        "--latency-us",
-        type=parse_positive,
-        default=LATENCY_US,
-        metavar="US",
-        help="latency between two machines (default %(default)g)",
-    )
-    parser.add_argument(
-        "--frame-us",
-        type=parse_positive,
-        default=FRAME_US,
-        metavar="US",
-        action=_StoreFrame,
-        help="time that one slice occupies a thread (default: as measured, or %(default)g with "
-        "--costs none)",
-    )
-    parser.set_defaults(frame_given=False)
-    parser.add_argument(
-        "--costs",
-        type=lambda text: text if text == "none" else typed(text),
-        metavar="FILE",
-        help="CPU costs measured on your machines, or none to charge only --frame-us "
-        "(default: built-in measurements)",
-    )
-    parser.add_argument(
-        "--precision",
-        choices=list(PRECISIONS),
-        default="fp32",
-        help="what the gradients hold: float32 (default), bfloat16 or float16 values in float32 as "
-        "under autocast, or bfloat16",
-    )
-    parser.add_argument(
-        "--compression",
-        choices=["none", *COMPRESSIONS],
-        default="none",
-        help="the job's compression (default %(default)s)",
-    )
-    parser.add_argument(
-        "--no-condense", action="store_true", help="the job turns the setting condense off"
-    )
-    parser.add_argument(
-        "--divide-last", action="store_true", help="the job divides gradients after their sum"
-    )
-    parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
-    parser.add_argument(
-        "--cores",
-        type=parse_positive,
-        metavar="C",
-        help="cores for gradsum on each machine (default: one for each thread)",
-    )
-    parser.add_argument(
-        "--shards",
-        type=parse_count,
-        default=1,
-        metavar="S",
-        help="processes of each server and relay (default %(default)s)",
-    )
-    parser.add_argument(
-        "--io-threads",
-        type=parse_count,
-        default=1,
-        metavar="T",
-        help="I/O threads of each process (default %(default)s)",
-    )
-    parser.add_argument(
-        "--plot", type=typed, metavar="FILE", help="write a plot to FILE (needs matplotlib)"
-    )
-    parser.add_argument("--json", action="store_true", help="print all values as JSON")
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,7 +263,7 @@ def _choose_processors(args: argparse.Namespace, *, encrypted: bool) -> Processo
     else:
         found = read_costs(args.costs or MEASURED, encrypted=encrypted)
     roles = [found.worker, found.server]
-    if args.frame_given:
+    if "--frame-us" in args.given:
         roles = [replace(role, protocol=replace(role.protocol, frame=frame)) for role in roles]
     return Processors(
         roles[0], roles[1], args.shards, args.io_threads, args.cores, condensing=found.condensing
@@ -445,18 +303,3 @@ def _plot(figure: Any, found: PlanReport, path: Path) -> None:
         raise ConfigError(
             f"cannot write {path}: {error}", hint="use a writable image path, such as plan.png"
         ) from None
-
-
-def _range(text: str) -> tuple[int, ...]:
-    """Parse server counts written as ``4``, ``0..64`` or ``0,8,16``."""
-    found: set[int] = set()
-    for part in split_list(text):
-        low, dots, high = part.partition("..")
-        ends = (low, high if dots else low)
-        if not all(end.isascii() and end.isdigit() and int(end) <= MAX_MACHINES for end in ends):
-            expected = "numbers or ranges, such as 4, 0..64 or 0,8,16"
-            raise argparse.ArgumentTypeError(f"{text!r}: expected {expected}")
-        found.update(range(int(ends[0]), int(ends[1]) + 1))
-    if not found:
-        raise argparse.ArgumentTypeError(f"{text!r} is an empty range")
-    return tuple(sorted(found))

@@ -250,6 +250,11 @@ def parse(words: Sequence[str], after_dashes: Sequence[str] = ()) -> argparse.Na
             parsers[args.command].error(cause)
     if args.command == "coordinator" and not (args.workers or args.jobs or unknown):
         parsers["coordinator"].error("the following arguments are required: --workers")
+    if args.command == "plan" and not unknown:
+        from gradsum.deploy.plan.options import list_missing_flags
+
+        if missing := list_missing_flags(args):
+            parsers["plan"].error(f"the following arguments are required: {', '.join(missing)}")
     if unknown:
         sub = parsers[args.command]
         suggestion = _suggest(unknown[0], sub._option_string_actions)
@@ -651,7 +656,7 @@ def _bench_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _plan_options(parser: argparse.ArgumentParser) -> None:
-    from gradsum.deploy.plan.run import add_arguments
+    from gradsum.deploy.plan.options import add_arguments
 
     add_arguments(parser)
 
@@ -714,7 +719,7 @@ _COMMANDS: dict[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "tune": ("Show the settings that tuning has tried, and the best one.", add_tune),
     "doctor": ("Check this machine, the settings and the network.", add_doctor),
     "bench": ("Measure the speed of the service, with every sum checked.", _bench_options),
-    "plan": ("Recommend a number of CPU machines for a job.", _plan_options),
+    "plan": ("Estimate the speedup of a job, or how many CPU machines it needs.", _plan_options),
     "trace": ("Merge timelines that GRADSUM_TRACE has written.", _trace_options),
     "completion": ("Print a shell completion script.", _completion_options),
     "man": ("Print the manual page gradsum(1).", _man_options),

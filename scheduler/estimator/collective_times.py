@@ -1,0 +1,287 @@
+"""Calculates how long the collectives of a training job keep each resource of a machine busy.
+
+A time covers one collective for every layer of the model. step_times.py combines them into a step.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from gradsum.scheduler.estimator.link_bytes import Encoding, estimate_bits
+from gradsum.scheduler.estimator.rates import CORE_SECONDS, GOODPUT, THREADED_SHARE
+
+STRATEGIES: Final = {
+    "ddp": "DDP",
+    "hsdp": "HSDP",
+    "fsdp2": "FSDP2",
+    "fsdp1": "FSDP1",
+    "zero2": "ZeRO-2",
+    "zero3": "ZeRO-3",
+}
+"""The ways to train, and their names in prose."""
+
+REPLICATED: Final = ("ddp", "hsdp")
+"""The strategies that only all-reduce between machines, and so gather nothing through gradsum."""
+
+DIFFERENCE_RATIOS: Final = {"bf16": 0.095, "fp16": 0.2, "fp32": 0.5}
+"""The bytes of an update's difference for each byte of weights, by their type."""
+
+ADAPTER_DIFFERENCE_RATIO: Final = 0.4
+"""The least such ratio for the adapters of LoRA, which have a higher learning rate."""
+
+UNCHANGED_RATIO: Final = 0.001
+"""The same for weights that have not changed."""
+
+
+class Threads(NamedTuple):
+    """What ``gradsum run`` starts on a machine.
+
+    Attributes:
+        for_shards: Payload threads for a rank's gathers and scatters.
+        for_sums: Payload threads of each process that takes part in an all-reduce.
+    """
+
+    for_shards: int
+    for_sums: int
+    servers: int
+    relay_shards: int
+
+
+@dataclass(frozen=True, slots=True)
+class Machines:
+    """The equal machines of a job.
+
+    Attributes:
+        gpus: Of each machine.
+        link: Gbit/s of each machine's link.
+        bus: GB/s between each GPU and the host in each direction, while all GPUs copy.
+        local: GB/s, NCCL's bus bandwidth within a machine.
+        cache_bytes: The limit of each machine's gather cache.
+        nccl: Gbit/s, NCCL's bus bandwidth between the machines, if it does not fill the link.
+    """
+
+    count: int
+    gpus: int
+    link: float
+    bus: float
+    local: float
+    threads: Threads
+    cache_bytes: float
+    nccl: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """What a job trains, and how.
+
+    Attributes:
+        strategy: A key of STRATEGIES.
+        adapters: The parameters that LoRA trains, or None if all are trained.
+        compute: Seconds for which a step computes on a GPU, with all of its micro-batches.
+    """
+
+    strategy: str
+    parameters: int
+    adapters: int | None
+    encoding: Encoding
+    micro_batches: int
+    compute: float
+
+    @property
+    def trained(self) -> int:
+        """The parameters that have gradients."""
+        return self.adapters or self.parameters
+
+    @property
+    def weight_type(self) -> str:
+        """The type of a gathered weight. Mixed precision gathers what it computes with."""
+        return {"fp32": "fp32", "amp-fp16": "fp16"}.get(self.encoding.precision, "bf16")
+
+    @property
+    def weight_bytes(self) -> int:
+        """The bytes of a gathered weight."""
+        return 4 if self.weight_type == "fp32" else 2
+
+    @property
+    def gradient_gb(self) -> float:
+        """The size of all gradients."""
+        return self.trained * self.encoding.gradient_bits / 8e9
+
+    @property
+    def gathered_bytes(self) -> int:
+        """The size of the weights that are gathered between machines, and that the cache holds."""
+        if self.strategy in REPLICATED:
+            return 0
+        if self.strategy == "zero2":
+            return self.trained * self.weight_bytes
+        return self.parameters * self.weight_bytes
+
+
+class Busy(NamedTuple):
+    """The seconds for which each resource of a machine is busy.
+
+    Attributes:
+        down: The bus from a GPU to the host.
+        host: The threads of a rank, which compare, condense, encrypt and add.
+        up: The bus from the host to a GPU.
+        local: NCCL within the machine.
+    """
+
+    gpu: float = 0.0
+    down: float = 0.0
+    host: float = 0.0
+    link: float = 0.0
+    up: float = 0.0
+    local: float = 0.0
+    servers: float = 0.0
+    relay: float = 0.0
+
+    def scale(self, factor: float) -> Busy:
+        """Return the times of ``factor`` times as much work."""
+        return Busy(*(factor * seconds for seconds in self))
+
+
+def add_busy(*parts: Busy) -> Busy:
+    """Return the times of all parts together."""
+    return Busy(*map(sum, zip(*parts, strict=True)))
+
+
+def find_cached_share(machines: Machines, training: Training) -> float:
+    """Return the share of the gathered weights that fits in the cache."""
+    if not training.encoding.condense:
+        return 0.0
+    return min(machines.cache_bytes / max(training.gathered_bytes, 1), 1.0)
+
+
+def time_local_call(machines: Machines, gb: float) -> float:
+    """Return the seconds of NCCL's gather or reduce-scatter within a machine."""
+    return gb * (1 - 1 / machines.gpus) / machines.local
+
+
+def time_ring(machines: Machines, gb: float) -> Busy:
+    """Return the times of NCCL's gather or reduce-scatter, in a ring through all GPUs."""
+    sent = gb * (1 - 1 / (machines.count * machines.gpus))
+    link = 0.0
+    if machines.count > 1:
+        link = sent / _find_nccl_rate(machines)
+    local = 0.0
+    if machines.gpus > 1:
+        local = sent / machines.local
+    return Busy(link=link, local=local)
+
+
+def time_nccl_sum(machines: Machines, gb: float) -> Busy:
+    """Return the times of NCCL's all-reduce, which sums within each machine first."""
+    link = 2 * gb * (1 - 1 / machines.count) / _find_nccl_rate(machines)
+    return Busy(link=link, local=2 * time_local_call(machines, gb))
+
+
+def time_gather(machines: Machines, training: Training, *, is_updated: bool) -> Busy:
+    """Return the times of gradsum's gather, which is the first after an update or a later one."""
+    gb = training.gathered_bytes / 1e9
+    cached = gb * find_cached_share(machines, training)
+    changed = 0.0
+    if is_updated:
+        changed = cached * training.trained * training.weight_bytes / training.gathered_bytes
+    unchanged = cached - changed
+    whole = gb - cached
+
+    difference = DIFFERENCE_RATIOS[training.weight_type]
+    if training.adapters:
+        difference = max(difference, ADAPTER_DIFFERENCE_RATIO)
+    sent = changed * difference + unchanged * UNCHANGED_RATIO + whole * _find_weight_ratio(training)
+    work = (changed + whole) * CORE_SECONDS["changed gather"]
+    work += unchanged * CORE_SECONDS["repeated gather"]
+    remote = 1 - 1 / machines.count
+    copy = _time_copy(machines, gb)
+    return Busy(
+        down=copy / machines.count,
+        host=work / _count_shard_cores(machines),
+        link=_time_link(machines, sent * remote),
+        up=copy * remote,
+        local=time_local_call(machines, gb),
+    )
+
+
+def time_scatter(machines: Machines, training: Training) -> Busy:
+    """Return the times of gradsum's reduce-scatter, for which each machine's GPUs sum first."""
+    gb = training.gradient_gb
+    remote = 1 - 1 / machines.count
+    ratio = _find_gradient_ratio(training, machines.gpus)
+    work = gb * CORE_SECONDS["scatter"] * 2 * remote  # measured where half of it is remote
+    copy = _time_copy(machines, gb)
+    return Busy(
+        down=copy,
+        host=work / _count_shard_cores(machines),
+        link=_time_link(machines, gb * remote * ratio),
+        up=copy / machines.count,
+        local=time_local_call(machines, gb),
+    )
+
+
+def time_sum(machines: Machines, training: Training) -> Busy:
+    """Return the times of gradsum's all-reduce, without NCCL's calls before and after it."""
+    gb = training.gradient_gb
+    threads = machines.threads
+    summands = machines.gpus
+    if training.strategy == "ddp":  # the only one that accumulates before it sums
+        summands *= training.micro_batches
+    # A machine pushes to the others' servers, and its own servers send their sums to the others.
+    ratio = _find_gradient_ratio(training, summands)
+    ratio += _find_gradient_ratio(training, summands * machines.count)
+    link = _time_link(machines, gb * (1 - 1 / machines.count) * ratio)
+    threaded = gb / _find_gain(threads.for_sums)
+    servers = threaded * CORE_SECONDS["serve"] / threads.servers
+    if training.strategy in REPLICATED or machines.gpus == 1:
+        copy = _time_copy(machines, gb)
+        host = threaded * CORE_SECONDS["send"] / machines.gpus
+        return Busy(down=copy, host=host, link=link, up=copy, servers=servers)
+    # Each GPU sends all of its gradients to the machine's relay.
+    copy = gb / machines.bus
+    host = threaded * CORE_SECONDS["send locally"]
+    relay = threaded * (machines.gpus * CORE_SECONDS["serve locally"] + CORE_SECONDS["send"])
+    relay /= threads.relay_shards
+    return Busy(down=copy, host=host, link=link, up=copy, servers=servers, relay=relay)
+
+
+def _find_nccl_rate(machines: Machines) -> float:
+    """Return NCCL's GB/s between machines."""
+    gbps = machines.link * GOODPUT
+    if machines.nccl is not None:
+        gbps = min(gbps, machines.nccl)
+    return gbps / 8
+
+
+def _time_link(machines: Machines, gb: float) -> float:
+    return gb * 8 / (machines.link * GOODPUT)
+
+
+def _time_copy(machines: Machines, gb: float) -> float:
+    """Return the seconds in which a machine's GPUs copy a tensor, each of them its share."""
+    return gb / machines.gpus / machines.bus
+
+
+def _find_gain(threads: int) -> float:
+    """Return the speedup of the host's work by so many threads (Amdahl's law)."""
+    return 1 / (1 - THREADED_SHARE + THREADED_SHARE / max(threads, 1))
+
+
+def _count_shard_cores(machines: Machines) -> float:
+    """Return how many cores' work a machine does in a gather or scatter, whose callers help."""
+    return machines.gpus * _find_gain(machines.threads.for_shards + 1)
+
+
+def _find_weight_ratio(training: Training) -> float:
+    """Return the bytes on the link for each byte of weights that are sent whole."""
+    if not training.encoding.condense:
+        return 1.0
+    return estimate_bits(training.weight_type, 1, 1) / (8 * training.weight_bytes)
+
+
+def _find_gradient_ratio(training: Training, summands: int) -> float:
+    """Return the same for a sum of gradients. No division has filled its low bits."""
+    encoding = training.encoding
+    if not encoding.condense:
+        return 1.0
+    return estimate_bits(encoding.precision, summands, 1) / encoding.gradient_bits
