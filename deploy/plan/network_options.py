@@ -35,7 +35,7 @@ def parse_list(text: str, parse: Callable[[str], _T]) -> tuple[_T, ...]:
 
 def parse_count(text: str, most: int = MAX_MACHINES) -> int:
     """Parse a whole number from 1 to ``most``."""
-    if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= most:
+    if not text.isascii() or not text.isdigit() or not 1 <= float(text) <= most:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {most}")
     return int(text)
 

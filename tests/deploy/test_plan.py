@@ -12,6 +12,7 @@ import pytest
 
 from gradsum.cli import entry_point as cli
 from gradsum.deploy.plan.costs import read_costs
+from gradsum.deploy.plan.options import SIMULATION_NOTE
 from gradsum.deploy.plan.run import GOODPUT, answer, spread
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Processors
@@ -173,5 +174,5 @@ def test_no_process_is_left_when_it_is_ended(processes: Processes, number: int) 
     plan.send_signal(number)
     code, _, err = plan.finish()
     assert code in (130, -signal.SIGTERM)
-    assert err == ""
+    assert err == f"{SIMULATION_NOTE}\n"
     until(lambda: not processes.find_pids("gradsum plan"), limit=60.0)

@@ -6,6 +6,7 @@ from collections import deque
 import numpy as np
 import pytest
 
+from gradsum.deploy.plan import strategy_inputs
 from gradsum.errors import ProtocolError
 from gradsum.proto import condensing, kernels
 from gradsum.worker.data_parallel.sharded import cache, pieces
@@ -247,6 +248,11 @@ def test_a_forked_child_holds_no_copy_of_an_entry():
     if not (child := os.fork()):
         os._exit(int(data[-1]))
     assert os.waitpid(child, 0)[1] == 0 and data.min() == 7
+
+
+def test_the_planner_knows_the_default_budget():
+    terms = Terms(b"a", "a", 8000, None, 1 << 30, condensing.EVERYTHING)
+    assert find_budget([terms]) == strategy_inputs.CACHE_FRACTION * 8000
 
 
 def test_ranks_agree_on_the_smallest_budget():

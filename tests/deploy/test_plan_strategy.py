@@ -1,0 +1,377 @@
+"""``gradsum plan --strategy``: its formulas, its advice, and what it refuses."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gradsum.cli import arguments
+from gradsum.cli import entry_point as cli
+from gradsum.config import load
+from gradsum.deploy.plan.options import SIMULATION_NOTE
+from gradsum.deploy.plan.strategy_report import compare_steps
+from gradsum.scheduler.estimator.collective_times import STRATEGIES
+
+DOCS = Path(__file__).parents[2] / "docs"
+PARSERS = arguments._parsers(lambda name: True)
+FSDP = "--strategy fsdp2 --parameters 8B"
+SIMULATED = "--model resnet50 --workers 2 --gbps 10 --servers 0"
+AZURE = "--strategy fsdp1 --parameters 7.6B --workers-per-machine 8 --gbps 40 --step-ms 0.5s"
+
+
+@pytest.fixture(autouse=True)
+def build_parsers_once(monkeypatch):
+    monkeypatch.setattr(arguments, "_parsers", lambda complete: PARSERS)
+
+
+def plan(words):
+    return compare_steps(arguments.parse(["plan", *words.split()]))
+
+
+def print_plan(capsys, words):
+    assert cli.main(["plan", *words.split()]) == 0
+    out, err = capsys.readouterr()
+    assert err == ""
+    return out
+
+
+def read_refusal(capsys, words):
+    try:
+        code = cli.main(["plan", *words.split()])
+    except SystemExit as end:
+        code = end.code
+    out, err = capsys.readouterr()
+    assert (code, out) == (2, "")
+    return err.rpartition("error:")[2]  # without the usage, which names every flag
+
+
+def read_published_rows():
+    for row in json.loads((DOCS / "results.json").read_text())["rows"]:
+        if row["name"].startswith("scale-"):
+            job = row["contenders"]["gradsum"][0]
+            busy = {name: spread["median"] for name, spread in job["spread"].items()}
+            yield {**job["spec"]["options"], "seconds": row["seconds"], "busy": busy}
+
+
+PUBLISHED = list(read_published_rows())
+MEASURED_LATER = json.loads((DOCS / "further-machines.json").read_text())
+FURTHER = MEASURED_LATER["rows"]
+
+
+def describe_row(row, *, knows_rates=True):
+    """Return the options for a row of the scale model, with or without its inner rates."""
+    machine = row["machine"]
+    strategy = {"fsdp": "fsdp2", "lora": "fsdp2 --lora"}.get(row["kind"], row["kind"])
+    words = f"--strategy {strategy} --parameters 8B --memory 128GiB --gbps {machine['link']}"
+    words += f" --workers-per-machine {machine['gpus']} --vcpus {machine['vcpus']}"
+    if machine["nccl"]:
+        words += f" --nccl-gbps {machine['nccl']}"
+    local = machine["local"] or 10
+    if knows_rates:
+        words += f" --bus {machine['bus']} --interconnect {local}"
+        return f"{words} --compute-ms {machine['compute']}s"
+    interconnect = "nvlink" if local > 64 else "pcie"
+    return f"{words} --interconnect {interconnect} --step-ms {machine['compute']}s"
+
+
+def find_errors(row, **options):
+    found = plan(describe_row(row, **options))
+    seconds = row["seconds"]
+    return found.gradsum.seconds / seconds["gradsum"] - 1, found.nccl.seconds / seconds["NCCL"] - 1
+
+
+def name_row(row):
+    return f"{row['machine']['gpus']}x{row['machine']['link']:g}-{row['kind']}"
+
+
+@pytest.mark.parametrize("row", PUBLISHED + FURTHER, ids=name_row)
+def test_both_steps_are_within_a_quarter_of_the_scale_model(row):
+    assert max(map(abs, find_errors(row))) <= 0.25
+
+
+@pytest.mark.parametrize("row", PUBLISHED, ids=name_row)
+def test_the_default_rates_suffice_for_the_published_rows(row):
+    assert max(map(abs, find_errors(row, knows_rates=False))) <= 0.25
+
+
+@pytest.mark.parametrize("row", PUBLISHED, ids=name_row)
+def test_each_resource_is_as_busy_as_in_the_scale_model(row):
+    for resource, seconds in plan(describe_row(row)).gradsum.busy.items():
+        assert seconds == pytest.approx(row["busy"][f"{resource}_s"], rel=0.1, abs=0.05), resource
+
+
+def test_the_manual_has_the_further_machines():
+    assert len(PUBLISHED) >= 19
+    published = [row["machine"] for row in PUBLISHED]
+    assert not any(row["machine"] in published for row in FURTHER)
+    assert len({str(row["machine"]) for row in FURTHER}) >= 3
+    page = (DOCS / "performance.md").read_text()
+    for row in FURTHER + MEASURED_LATER["missed"]:
+        found = plan(describe_row(row))
+        seconds = row["seconds"]
+        times = seconds["gradsum"], found.gradsum.seconds, seconds["NCCL"], found.nccl.seconds
+        line = "".join(f"| {each:.2f} s " for each in times)
+        assert f"| `{row['kind']}` {line}|" in page
+
+
+def test_the_reported_benchmark_on_azure():
+    """Its steps take 0.5 s on one machine, 13.2 s on two and 14.0 s on eight."""
+    two = plan(f"{AZURE} --nccl-gbps 25.5")
+    eight = plan(f"{AZURE} --nccl-gbps 25.5 --workers 8")
+    assert two.inputs.interconnect == "nvlink", "PCIe could not carry the step on one machine"
+    assert two.nccl.seconds == pytest.approx(13.2, rel=0.05)
+    assert eight.nccl.seconds == pytest.approx(14.0, rel=0.05)
+    assert 3.3 < two.speedup < 4.5
+    assert two.gradsum.seconds < eight.gradsum.seconds < 2 * two.gradsum.seconds
+    measured = plan(f"{AZURE} --nccl-step-ms 13.2s")
+    assert measured.gradsum == two.gradsum
+    assert (measured.nccl.seconds, measured.nccl.busy) == (13.2, None)
+    assert measured.speedup == 13.2 / two.gradsum.seconds
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("interconnect", ["pcie", "nvlink", "7"])
+def test_a_step_on_one_machine_contains_nccls_calls(strategy, interconnect):
+    words = f"--strategy {strategy} --parameters 8B --interconnect {interconnect} --step-ms 12s"
+    found = plan(f"{words} --micro-batches 2 --workers 1")
+    assert found.nccl.seconds == found.gradsum.seconds == pytest.approx(12)
+    assert 0 < found.inputs.training.compute < 12
+    assert (found.advice, found.cache, found.nccl.busy["link"]) == ("nccl", None, 0)
+    assert plan(f"{words} --workers-per-machine 1").inputs.training.compute == pytest.approx(12)
+
+
+def find_share_of_bytes(words):
+    """Return gradsum's bytes as a share of a ring's, with one GPU on each machine."""
+    found = plan(f"--parameters 8B --workers-per-machine 1 --memory 256G {words}")
+    return found.gradsum.busy["link"] / found.nccl.busy["link"]
+
+
+@pytest.mark.parametrize(
+    ("words", "measured"),
+    [
+        ("--strategy fsdp2", 0.267),  # ring-fsdp
+        ("--strategy fsdp2 --workers 4", 0.268),
+        ("--strategy fsdp2 --lora 2.7%", 0.015),  # ring-lora
+        ("--strategy fsdp2 --micro-batches 4", 1 / 4.11),  # bytes-accum
+        ("--strategy fsdp2 --precision amp", 1 / 5.06),  # bytes-float32
+        ("--strategy fsdp2 --gather-cache-bytes 4e9", 0.60),  # a trial with a quarter cached
+        ("--strategy fsdp2 --gather-cache-bytes 4e9 --lora", 0.54),
+        ("--strategy fsdp2 --no-condense", 1),
+        ("--strategy ddp", 0.43),  # ring-ddp
+        ("--strategy ddp --workers 3", 0.447),  # ring-ddp-last
+        ("--strategy ddp --precision bf16", 0.71),
+        ("--strategy ddp --precision fp32", 27.3 / 32),
+    ],
+)
+def test_the_bytes_are_those_of_real_jobs(words, measured):
+    assert find_share_of_bytes(words) == pytest.approx(measured, rel=0.05)
+
+
+def test_only_ddp_sums_once_for_all_micro_batches():
+    for strategy, factor in {"ddp": 1, "hsdp": 4, "fsdp2": 4, "zero2": 3}.items():
+        words = f"--strategy {strategy} --parameters 8B --workers-per-machine 1 --micro-batches"
+        one = plan(f"{words} 1").nccl.busy
+        four = plan(f"{words} 4").nccl.busy
+        assert four["link"] == pytest.approx(factor * one["link"]), strategy
+        assert four["gpu"] == pytest.approx(4 * one["gpu"])
+
+
+def test_float32_doubles_nccls_bytes():
+    link = plan(FSDP).nccl.busy["link"]
+    assert plan(f"{FSDP} --precision fp32").nccl.busy["link"] == pytest.approx(2 * link)
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_no_step_is_shorter_than_a_resource_or_gains_from_a_slower_link(strategy):
+    jobs = "", "--lora", "--precision fp32 --micro-batches 3", "--no-condense"
+    machines = "--workers-per-machine 1 --vcpus 1 --memory 1G", "--workers 64 --interconnect nvlink"
+    for job, machine, size in itertools.product(jobs, machines, ("100K", "8B", "100T")):
+        words = f"--strategy {strategy} --parameters {size} {job} {machine} --gbps"
+        slow = plan(f"{words} 0.1")
+        fast = plan(f"{words} 400")
+        assert slow.gradsum.seconds >= fast.gradsum.seconds
+        assert slow.nccl.seconds >= fast.nccl.seconds
+        for step in (slow.gradsum, slow.nccl, fast.gradsum, fast.nccl):
+            assert math.isfinite(step.seconds)
+            busy = step.busy | {"host": step.busy["host"] / 2}  # FSDP2 has two such threads
+            assert step.seconds >= 0.999 * max(busy.values()), words
+
+
+@pytest.mark.parametrize(
+    ("memory", "share", "flags", "said"),
+    [
+        ("64GiB", 1, "", "fits: 14.9 GiB of weights, in a limit of 16.0 GiB"),
+        ("48GiB", 1, "--gather-cache-bytes 19GiB", "(the default is 12.0 GiB)"),
+        ("32GiB", 1, "--gather-cache-bytes 16GiB", "needs --gather-cache-bytes"),
+        ("16GiB", 2**32 / 16e9, "", "does not fit: its limit of 4.0 GiB holds 26% of 14.9 GiB"),
+    ],
+)
+def test_the_cache_is_raised_only_if_the_model_then_fits(memory, share, flags, said, capsys):
+    found = plan(f"{FSDP} --memory {memory}")
+    assert (found.cache.share, found.cache.fits) == (share, share == 1)
+    assert found.flags == ("--collectives", "all", *flags.split())
+    assert said in " ".join(print_plan(capsys, f"{FSDP} --memory {memory}").split())
+
+
+@pytest.mark.parametrize(
+    ("words", "settings"),
+    [
+        (f"{FSDP} --memory 33G", {"collectives": "all", "gather_cache_bytes": 33 << 29}),
+        ("--strategy zero2 --parameters 8B --no-condense", {"condense": False}),
+        ("--strategy ddp --parameters 1B --workers 3", {"divide_last": True}),
+        ("--strategy ddp --parameters 1B", {"divide_last": False, "collectives": "allreduce"}),
+    ],
+)
+def test_gradsum_run_accepts_the_printed_command(words, settings, capsys):
+    lines = print_plan(capsys, f"{words} --gbps 1 --nccl-step-ms 10min").splitlines()
+    (command,) = (line.split() for line in lines if line.startswith("  gradsum run "))
+    assert any("--compare-all" in line and "--verify" in line for line in lines)
+    args = arguments.parse(["run", "--compare-all", "--verify", *command[2:]])
+    assert args.words[::2] == [
+        "--nnodes",
+        "--nproc-per-node",
+        "--node-rank",
+        "--master-addr",
+        "train.py",
+    ]
+    loaded = load(vars(args), {})
+    assert {name: getattr(loaded, name) for name in settings} == settings
+
+
+@pytest.mark.parametrize(
+    ("words", "limit", "advice"),
+    [
+        (f"{FSDP} --gbps 1", "link", "Use gradsum."),
+        (f"{FSDP} --gbps 100 --interconnect nvlink", "gpu", "Stay with NCCL, since gradsum would"),
+        (f"{FSDP} --workers-per-machine 1 --vcpus 2", "host", "gradsum would be slower"),
+        (f"{FSDP} --interconnect 2", "local", "Stay with NCCL"),
+        (f"{FSDP} --workers 1", "gpu", "On one machine"),
+    ],
+)
+def test_the_text_and_the_json_give_the_limit_and_the_advice(words, limit, advice, capsys):
+    found = json.loads(print_plan(capsys, f"{words} --json"))
+    text = print_plan(capsys, words)
+    assert found["gradsum"]["limited_by"] == limit
+    assert found["advice"] == ("gradsum" if advice.startswith("Use") else "nccl")
+    assert advice in text
+    assert f"speedup  {found['nccl']['seconds'] / found['gradsum']['seconds']:.2f}\n" in text
+    assert all(line in " ".join(text.split()) for line in found["assumptions"])
+    assert "--bus 10" in found["assumptions"][0] and "--precision bf16" in found["assumptions"][0]
+
+
+@pytest.mark.parametrize(
+    ("flag", "value", "spellings"),
+    [
+        ("--parameters", 8 * 10**9, "8B|8b|8 B|8e9|8_000_000_000|8,000,000,000|8000M|8 billion"),
+        ("--parameters", 7_600_000_000, "7.6B|0.0076T"),
+        ("--gbps", (25,), "25|25Gbit|25 Gbit/s|25gbps|25G|25Gb/s|25GbE|25000Mbit|2.5e1"),
+        ("--step-ms", 500, "500|500ms|500 ms|0.5s|.5S"),
+        ("--memory", 192 << 30, "192GiB|192G|192 GB|192gb"),
+        ("--lora", (42_000_000, 0), "42M|4.2e7"),
+        ("--lora", (0, 0.01), "1%|1 %"),
+        ("--interconnect", "nvlink", "NVLink"),
+        ("--interconnect", 12, "12|12GB/s"),
+        ("--strategy", "zero3", "ZeRO3"),
+    ],
+)
+def test_values_are_read_as_people_type_them(flag, value, spellings):
+    for text in spellings.split("|"):
+        args = arguments.parse(["plan", *FSDP.split(), flag, text])
+        assert getattr(args, flag[2:].replace("-", "_")) == value, text
+
+
+NUMBERS = "parameters lora micro-batches vcpus memory interconnect bus compute-ms step-ms"
+NUMBERS += " nccl-step-ms nccl-gbps gbps workers workers-per-machine"
+
+
+@pytest.mark.parametrize("name", NUMBERS.split())
+def test_a_bad_number_is_named_with_its_flag(name, capsys):
+    for text in ("nan", "inf", "0", "-1", "1e+30", "1e999", "many", "9" * 5000):
+        said = read_refusal(capsys, f"{FSDP} --{name}={text}")
+        assert f"--{name}" in said and text in said
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("--parameters 8", "'8'"),
+        ("--parameters 8GB", "'8GB'"),
+        ("--memory 192", "with a unit"),
+        ("--gbps 3GB/s", "'3GB/s'"),
+        ("--gbps 10,1", "--gbps has 2 rates"),
+        ("--lora 16", "'16'"),
+        ("--lora 100%", "'100%'"),
+        ("--lora 9B", "--lora 9,000,000,000 is not less than --parameters"),
+        ("--vcpus 3", "--vcpus 3 is less than one for each of 4 GPUs"),
+        ("--gather-cache-bytes 200G", "200GiB is more than --memory 192GiB"),
+        ("--gather-cache-bytes 2G --no-condense", "cannot be combined with --no-condense"),
+        ("--gather-cache-bytes 2G --strategy hsdp", "--gather-cache-bytes does not apply"),
+        ("--nccl-gbps 50", "--nccl-gbps 50 is more than the link's --gbps 40"),
+        ("--nccl-gbps 5 --nccl-step-ms 9s", "cannot be combined"),
+        ("--nccl-step-ms 9s --workers 1", "--nccl-step-ms does not apply to --workers 1"),
+        ("--nccl-step-ms 13.2 --step-ms 5s", "--nccl-step-ms 13.2 is less than --step-ms 5000"),
+        ("--step-ms 5s --compute-ms 5s", "cannot be combined"),
+        ("--step-ms 5", "--step-ms 5 is too short"),
+        ("--step-ms 500 --interconnect pcie", "more than --interconnect pcie has"),
+        ("--step-ms 5s --interconnect 7", "--step-ms 5000 is less than the 5143 ms"),
+        ("--divide-last", "--divide-last does not apply to --strategy fsdp2"),
+        ("--model gpt2", "--model: not allowed with argument --strategy"),
+        ("--strategy fsdp", "'fsdp2'"),
+    ],
+)
+def test_contradictions_are_refused(words, said, capsys):
+    assert said in read_refusal(capsys, f"{FSDP} {words}")
+
+
+def test_each_form_requires_its_flags(capsys):
+    assert "required: --parameters" in read_refusal(capsys, "--strategy ddp")
+    assert "required: --workers, --gbps" in read_refusal(capsys, "--model gpt2")
+
+
+def test_every_flag_applies_to_both_forms_or_is_refused_by_one(capsys):
+    shared = "workers workers_per_machine gbps step_ms precision no_condense divide_last encrypted"
+    shared += " json help strategy model profile"
+    values = {"parameters": "8B", "lora": "1%", "memory": "8G", "compression": "none"}
+    for group in PARSERS[1]["plan"]._action_groups:
+        for action in group._group_actions:
+            if action.dest in shared.split():
+                continue
+            flag = action.option_strings[0]
+            given = f"--{action.dest} {values.get(action.dest, 1)}"  # some of these are defaults
+            if group.title == "with --strategy":
+                assert f"{flag} needs --strategy" in read_refusal(capsys, f"{SIMULATED} {given}")
+            else:
+                assert f"{flag} does not apply" in read_refusal(capsys, f"{FSDP} {given}")
+
+
+def run_with_imports(words):
+    """Return a new process's stderr, which has a line for each module when it is imported."""
+    command = [sys.executable, "-X", "importtime", "-m", "gradsum", "plan", *words.split()]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stderr
+
+
+def test_it_imports_nothing_slow():
+    imported = {line.rpartition("|")[2].strip() for line in run_with_imports(FSDP).splitlines()}
+    assert "gradsum.scheduler.estimator.step_times" in imported
+    assert not imported & {"torch", "numpy", "gradsum.scheduler.estimator.run", "benchmarks"}
+
+
+def test_the_other_form_says_what_it_models_before_it_imports_the_simulator():
+    before, note, after = run_with_imports(SIMULATED).partition(SIMULATION_NOTE)
+    assert "--strategy" in note
+    assert "numpy" not in before
+    assert "gradsum.scheduler.estimator.run" in after
+
+
+def test_the_manual_shows_the_real_output(capsys):
+    page = (DOCS / "planning.md").read_text()
+    words = page.partition("```bash run\ngradsum plan ")[2].partition("\n")[0]
+    picture = page.partition("```picture\n")[2].partition("```")[0]
+    assert "speedup" in picture
+    assert print_plan(capsys, words).startswith(picture)
