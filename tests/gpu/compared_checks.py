@@ -10,12 +10,12 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
+from gradsum.deploy.device.shard_data import all_gather, reduce_scatter
 from gradsum.worker.data_parallel.backend.comparison import Comparison
 from gradsum.worker.data_parallel.backend.comparison_core import Path
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.traffic import traffic
-from tests.gpu.sharded_checks import all_gather, reduce_scatter
 
 ROWS, COLUMNS = 257, 128  # of a shard: enough to be carried in any dtype
 
