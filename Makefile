@@ -36,7 +36,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # On a busy machine, a page of the manual can take longer than pyproject.toml allows a test.
 test test-jobs test-e2e: export PYTEST_TIMEOUT ?= 1800
 
-.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -61,6 +61,7 @@ help:
 	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with torch 2.4.0, 2.15.0 and $(NEWEST), and DeepSpeed: 18 GB of disk"
+	@echo "make test-latest  the front ends and emulated GPUs with the newest release of torch, whichever that is: 6 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
 	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
 	@echo "make coverage   branch coverage of the tests and their subprocesses, into build/coverage; ARGS= selects tests"
@@ -150,6 +151,12 @@ endef
 
 test-torch-%: .venv-cuda-%/.installed-test
 	$(call test_front_ends,$(<D))
+
+# The only target that does not pin torch. It asks the package index for the newest release.
+LATEST = $(shell $(BIN)/python -m pip index versions --disable-pip-version-check torch | sed -nE '1s/^torch .([0-9.]+).*/\1/p')
+test-latest: | $(BIN)/python
+	version=$(LATEST); test -n "$$version" || { echo "pip found no release of torch"; exit 1; }; \
+	  $(MAKE) -k test-torch-$$version test-cuda-long-$$version
 
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python

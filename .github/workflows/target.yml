@@ -48,7 +48,7 @@ jobs:
           persist-credentials: false
 
       - name: Free the disk space of the runner's Android and .NET tools
-        if: contains(fromJSON('["test-long", "test-torch", "test-cuda", "test-cuda-long", "test-finetune"]'), inputs.target)
+        if: contains(fromJSON('["test-long", "test-torch", "test-latest", "test-cuda", "test-cuda-long", "test-finetune"]'), inputs.target)
         run: find /unused -mindepth 2 -delete
 
       - name: Install the tools for emulated networks and the live page

@@ -28,6 +28,7 @@ jobs:
             minutes: 350
             args: --ignore=tests/e2e --ignore=tests/nodes --ignore=tests/combinations
           - { target: test-torch, minutes: 180 }
+          - { target: test-latest, minutes: 240 }
           - { target: test-asan, minutes: 60 }
           # These two need 16 GB of memory, which standard runners have only in public repositories.
           - { target: test-finetune, minutes: 240 }

@@ -115,6 +115,25 @@ def set_reducer_group(ddp: Any, group: Any) -> None:
         ddp.reducer._set_forward_pass_work_handle(torch.distributed.Work(), True)
 
 
+class BareModel:
+    """One parameter with a reducer. Unlike DDP, it communicates only in its backward pass."""
+
+    def __init__(self, parameter: torch.Tensor, group: Any) -> None:
+        self.parameter = parameter
+        self.process_group = group
+        distributed: Any = torch.distributed
+        self.reducer = distributed.Reducer([parameter], [[0]], [parameter.nbytes], group)
+
+    def reduce_gradient(self, gradient: torch.Tensor) -> Any:
+        """Run a backward pass in which this rank computes ``gradient``, and return the result."""
+        self.parameter.grad = None
+        self.reducer.prepare_for_forward()
+        output = self.parameter.clone()
+        self.reducer.prepare_for_backward([])
+        torch.autograd.backward(output, gradient)
+        return self.parameter.grad
+
+
 @report_missing_names("torch", "DDP with AutoFreeze")
 def list_reducer_options(ddp: Any, hooks: list[tuple[Any, Any]]) -> list[str]:
     """Return the options of ``ddp`` that ``rebuild_reducer`` does not support."""

@@ -13,6 +13,7 @@ from gradsum.errors import UsageError
 _LOG = logging.getLogger("gradsum.worker")
 
 TESTED: Final = {"transformers": "5.24.0"}  # as in constraints.txt
+TESTED_TORCH: Final = "2.16"  # with its patch releases; NEWEST in the Makefile
 MINIMUMS: Final = {  # the manual shows this table
     "moe.shard": {"transformers": "5.0.0"},
     "load_pretrained": {"transformers": "5.0.0"},
@@ -42,6 +43,17 @@ def warn_if_untested(feature: str, library: str) -> None:
     installed = getattr(sys.modules.get(library), "__version__", "")
     if _parse(installed) > _parse(TESTED[library]):
         _warn_of_release(feature, library, installed)
+
+
+def warn_if_torch_is_untested() -> None:
+    """Warn if the imported torch is of a later series than ``TESTED_TORCH``."""
+    installed = getattr(sys.modules.get("torch"), "__version__", "")
+    if _parse(installed)[:2] > _parse(TESTED_TORCH):
+        _LOG.warning(
+            "torch %s is newer than %s, the last release with which gradsum was tested: check "
+            "this job's results once with gradsum run --verify",
+            *(installed, TESTED_TORCH),
+        )
 
 
 @functools.cache

@@ -79,7 +79,7 @@ FSDP1: Final = "torch.distributed.fsdp._runtime_utils"
 CLIPPING: Final = "torch.nn.utils.clip_grad"
 DCP: Final = "torch.distributed.checkpoint"
 _FSDP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
-_FSDP_COLLECTIVES: Final = "._fsdp_collectives"
+FSDP_COLLECTIVES: Final = "._fsdp_collectives"
 
 GROUP_BACKEND: Final = Variable(C10D, "_new_process_group_helper", "backend")
 GROUP_DEVICE: Final = GROUP_BACKEND._replace(name="device_id")
@@ -280,7 +280,7 @@ def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:
         if not module.startswith(_CALLERS):
             is_wrapped = True
             continue
-        if module.endswith(_FSDP_COLLECTIVES) and frame.f_code.co_name == "__call__":
+        if module.endswith(FSDP_COLLECTIVES) and frame.f_code.co_name == "__call__":
             continue  # the default of a set_custom_*() method, which a subclass may wrap
         shards = _find_fsdp_group(module)
         if shards is not None and is_wrapped:
@@ -309,7 +309,7 @@ def is_scheduled_gather() -> bool:
 def _find_fsdp_group(caller: str) -> Any:
     if caller.startswith(_FSDP.rpartition(".")[0]) and not _is_defined(FSDP_GROUP):
         _report_missing(FSDP_GROUP)
-    if not caller.endswith(_FSDP_COLLECTIVES):
+    if not caller.endswith(FSDP_COLLECTIVES):
         return None
     group, *_ = next(list_first_arguments(FSDP_GROUP.function.rpartition(".")[2]), (None,))
     return group if hasattr(group, "fsdp_params") else None
@@ -320,27 +320,10 @@ def is_torch_collective(function: Callable[..., Any]) -> bool:
     return getattr(function, "__globals__", {}).get("__name__") in _C10D_AND_LOGGER
 
 
-def find_fsdp_conversion() -> Conversion:
-    """Return what FSDP2 will do to the running collective's result."""
-    for frame in islice(_walk(), 2 * _DEPTH):
-        if frame.f_code.co_name == "foreach_reduce":
-            values = frame.f_locals
-            if not {"postdivide_factor", "fsdp_params", "all_reduce_group"} <= values.keys():
-                return Conversion(missing="a variable of foreach_reduce()")
-            records, scatter = tuple(values["fsdp_params"]), values.get("reduce_scatter_comm")
-            dtypes = [values.get("orig_dtype")] * len(records)
-            if "orig_dtype" not in values:  # since torch 2.15 each parameter has its own
-                dtypes = [getattr(record, "sharded_grad_dtype", None) for record in records]
-            is_stock = scatter is None or type(scatter).__module__.endswith(_FSDP_COLLECTIVES)
-            return Conversion(
-                values["postdivide_factor"] or 1,
-                records,
-                tuple(None if dtype == values.get("reduce_dtype") else dtype for dtype in dtypes),
-                has_hook=values.get("all_reduce_hook") is not None,
-                has_all_reduce=values["all_reduce_group"] is not None,
-                is_custom=not is_stock,
-            )
-    return Conversion(missing="foreach_reduce()")
+def find_frame(function: str) -> FrameType | None:
+    """Return the frame of the function with this name that has called the backend, if any."""
+    frames = islice(_walk(), 2 * _DEPTH + 2)
+    return next((frame for frame in frames if frame.f_code.co_name == function), None)
 
 
 def find_current_frame(thread: int) -> FrameType | None:

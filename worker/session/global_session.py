@@ -21,6 +21,7 @@ from gradsum.errors import GradsumError, MismatchError, Refused, UsageError
 from gradsum.settings.table import Settings
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.library_versions import warn_if_torch_is_untested
 from gradsum.worker.features.ignored_settings import describe_misplaced
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
@@ -66,6 +67,8 @@ class GlobalSession:
         restarts = settings.restart_count if self.settings is None else 0  # a rejoin is no restart
         session = self._session(dataclasses.replace(settings, restart_count=restarts))
         log.setup(settings.log_level, settings.log_format, f"[w{session.rank}]")
+        if self.settings is None and session.rank == 0:
+            warn_if_torch_is_untested()
         self.client, self.settings = Client(session), settings
         if not self._hooked:
             self._hooked = True

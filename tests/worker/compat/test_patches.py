@@ -40,6 +40,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "fsdp": f"{FSDP}._fsdp_state {FSDP}._fsdp_param distributed.fsdp._flat_param "
     "distributed.fsdp.fully_sharded_data_parallel distributed.fsdp._common_utils "
     f"distributed.fsdp._dynamo_utils {FSDP}.{FULLY_SHARD}",
+    "fsdp_reduce": f"{FSDP}._fsdp_collectives",
     "host_allocator": "cuda.graphs",
     "loss_graph": "",
     "modules": "nn.modules.module nn.modules.batchnorm _dynamo.eval_frame utils.data.dataloader",
@@ -51,7 +52,10 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "tensors": "_utils _ops nn.parameter",
 }
 EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
+EXEMPT |= {"_tensors", "_write"}  # attributes of fsdp_reduce.py's own classes
 EXEMPT |= {"_hp_mapping", "_shutdown"}  # DeepSpeed's and NCCL's
+if torch.__version__ < "2.16":
+    EXEMPT |= {"_default_reduce_scatter_input_fn"}
 if torch.__version__ < "2.14":
     EXEMPT |= {"_ensure_backend_registered"}
 if torch.__version__ < "2.13":  # compat has a fallback for each

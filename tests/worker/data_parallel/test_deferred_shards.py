@@ -11,7 +11,8 @@ import torch.distributed as dist
 from torch import nn
 
 from gradsum.errors import PeerLost, UsageError
-from gradsum.worker.compat.stack import NO_CONVERSION, find_fsdp_conversion
+from gradsum.worker.compat.fsdp_reduce import find_fsdp_conversion
+from gradsum.worker.compat.stack import NO_CONVERSION
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from tests.support.backward_hooks import HOOKS, tensor_hook
 

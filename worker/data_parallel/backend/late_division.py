@@ -8,13 +8,16 @@ division is then exact, and no sum overflows unless the mean does.
 A communication hook could do the same, but a reducer accepts only one, and never gives it up. This
 way the script can register its own at any time, and buckets keep the path of model_calls.py.
 same_scales.py refuses a sum in which only some ranks divide last.
+
+Torch does not promise where the reducer takes its divisor from. So a reducer of a few numbers is
+tried first, on this rank alone. Unless it gives their mean, all models keep their own groups.
 """
 
 from __future__ import annotations
 
 import logging
 import weakref
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 import torch
@@ -22,8 +25,14 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.system.division_note import record_early_division
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, Store, list_group_arguments
+from gradsum.worker.compat.c10d import (
+    BEFORE_TORCH_2_6,
+    Store,
+    create_native_work,
+    list_group_arguments,
+)
 from gradsum.worker.compat.ddp import (
+    BareModel,
     divides_by_world_size,
     get_comm_hooks,
     read_reducer,
@@ -38,6 +47,7 @@ log = logging.getLogger(__name__)
 
 _SAMPLED_BUCKETS: Final = 8
 _SAMPLED_ELEMENTS: Final = 1024
+_WRONG_MEAN: Final = ", because a test with that reducer has not given the mean"
 
 
 class _ReducerGroup(ProcessGroup):
@@ -46,9 +56,7 @@ class _ReducerGroup(ProcessGroup):
     def __init__(self, ddp: Any, store: Store) -> None:
         group = ddp.process_group
         rank, size = group.rank(), 1 << (group.size() - 1).bit_length()
-        super().__init__(
-            *(list_group_arguments(store, rank, size) if BEFORE_TORCH_2_6 else (rank, size))
-        )
+        super().__init__(*_list_arguments(store, rank, size))
         self._group = group
         self._divisor = group.size() / size
         self._model = weakref.ref(ddp)
@@ -81,6 +89,44 @@ def _divide(tensors: list[torch.Tensor], divisor: float) -> list[torch.Tensor]:
             else:  # by a number, a device rounds twice
                 tensor.div_(tensor.new_full((), divisor))
     return tensors
+
+
+def _list_arguments(store: Store, rank: int, size: int) -> tuple[Any, ...]:
+    return list_group_arguments(store, rank, size) if BEFORE_TORCH_2_6 else (rank, size)
+
+
+class _EqualRanks(ProcessGroup):
+    """A group that does not communicate. It sums as if all ranks had this rank's values."""
+
+    def __init__(self, store: Store, size: int) -> None:
+        super().__init__(*_list_arguments(store, 0, size))
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any, **options: Any) -> Any:  # type: ignore[override]
+        tensors[0].mul_(self.size())
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(tensors)
+        return create_native_work(future)
+
+
+@untraced
+def _computes_mean(store: Store, size: int) -> bool:
+    """Return whether a reducer with a ``_ReducerGroup`` gives the exact mean of equal integers."""
+    try:
+        with torch.inference_mode(False), torch.enable_grad():
+            values = torch.arange(1, 65, dtype=torch.float32, device="cpu")
+            model = BareModel(torch.zeros_like(values).requires_grad_(), _EqualRanks(store, size))
+            group = _ReducerGroup(model, store)
+            for _ in range(2):  # a reducer might keep the divisor of its first pass
+                set_reducer_group(model, group)
+                if not torch.equal(model.reduce_gradient(values.clone()), values):
+                    return False
+    except Exception:  # a reducer that has changed may fail in any way
+        log.debug("the test of --divide-last has failed", exc_info=True)
+        return False
+    return True
 
 
 class LateDivision:
@@ -127,14 +173,21 @@ class LateDivision:
         if obstacle:
             self._explain(ddp, obstacle)
             return None
+        if not self._is_supported:
+            self._explain(ddp, f"the reducer of torch {torch.__version__}", _WRONG_MEAN)
+            return None
         return _ReducerGroup(ddp, self._store)
 
-    def _explain(self, ddp: Any, obstacle: str) -> None:
+    @cached_property
+    def _is_supported(self) -> bool:
+        return _computes_mean(self._store, self._size)
+
+    def _explain(self, ddp: Any, obstacle: str, reason: str = "") -> None:
         attached = self._client.features.find(ParallelModels)
         if attached is not None and ddp in attached.models:  # its hook divides last
             return
         if self._client.session.rank == 0 and not self._client.turn(f"division with {obstacle}"):
-            log.info("--divide-last leaves a DDP model with %s as it is", obstacle)
+            log.info("--divide-last leaves a DDP model with %s as it is%s", obstacle, reason)
 
     def inspect_bucket(self, bucket: torch.Tensor) -> None:
         """Look at a model's first buckets. On a device that would block, so autocast is assumed."""

@@ -34,6 +34,7 @@ from gradsum.worker.compat.ddp import (
     read_reducer,
 )
 from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.compat.fsdp_reduce import find_fsdp_conversion
 from gradsum.worker.compat.stack import (
     DEFAULT_HOOKS,
     FSDP1,
@@ -41,7 +42,6 @@ from gradsum.worker.compat.stack import (
     Conversion,
     Origin,
     calling_module,
-    find_fsdp_conversion,
     is_torch_collective,
     read_all_variables,
 )

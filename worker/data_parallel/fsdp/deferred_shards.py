@@ -6,7 +6,7 @@ import math
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -19,16 +19,30 @@ from gradsum.worker.compat.autograd import (
     protect_hook,
 )
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.compat.fsdp import call_when_final, list_parts
+from gradsum.worker.compat.fsdp import Part, call_when_final, list_parts
 from gradsum.worker.compat.stack import NO_CONVERSION, Conversion
 from gradsum.worker.data_parallel.fsdp.guarded_gradients import guard_gradient, remove_guard
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum, Redirect
-from gradsum.worker.data_parallel.fsdp.obstacles import UNKNOWN, find_obstacle, list_gradients
+from gradsum.worker.data_parallel.fsdp.obstacles import (
+    OTHER_LAYOUT,
+    OTHER_VALUES,
+    find_obstacle,
+    list_gradients,
+)
+from gradsum.worker.data_parallel.fsdp.rehearsal import rehearse_sum
+from gradsum.worker.data_parallel.fsdp.trial import Trial
 
 _HELD_SHARE: Final = 0.5  # of staging_bytes, for the earlier sums that wait beside their gradients
 
-_Form = tuple[float, frozenset[Any]]
-"""The divisor and the dtypes of a conversion."""
+_Form = tuple[float, torch.dtype, frozenset[Any]]
+"""The divisor of a conversion, and the dtypes before and after it."""
+
+
+class _Verdict(NamedTuple):
+    """The result of a module's checks, which holds until its form changes."""
+
+    form: _Form
+    objection: str = ""
 
 
 class _BackwardPass:
@@ -41,7 +55,7 @@ class _BackwardPass:
         self.has_callback = False
         self.is_counted = False
         self.deferred: list[tuple[Any, LateSum]] = []  # with their modules
-        self.trials: list[tuple[Any, _Form, LateSum]] = []
+        self.trials: list[tuple[Any, _Form, Trial]] = []
 
 
 class DeferredShards:
@@ -50,8 +64,7 @@ class DeferredShards:
     FSDP starts a sum on the thread that launches the backward pass, so blocking there would prevent
     communication from overlapping with computation.
 
-    - The first backward pass is a trial. It blocks for every sum, and confirms that FSDP stores it
-      in the way that late_sums.py repeats.
+    - A module's first sum blocks, for the rehearsal and the trial that the package describes.
     - A call also blocks if anything else could read its buffer or its gradients unnoticed.
     - Any other use of such a gradient, as in a script's hook, waits for its sum first.
     - The final wait is part of FSDP's own end-of-backward work, so later callbacks see the sums.
@@ -77,14 +90,16 @@ class DeferredShards:
         self._passes: weakref.WeakValueDictionary[int, _BackwardPass] = (
             weakref.WeakValueDictionary()
         )
-        self._confirmed: weakref.WeakKeyDictionary[Any, _Form] = weakref.WeakKeyDictionary()
+        self._verdicts: weakref.WeakKeyDictionary[Any, _Verdict] = weakref.WeakKeyDictionary()
         self._hooks: list[RemovableHandle] = []  # of the last sum
 
     def must_block(self, module: Any, buffer: torch.Tensor, conversion: Conversion) -> bool:
         """Return whether FSDP or the script needs the sum of ``buffer`` at once, and say why."""
         self._remove_hooks()
         self._finish_earlier(module)
-        if obstacle := find_obstacle(module, buffer, conversion):
+        verdict = self._find_verdict(module, _get_form(buffer, conversion))
+        objection = "" if verdict is None else verdict.objection
+        if obstacle := find_obstacle(module, buffer, conversion, objection):
             self._explain(obstacle)
         return bool(obstacle)
 
@@ -113,18 +128,35 @@ class DeferredShards:
             return None
         parts = list_parts(module, buffer, conversion)
         late = LateSum(buffer, parts, conversion.divisor, self._remedy)
-        form = conversion.divisor, frozenset(conversion.dtypes)
-        if self._confirmed.get(module) == form:
+        form = _get_form(buffer, conversion)
+        if self._find_verdict(module, form) is not None:
             late.defer(buffer, finish, redirect)
             running.deferred.append((module, late))
             call_when_final(module, self.finish_deferred)
+            self._add_hooks(parts, partial(self._adopt_gradient, weakref.ref(late)))
+            return late
+        finish()
+        if objection := rehearse_sum(buffer, parts, conversion):
+            self._record_verdict(module, form, objection)
         else:
-            finish()
-            running.trials.append((module, form, late))
-        adopt = partial(self._adopt_gradient, weakref.ref(late))
-        hooks = (part.parameter.register_post_accumulate_grad_hook(adopt) for part in parts)
+            trial = Trial(late, buffer)
+            running.trials.append((module, form, trial))
+            self._add_hooks(parts, partial(_compare_gradient, weakref.ref(trial)))
+        return None
+
+    def _find_verdict(self, module: Any, form: _Form) -> _Verdict | None:
+        verdict = self._verdicts.get(module)
+        return verdict if verdict is not None and verdict.form == form else None
+
+    def _record_verdict(self, module: Any, form: _Form, objection: str) -> None:
+        self._verdicts[module] = _Verdict(form, objection)
+        if objection:
+            self._explain(objection)
+
+    def _add_hooks(self, parts: list[Part], hook: Callable[[torch.Tensor], None]) -> None:
+        """Have FSDP call ``hook`` with each parameter once it has stored the gradient."""
+        hooks = (part.parameter.register_post_accumulate_grad_hook(hook) for part in parts)
         self._hooks = list(map(protect_hook, hooks))
-        return late if late.is_pending else None
 
     @untraced
     def _adopt_gradient(self, reference: weakref.ref[LateSum], parameter: torch.Tensor) -> None:
@@ -179,8 +211,19 @@ class DeferredShards:
         for module, _ in ended.deferred:
             for gradient in list_gradients(module):
                 remove_guard(gradient)
-        for module, form, late in ended.trials:
-            if late.is_confirmed:
-                self._confirmed[module] = form
-            else:
-                self._explain(UNKNOWN)
+        while ended.trials:
+            module, form, trial = ended.trials.pop()
+            if trial.late.is_confirmed:
+                self._record_verdict(module, form, OTHER_VALUES if trial.find_difference() else "")
+            else:  # the next pass tries again
+                self._explain(OTHER_LAYOUT)
+
+
+def _get_form(buffer: torch.Tensor, conversion: Conversion) -> _Form:
+    return conversion.divisor, buffer.dtype, frozenset(conversion.dtypes)
+
+
+@untraced
+def _compare_gradient(reference: weakref.ref[Trial], parameter: torch.Tensor) -> None:
+    if (trial := reference()) is not None:  # unless its pass has failed
+        trial.compare_gradient(parameter)

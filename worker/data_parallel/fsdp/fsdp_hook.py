@@ -28,11 +28,11 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard, is_fsdp_module, list_shards
 from gradsum.worker.compat.modules import plain_name
-from gradsum.worker.compat.stack import find_fsdp_conversion
 from gradsum.worker.data_parallel.ddp import node_models
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.fsdp.accumulated_shards import AccumulatedShards
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
+from gradsum.worker.data_parallel.fsdp.obstacles import describe_hook
 from gradsum.worker.data_parallel.hierarchical.choice import (
     choose_node_series,
     choose_series,
@@ -245,7 +245,7 @@ class ShardSums:
                 self._outcomes.add_gradient(gradient)
             if gradient.numel():
                 started = sums.begin(gradient.data, average=True, staging=staging, series=series)
-                conversion = find_fsdp_conversion()._replace(has_hook=False, missing="")
+                conversion = describe_hook()
                 self._deferred.add_sum(module, gradient, partial(self._finish, started), conversion)
 
         module.set_all_reduce_hook(hook)

@@ -44,7 +44,8 @@ class LateSum:
     Attributes:
         parts: The elements of the buffer that belong to each parameter.
         divisor: By which FSDP divides the buffer before it casts the parts.
-        is_confirmed: Whether FSDP has stored all gradients, and in the expected way.
+        is_expected: Whether FSDP has stored the gradients so far in the expected layout.
+        is_confirmed: Whether it has stored all of them in that layout.
         only_stores_views: Whether FSDP will not read the buffer.
         held_bytes: The device memory that the sum takes beside the gradients.
     """
@@ -61,7 +62,7 @@ class LateSum:
         self._unstored = {id(it.parameter): (it, it.parameter.grad is None) for it in parts}
         self._is_cast = any(part.dtype != buffer.dtype for part in parts)
         self.only_stores_views = only_stores_views(buffer, parts, divisor)
-        self._is_expected = True
+        self.is_expected = True
         self._targets: list[_Target] = []
         self._sum: Tensor | None = None  # of an all-reduce, if FSDP has got zeros
         self._finish: Callable[[], object] | None = None
@@ -101,11 +102,11 @@ class LateSum:
             return None
         part, is_new = self._unstored.pop(id(parameter))
         shard = get_local_shard(gradient)
-        self._is_expected &= self._is_unchanged_part(buffer, shard, part, is_new)
-        if self._is_expected and self.is_pending:
+        self.is_expected &= self._is_unchanged_part(buffer, shard, part, is_new)
+        if self.is_expected and self.is_pending:
             self._targets.append(_Target(part, shard.data.view(-1), is_new))
         if not self._unstored:
-            self._buffer, self.is_confirmed = None, self._is_expected
+            self._buffer, self.is_confirmed = None, self.is_expected
             self._record_write()
             is_viewed = any(_shares_memory(target.memory, buffer) for target in self._targets)
             if self._sum is not None and not is_viewed:
@@ -177,10 +178,7 @@ class LateSum:
                     continue
                 source = values[first - start : last - start]
                 target = memory[first - part.start : last - part.start]
-                if is_new:
-                    target.copy_(source)
-                else:
-                    target.add_(source.to(part.dtype))
+                store_values(target, source, part.dtype, is_new=is_new)
         self._record_write()
 
     def _follow_writes(self, *used: Tensor) -> None:
@@ -190,6 +188,14 @@ class LateSum:
     def _record_write(self) -> None:
         if self._lanes is not None and self.is_pending:
             self._written = self._lanes.record_event()
+
+
+def store_values(target: Tensor, values: Tensor, dtype: torch.dtype, *, is_new: bool) -> None:
+    """Cast sums that have been divided, and copy or add them to a gradient's elements."""
+    if is_new:
+        target.copy_(values)
+    else:
+        target.add_(values.to(dtype))
 
 
 def only_stores_views(buffer: Tensor, parts: list[Part], divisor: float) -> bool:
