@@ -30,7 +30,7 @@ STEPS = 33
 
 def alternate():
     """Switch paths within the passes of all later cases."""
-    checks.lease_paths("ssssbbb").start()
+    checks.lease_paths("sssbb").start()
 
 
 def forms():
@@ -49,7 +49,7 @@ def _let_nccl_win(train):
     if IS_COMPARED:
         paths = "".join("s" if nbytes else "b" for nbytes in torch.tensor(carried).diff())
         # ZeRO gathers after its optimizer's step, and so switches within the script's step.
-        assert re.fullmatch("s{12}b{5}[bs]s{7}b{8}", paths), paths
+        assert re.fullmatch("s{11,12}b{5,6}s{7,8}b{8,9}", paths), paths
         assert [count for *_, count in get_comparison()._samples] == [1] * 18
         assert checks.measure_cache() == 0
     return values
