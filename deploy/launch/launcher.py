@@ -61,10 +61,11 @@ from gradsum.deploy.launch.service import (
     ServicePlan,
     fetch_status,
 )
-from gradsum.errors import ConfigError, StrictError
+from gradsum.errors import ConfigError
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings import exit_record
 from gradsum.settings.runs import NAME_VARIABLE, make_id
+from gradsum.strict import describe_ending
 from gradsum.system.service_notify import VARIABLE
 
 ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
@@ -409,7 +410,8 @@ class Launcher:
             self._console.note(f"{name}: terminating the job (repeat the signal to kill it)")
             return 128 + signals[0]
         if not self._failed and self._node.has_wrong_result:  # a wrapper has hidden the exit code
-            self._console.note(f"{StrictError.PREFIX}see the output of the workers")
+            error = describe_ending(self._launch.settings, "see the output of the workers")
+            self._console.note(error.message)
             return 1
         if (failure := self._find_failed_save()) is not None:
             is_final = self._launch.preload or self._launch.unsaved_exit_code

@@ -121,7 +121,7 @@ class NodeDirectory:
 
     @property
     def has_wrong_result(self) -> bool:
-        """Whether the setting ``strict`` has ended the job, so that it must not start again."""
+        """Whether ``strict`` or ``verify`` has ended the job, so that it must not start again."""
         return self._has_marker(WRONG_RESULT)
 
     def is_stuck(self) -> bool:

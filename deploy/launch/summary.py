@@ -14,7 +14,7 @@ from gradsum.ranges import format_bytes
 from gradsum.system.division_note import has_early_division
 from gradsum.system.kept_backend import read_kept_calls, read_large_transfers
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
-from gradsum.system.verdict_file import Verdict, read_verdict
+from gradsum.system.verdict_file import Verdict, read_verdict, read_verification
 
 _MAX_REASONS: Final = 6
 _FLOW_HINT: Final = (
@@ -40,6 +40,8 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     latest = max(workers, key=lambda worker: worker.last)  # others may predate a restart
     job = None if status is None else _find_job(status)
     lines = [_describe_all_steps(latest, read_earlier_steps(folder))]
+    if finding := read_verification(folder):
+        lines.append(printable(f"verify: {finding}"))
     if verdict := read_verdict(folder):
         lines.append(printable(f"{verdict.flag.removeprefix('--')}: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))

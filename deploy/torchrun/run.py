@@ -42,7 +42,7 @@ from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.deploy.torchrun.waiting import choose_waiting
-from gradsum.errors import GradsumError, StrictError
+from gradsum.errors import GradsumError
 from gradsum.proto.address import (
     DEFAULT_PORT,
     Address,
@@ -58,6 +58,7 @@ from gradsum.proto.transport.own_ports import MAPPING
 from gradsum.proto.transport.ports import can_listen
 from gradsum.settings.runs import FALLBACK_VARIABLE, NAME_VARIABLE, RUN_VARIABLE, make_id
 from gradsum.settings.table import Settings
+from gradsum.strict import describe_ending
 from gradsum.system.service_notify import VARIABLE
 
 LINGER: Final = 30.0
@@ -90,6 +91,8 @@ def run(
             has_finished = True
             if unused := unmodified_scripts.describe_unused_service([os.environ], True, "it"):
                 _note(unused)
+                if settings.verify:
+                    _note("verify: no call was checked, since no worker has used the service")
         finally:
             machine.close(has_finished)
     return 0
@@ -186,10 +189,10 @@ class _LocalMachine:
             self._port = self._port if self._inner is None else self._inner.port
 
     def require_no_wrong_result(self) -> None:
-        """Raise StrictError if the setting ``strict`` has ended the last round's workers."""
+        """Raise StrictError if ``strict`` or ``verify`` has ended the last round's workers."""
         if self._node.has_wrong_result:
-            text = f"{StrictError.PREFIX}see the output of the workers, which do not start again"
-            raise StrictError(text, hint=StrictError.HINT)
+            text = "see the output of the workers, which do not start again"
+            raise describe_ending(self._settings, text)
 
     def begin_round(self, meeting: Round, *, has_store: bool) -> None:
         """Agree on the service with the other machines, and start this one's part."""

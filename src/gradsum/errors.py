@@ -100,9 +100,18 @@ class NonFinite(GradsumError, FloatingPointError):
 
 
 class StrictError(GradsumError):
-    """A result is probably wrong. Without the setting ``strict``, this is a warning."""
+    """A result is wrong, as the setting ``verify`` has found, or probably wrong.
+
+    Without the setting ``strict``, the latter is a warning.
+    """
 
     PREFIX: Final = "the result is probably wrong (GRADSUM_STRICT): "
     """Begins the message. The coordinator recognizes it in a worker's report of its failure."""
 
     HINT: Final = "correct the cause; without the setting strict, this is only a warning"
+
+    VERIFY_PREFIX: Final = "--verify has found a wrong result: "
+    VERIFY_HINT: Final = (
+        "do not use what this job has saved; train with torchrun, or without --collectives if the "
+        "call is one of that option, and report this message with the versions of gradsum and torch"
+    )

@@ -81,10 +81,10 @@ def follow_session(session: _Session) -> None:
     """Apply the settings of a new session, also to a warning that has preceded it."""
     _process.settings, _process.session = session.settings, weakref.ref(session)
     early, _process.early_warning, _process.error = _process.early_warning, "", None
-    if session.settings.strict:
+    if session.settings.strict or session.settings.verify:
         _add_exit_handler()  # before the session's own, so that it runs after that
-        if early:
-            _fail(early)
+    if session.settings.strict and early:
+        _fail(early)
 
 
 def record_error(error: StrictError) -> None:
@@ -98,6 +98,13 @@ def record_error(error: StrictError) -> None:
     if not _process.has_exit_handler and not threading.main_thread().is_alive():
         _exit_if_failed()  # it is too late to add a handler
     _add_exit_handler()
+
+
+def describe_ending(settings: Settings | None, text: str) -> StrictError:
+    """Return a launcher's error for workers that a wrong result has ended."""
+    if settings is not None and settings.verify and not settings.strict:
+        return StrictError(StrictError.VERIFY_PREFIX + text, hint=StrictError.VERIFY_HINT)
+    return StrictError(StrictError.PREFIX + text, hint=StrictError.HINT)
 
 
 def raise_recorded_error() -> None:

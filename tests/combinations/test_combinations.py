@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.combinations import comparison, division, pipelines, shards, sparse, tables
+from tests.combinations import comparison, division, pipelines, shards, sparse, tables, verification
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -121,6 +121,17 @@ def test_sparse_gradients(case, run_scenario):
 )
 def test_compare(case, run_scenario):
     check_results(case, run_scenario(comparison.make_scenario(case)))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c in verification.QUICK else pytest.mark.long)
+        for c in verification.CASES
+    ],
+)
+def test_verify(case, run_scenario):
+    check_results(case, run_scenario(verification.make_scenario(case)))
 
 
 @pytest.mark.parametrize(

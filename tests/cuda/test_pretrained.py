@@ -1,8 +1,11 @@
 """The unedited Trainer fine-tunes pretrained distilgpt2 to torchrun's weights, on 2 x 2 GPUs."""
 
+import re
+
 import numpy as np
 import pytest
 
+from gradsum.worker.data_parallel.backend.comparison_core import Schedule
 from tests.cuda import jobs
 
 pytestmark = [pytest.mark.long, pytest.mark.download]
@@ -51,3 +54,18 @@ def test_the_weights_are_those_of_torchrun(tmp_path, case, flags, wrapper):
     assert share < 0.2
     assert difference.mean() < 1e-4 * moved.mean()
     assert difference.max() < 0.03 * moved.max()  # Adam magnifies the rounding of gradients near 0
+
+
+@pytest.mark.parametrize("case", ["pretrained.lora_fsdp2", "pretrained.lora_zero3"])
+def test_a_sharded_job_gets_both_verdicts(tmp_path, case):
+    steps = Schedule(covers_shards=True).total_steps + 3
+    variables = {"MODEL": download_model(), "STEPS": str(steps), "CASE_SECONDS": str(jobs.LIMIT)}
+    flags = "--collectives all --verify --compare-all"
+    job = jobs.run_job(tmp_path, "gradsum", [case], backend=None, flags=flags, variables=variables)
+    jobs.assert_success(job)
+    assert len(job.read(case)[0]["steps"]) == steps
+    verified, compared = re.findall(r"gradsum --(?:verify|compare-all): (.*)", job.log)
+    print(verified, compared, sep="\n")
+    kinds = r"\d+ all-gathers, \d+ reduce-scatters"
+    assert re.search(rf"in 6 steps against NCCL on 4 ranks .*{kinds}.* all were right", verified)
+    assert re.search(r"step time with gradsum .* with NCCL .* Continuing with", compared)

@@ -20,6 +20,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
+from gradsum.worker.features.conflicts import LOSSY, VERIFY, Use, refuse
 from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, require_compressor
 
 CHOICE: Final = "int8"
@@ -51,6 +52,8 @@ def resolve_compression(
     The first use of "auto" measures the bandwidth, so all ranks must make the call.
     """
     compressor = require_compressor(compression, default)
+    if client.session.settings.verify and (compressor.coding or compressor.wire is not None):
+        refuse(VERIFY, LOSSY, Use(f" (compression={compressor.name!r})"))
     if compressor.name == AUTO:
         compressor = _resolve_auto(client)
     if compressor.coding or compressor.wire is not None:

@@ -75,6 +75,7 @@ GLOBAL_BATCH: Final = Feature("a MoE statistic over the global batch")
 JOIN: Final = Feature("join()")
 LOCAL_NORM: Final = Feature("clipping by one rank's gradients")
 LOCAL_STEPS: Final = Feature("local steps (LocalSGD, DiLoCo, slack or window)")
+LOSSY: Final = Feature("lossy compression")
 MACHINE_GROUPS: Final = Feature("GRADSUM_LOCAL=group")
 NODES: Final = Feature("init_node_group()")
 OPTIMIZER: Final = Feature("DistributedOptimizer")
@@ -93,6 +94,7 @@ SUSPEND: Final = Feature("suspend()")
 TABLES: Final = Feature("hosted tables")
 TORCH_DDP: Final = Feature("torch's DistributedDataParallel")
 TRAINER: Final = Feature("the elastic Trainer")
+VERIFY: Final = Feature("--verify")
 WAVES: Final = Feature("a Pipeline with in_flight or slack")
 ZERO: Final = Feature("ZeroRedundancyOptimizer")
 
@@ -144,6 +146,7 @@ CONFLICTS: Final = (
     Conflict(JOIN, SPLIT, _JOB, f"the other ranks need this rank's part: {_SAME_BATCHES}"),
     Conflict(JOIN, MACHINE_GROUPS, _JOB, f"{_RELAY}; or {_SAME_BATCHES} and omit join()",
              "{feature} with {other}: every sum requires all ranks of a machine"),
+    Conflict(JOIN, VERIFY, _JOB, "take more steps before join(), or omit --verify"),
     Conflict(LOCAL_NORM, TABLES, _MODEL, f"{_CLIP}, or leave the table's anchor out"),
     Conflict(LOCAL_NORM, SPLIT, _MODEL, f"{_CLIP}: it computes the norm of the whole model"),
     Conflict(LOCAL_STEPS, TABLES, _MODEL, _LOCK_STEP),
@@ -184,6 +187,8 @@ CONFLICTS: Final = (
     *(Conflict(TRAINER, other, _JOB, "use the stock Trainer, or a loop with gradsum.State")
       for other in (FREEZING, LOCAL_STEPS, SPLIT, TABLES)),
     Conflict(TRAINER, OPTIMIZER, _CALL, "pass the plain optimizer"),
+    Conflict(VERIFY, LOSSY, _CALL, "verify the job without compression, or omit --verify",
+             "{feature} does not support {other}, whose sums are meant to differ"),
     Conflict(ZERO, SPLIT, _MODEL, "use a plain optimizer for split parameters"),
 )
 # fmt: on

@@ -29,6 +29,7 @@ from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.profiler import is_profiling
 from gradsum.worker.data_parallel.backend.comparison import start_comparison
 from gradsum.worker.data_parallel.backend.idle_groups import keep_groups_alive
+from gradsum.worker.data_parallel.backend.verify.job import start_verification
 from gradsum.worker.data_parallel.elastic.leader import follow_leader, is_leading
 from gradsum.worker.interfaces import Session
 from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
@@ -84,6 +85,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
     start_counting(default.get())
     start_setting_checks(default.get())
     start_comparison(default.get())
+    start_verification(default.get())
     keep_groups_alive(default.get())
     follow_leader(default.get())
     if is_enabled(default.get()):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _PREFIX: Final = "verdict-"
+_VERIFIED: Final = "verified-"
 
 
 class Verdict(NamedTuple):
@@ -40,3 +41,19 @@ def read_verdict(folder: Path) -> Verdict | None:
         with suppress(OSError, ValueError, TypeError):
             found.append(Verdict(*json.loads(path.read_text("utf-8"))))
     return max(found, key=lambda each: (each.has_switched, bool(each.backend)), default=None)
+
+
+def write_verification(folder: str | None, rank: int, text: str) -> None:
+    """Replace what ``--verify`` has found on a rank. Without a folder, do nothing."""
+    if folder:
+        with suppress(OSError):
+            Path(folder, f"{_VERIFIED}{rank}").write_text(text, "utf-8")
+
+
+def read_verification(folder: Path) -> str:
+    """Return the newest finding of ``--verify`` among the workers of ``folder``, or ""."""
+    found = []
+    for path in folder.glob(f"{_VERIFIED}*"):
+        with suppress(OSError, ValueError):
+            found.append((path.stat().st_mtime_ns, path.read_text("utf-8")))
+    return max(found, default=(0, ""))[1]

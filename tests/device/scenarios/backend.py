@@ -11,6 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum.torch  # noqa: F401
 from gradsum.errors import UsageError
 from gradsum.worker.data_parallel.backend import sharded_calls
+from gradsum.worker.data_parallel.backend.verify.job import Verification
+from gradsum.worker.session.global_session import default
 from tests.device.run import device_scenario
 from tests.device.scenarios.ddp import train
 from tests.device.scenarios.optimizers import make_mlp
@@ -41,6 +43,21 @@ def backend_compare(run):
     dist.all_reduce(mean, dist.ReduceOp.AVG)
     assert run.stage.pushes() == pushes
     return [*weights, strided, mean]
+
+
+@device_scenario()
+def backend_verify(run):
+    """Taking the samples causes no race, and on a GPU with NCCL it never blocks the host."""
+    run.stage.again(verify=True)
+    run.init_process_group("gradsum")
+    model = DistributedDataParallel(make_mlp().to(run.device), bucket_cap_mb=0.05)
+    weights = train(run, model, has_budget=run.habit.has_nccl)
+    mean = run.draw(1, 5, 8)
+    dist.all_reduce(mean.t(), dist.ReduceOp.AVG, async_op=True).wait()
+    verification = default.get().features.find(Verification)
+    verification.wait_for_samples()
+    assert verification._tally.calls["all-reduce"] > 3
+    return [*weights, mean.mul_(2)]
 
 
 @device_scenario()

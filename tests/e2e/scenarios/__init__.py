@@ -15,6 +15,7 @@ KINDS: Final = (
     "backend",
     "calls",
     "comparison",
+    "verification",
     "compressed",
     "condensed",
     "config",

@@ -37,6 +37,7 @@ from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.backend import comparison_core as core
 from gradsum.worker.data_parallel.backend.comparison_core import Path
+from gradsum.worker.data_parallel.backend.same_choices import agree_on
 from gradsum.worker.features.components import Resource
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
@@ -70,13 +71,6 @@ def start_comparison(client: Client) -> None:
     """Start to follow optimizer steps if the job has ``compare`` or ``compare_all``. Idempotent."""
     if client.session.settings.compares_times and client.features.find(Comparison) is None:
         client.features.keep(Comparison(client.session))
-
-
-def _agree(store: Any, key: str, proposal: object) -> Any:
-    """Return the first proposal that any rank has made for a key, within the store's timeout."""
-    if store.add(f"{key}/proposals", 1) == 1:  # not all stores have compare_set
-        store.set(key, json.dumps(proposal))
-    return json.loads(store.get(key))
 
 
 def _is_capturing(device: torch.device) -> bool:
@@ -191,7 +185,7 @@ class Comparison(Resource):
             schedule = self.schedule
             calls = math.inf if schedule.is_decided else schedule.estimate_calls(group)
             key = f"{self._prefix}/{group}/{call}"
-            path, calls, block = _agree(
+            path, calls, block = agree_on(
                 self._store, key, (schedule.path.value, calls, schedule.block)
             )
             if block > schedule.block:
@@ -296,7 +290,7 @@ class Comparison(Resource):
             path, verdict = core.choose_path(times), core.describe_verdict(times, self._backend)
             verdict += self._describe_kept_shards()
         with suppress(RuntimeError, ReferenceError):  # after the last step, the store may be gone
-            self._advance(*_agree(self._store, self._name_next_block(), (path.value, verdict)))
+            self._advance(*agree_on(self._store, self._name_next_block(), (path.value, verdict)))
 
     def _read_times(self) -> core.Times:
         times: dict[Path, list[float]] = {path: [] for path in Path}

@@ -48,6 +48,8 @@ from gradsum.worker.data_parallel.backend.same_choices import require_same_setti
 from gradsum.worker.data_parallel.backend.same_scales import SameScales
 from gradsum.worker.data_parallel.backend.sharded_calls import create_sharded_calls
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
+from gradsum.worker.data_parallel.backend.verify.group import GroupSampler
+from gradsum.worker.data_parallel.backend.verify.job import Verification
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.choice import exchange_group_seats
@@ -153,6 +155,19 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         division = LateDivision(client, store, size)
         if settings.divide_last:
             scales = SameScales(client.session, store, size, use_nccl)
+    sampler = None
+    verification = client.features.find(Verification)
+    if verification is not None and size > 1 and (sums is not None or shards is not None):
+        name = _take_name(client, "samples", ranks)
+        sampler = GroupSampler(
+            verification,
+            client.session,
+            store,
+            ranks,
+            name,
+            has_nccl=use_nccl,
+            is_default=world is None,
+        )
     remote = {n for n in range(size) if start and start.spans_machines((ranks[rank], ranks[n]))}
     is_spread = size > 1 and (start is None or start.spans_machines(ranks))
     wants_order = bool(nccl_name) and settings.behavior not in WITHOUT_NCCL_ORDER
@@ -172,6 +187,7 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         division=division,
         scales=scales,
         route=_create_route(client, comparison, store, ranks, use_nccl),
+        sampler=sampler,
         losses=losses,
         job_start=start,
         remote_ranks=remote,

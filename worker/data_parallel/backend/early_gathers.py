@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
@@ -37,8 +38,16 @@ class LaunchedWork(CarriedWork):
         self._end = lanes.record_event()
         self.complete(None)
 
+    def call_when_received(self, callback: Callable[[], object]) -> bool:
+        self._reader = callback
+        return True
+
     def wait(self, timeout: timedelta = NO_TIMEOUT) -> bool:
         self._lanes.wait_event(self._end)
+        if (reader := self._reader) is not None:
+            self._reader = None
+            reader()
+            self._end = self._lanes.record_event()  # another stream may overwrite what it reads
         return True
 
     def is_completed(self) -> bool:

@@ -8,6 +8,7 @@
   machines (sharded_calls.py).
 - Each call has one record (open_calls.py), which order, stalls, losses and barriers read.
 - A group that replaces NCCL keeps its order among all of these calls (order.py).
+- With the setting ``verify``, Gloo or NCCL also sums samples of the first carried calls (verify/).
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
 - For accelerators other than GPUs, Gloo works on host copies.
@@ -78,6 +79,7 @@ from gradsum.worker.data_parallel.backend.same_scales import Change, SameScales
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
+from gradsum.worker.data_parallel.backend.verify.group import GroupSampler, SampledCall
 from gradsum.worker.data_parallel.backend.work import ChainedWork, HandledWork, SumWork, adapt_work
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
@@ -129,6 +131,7 @@ class GroupParts(NamedTuple):
     division: LateDivision | None = None
     scales: SameScales | None = None
     route: Route | None = None
+    sampler: GroupSampler | None = None
     losses: LossWatch | None = None
     job_start: JobStart | None = None
     remote_ranks: Collection[int] = ()  # of the group, on other machines
@@ -308,6 +311,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 self._order.close()
             finally:
                 self._monitor.stop()
+            if self.parts.sampler is not None:
+                self.parts.sampler.close()
             if self.parts.shards is not None:
                 self.parts.shards.prepare_to_leave(0.0)
                 self.parts.shards.close()
@@ -432,7 +437,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if not is_shard:
             models.end_bucket(caller)
         elif isinstance(work, SumWork):
-            models.defer_shards(caller, tensor, work.wait)
+            late = models.defer_shards(caller, tensor, work.wait)
+            if call.sampled and late is not None:
+                call.sampled.follow_late_sum(late)
             return HandledWork()
         return work
 
@@ -480,16 +487,31 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             series = self.parts.models.find_series(caller, tensors[0], limit)
         if not isinstance(series, GpuSums) or series.is_spread:
             traffic.count_served(tensors)
+        if self.parts.sampler is not None:
+            call.sampled = self.parts.sampler.sample_sums(tensors, average, self._sum_samples)
         started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor
         call.is_bucket = isinstance(series, GpuSums)
         work = self._calls.add_sums(call, started, timeout, limit)
         self._monitor.start()
+        if call.sampled:
+            call.sampled.follow_work(work)
         if (links := self._find_cold_links()) and tensors[0].is_cuda:
             work.wait()  # NCCL's first call blocks too
             links.warm_up(self._store, tensors[0].device)
         return adapt_work(work)
+
+    def _sum_samples(self, samples: torch.Tensor) -> Any:
+        """Start an all-reduce of ``--verify`` on Gloo or NCCL, unseen by the script's hooks."""
+        call = self._open_call("all_reduce", [samples])
+        backend = self.parts.links.backend if call.uses_gloo else self.parts.nccl
+        options = dist.AllreduceOptions()
+        start = partial(self._calls.forward, call, backend, "allreduce", [samples], options)
+        work = self._launch(call, start, call.device)
+        if self.parts.nccl_links is not None and not call.uses_gloo:
+            self.parts.nccl_links.needs_warm_up = False
+        return work
 
     def _find_cold_links(self) -> NcclLinks | None:
         """Return NCCL's links if the running call must connect them. Sums of gradients need not."""
@@ -562,6 +584,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             is_batched=self._calls.batch is not None,
             group=self,
         )
+        if self.parts.sampler is not None:
+            start = partial(self._sample_shards, self.parts.sampler, call, start)
         operation = "REDUCE_SCATTER" if call.op else "ALLGATHER"
         work = self.run_with_hooks(
             operation, call.inputs, call.outputs, start, is_async=call.is_async
@@ -578,6 +602,24 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         work, is_nccl = routes.start_call(call, partial(self._forward, opened))
         self._follow_nccl(opened, work)
         return self._order.add_call(opened, work, is_nccl=is_nccl)
+
+    def _sample_shards(self, sampler: GroupSampler, call: Call, start: Callable[[], Any]) -> Any:
+        """Call ``start`` between the samples that ``--verify`` takes of its input and result."""
+        sampled = SampledCall()
+        sample_inputs = partial(sampler.sample_shards, call, sampled, self._sum_samples)
+        batch = self._calls.batch
+        if batch is not None and self.has_nccl and call.device.type == "cuda":
+            batch.carried.append(sample_inputs)
+            work = start()
+            batch.carried.append(sampled.follow_work)
+            return work
+        sample_inputs()
+        work = start()
+        if sampled and isinstance(work, HandledWork) and work.late_sum is not None:
+            sampled.follow_late_sum(work.late_sum)
+        elif sampled:
+            sampled.follow_work(work)
+        return work
 
     def _follow_nccl(self, call: OpenCall, work: Any) -> None:
         """Note that a forwarded collective on a GPU connects NCCL, and precedes carried calls."""

@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 from gradsum.errors import ConfigError
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.interfaces import Session
+
+
+def agree_on(store: Store, key: str, proposal: object) -> Any:
+    """Return the first proposal that any rank has made for a key, within the store's timeout."""
+    if store.add(f"{key}/proposals", 1) == 1:  # not all stores have compare_set
+        store.set(key, json.dumps(proposal))
+    return json.loads(store.get(key))
 
 
 def require_same_choice(session: Session, store: Store, key: str, own: str, hint: str) -> None:
@@ -32,3 +42,6 @@ def require_same_settings(session: Session, store: Store) -> None:
     division = "--divide-last" if session.settings.divide_last else "no --divide-last"
     hint = "pass --divide-last or GRADSUM_DIVIDE_LAST on all machines, or on none"
     require_same_choice(session, store, "divide_last", division, hint)
+    check = "--verify" if session.settings.verify else "no --verify"
+    hint = "pass --verify or GRADSUM_VERIFY on all machines, or on none"
+    require_same_choice(session, store, "verify", check, hint)

@@ -189,8 +189,8 @@ class ShardedCalls(Resource):
         if is_batched:
             self._calls.begin_batch().carried.append(run)
             return HandledWork()
-        if call.op and self._overlap_scatter(levels, call, timeout, group):
-            return HandledWork()
+        if call.op and (handled := self._overlap_scatter(levels, call, timeout, group)):
+            return handled
         if not call.op and (launched := self._overlap_gather(levels, call, timeout, group)):
             return adapt_work(launched)
         run()
@@ -213,21 +213,25 @@ class ShardedCalls(Resource):
         return LaunchedWork(call.describe_pair(0), call.outputs, lanes)
 
     @raises_runtime_errors
-    def _overlap_scatter(self, levels: TwoLevels, call: Call, timeout: float, group: Any) -> bool:
-        """Start a reduce-scatter if it is FSDP2's own, and return whether it was."""
+    def _overlap_scatter(
+        self, levels: TwoLevels, call: Call, timeout: float, group: Any
+    ) -> HandledWork | None:
+        """Start a reduce-scatter if it is FSDP2's own, and return its Work, or else None."""
         origin, lanes = find_origin(group, is_scatter=True), lanes_of(call.device)
         output = call.outputs[0]
         if origin.shards is None or lanes is None or output.is_complex():
-            return False
+            return None
         conversion = describe_scatter(origin, group)
         if self._deferred.must_block(origin.shards, output, conversion):
-            return False
+            return None
         with self._use_gpu(levels, call.describe_pair(0)):
             self._calls.wait_for_nccl()
             scatter = levels.start_scatter(call.detach(), timeout, lanes)
         finish = partial(self._finish_scatter, levels, scatter)
-        self._deferred.add_sum(origin.shards, output, finish, conversion, scatter.redirect_sums)
-        return True
+        late = self._deferred.add_sum(
+            origin.shards, output, finish, conversion, scatter.redirect_sums
+        )
+        return HandledWork(late)
 
     @raises_runtime_errors
     def _finish_scatter(self, levels: TwoLevels, scatter: Scatter) -> None:

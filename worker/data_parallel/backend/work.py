@@ -21,9 +21,11 @@ from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.sharded.meter import Meter
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.accelerators import is_capturing
 from gradsum.worker.tensors.wire_bytes import is_zero_copy, wire_bytes
 
 NO_TIMEOUT: Final = timedelta(0)
@@ -59,6 +61,13 @@ class PythonWork(dist.Work):
         except Exception as error:
             return error
         return None
+
+    def call_when_received(self, callback: Callable[[], object]) -> bool:
+        """Have ``callback`` read the outputs, on the first stream that gets them.
+
+        Return False, and do not call it, if the caller could be using them already.
+        """
+        return False
 
     def synchronize(self) -> None:
         self.wait()
@@ -158,6 +167,9 @@ class SumWork(PythonWork):
             return False
         return self.exception() is not None or self._outputs.are_written()
 
+    def call_when_received(self, callback: Callable[[], object]) -> bool:
+        return self._outputs.add_reader(callback)
+
     def get_last_copy(self) -> Any:
         """Return the event after which the outputs are on their device. Call it after ``wait``."""
         return self._outputs.copies[-1][1]
@@ -184,7 +196,15 @@ class _Outputs:
         self._tensors = [started.tensor for started in sums]
         self._pending = sums
         self.copies: list[tuple[devices.Lanes, Ready, torch.Tensor]] = []
+        self._reader: Callable[[], object] | None = None
         self._lock = threading.RLock()  # a signal handler may synchronize the device
+
+    def add_reader(self, reader: Callable[[], object]) -> bool:
+        """Have the first ``finish`` call ``reader``, or return False if that has happened."""
+        with self._lock:
+            if self._pending:
+                self._reader = reader
+            return bool(self._pending)
 
     def finish(self) -> list[torch.Tensor]:
         """Return the outputs for use on the current stream. All sums must have arrived."""
@@ -198,10 +218,23 @@ class _Outputs:
                     started.finish()
                     self.copies.append((lanes, lanes.record_event(), started.tensor))
             self._pending = []
+            if self._reader is not None:
+                self._run_reader(self._reader)
         self._on_finish()
+        self._wait_for_copies()
+        return self._tensors
+
+    def _wait_for_copies(self) -> None:
         for lanes, end, tensor in self.copies:
             lanes.wait_event(end, tensor)
-        return self._tensors
+
+    def _run_reader(self, reader: Callable[[], object]) -> None:
+        """Run it on the current stream. Other streams then wait for it, since they may write."""
+        self._reader = None
+        self._wait_for_copies()
+        reader()
+        if self.copies and not is_capturing(self._tensors[0].device):
+            self.copies += [(lanes, lanes.record_event(), it) for lanes, _, it in self.copies]
 
     def are_written(self) -> bool:
         """Return whether the device copies started by ``finish`` have completed."""
@@ -209,7 +242,15 @@ class _Outputs:
 
 
 class HandledWork(PythonWork):
-    """The Work of an all-reduce for which the backend itself waits in time."""
+    """The Work of an all-reduce for which the backend itself waits in time.
+
+    Attributes:
+        late_sum: What adds the result to FSDP2's gradients, if the output will not have it.
+    """
+
+    def __init__(self, late_sum: LateSum | None = None) -> None:
+        super().__init__()
+        self.late_sum = late_sum
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         return True
@@ -265,9 +306,27 @@ class CarriedWork(PythonWork):
         self._meter = meter
         self._what, self._outputs = what, outputs
         self._ended: Future[BaseException | None] = Future()
+        self._reader: Callable[[], object] | None = None
+        self._is_ending = False
+        self._lock = threading.Lock()
+
+    def call_when_received(self, callback: Callable[[], object]) -> bool:
+        with self._lock:
+            if not self._is_ending:
+                self._reader = callback
+            return not self._is_ending
 
     def complete(self, failure: BaseException | None) -> None:
         """Record the end of the call, and run the callbacks of its futures."""
+        with self._lock:
+            self._is_ending = True
+        reader = self._reader
+        self._reader = None
+        try:
+            if reader is not None and failure is None:
+                reader()
+        except Exception as error:  # the caller would otherwise wait forever
+            failure = error
         self._ended.set_result(failure)
 
     @raises_runtime_errors

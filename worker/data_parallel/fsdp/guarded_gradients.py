@@ -46,6 +46,11 @@ def remove_guard(gradient: torch.Tensor) -> None:
         attributes.pop(_GUARD, None)
 
 
+def is_guarded(gradient: torch.Tensor) -> bool:
+    """Return whether the next use of a gradient waits for its sum."""
+    return _GUARD in _get_attributes(gradient)
+
+
 def peek_shard(gradient: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a gradient, without waiting for its sum if it is guarded."""
     try:
