@@ -14,6 +14,7 @@ from gradsum.worker.data_parallel.backend import work
 from gradsum.worker.data_parallel.backend.verify import job
 from gradsum.worker.data_parallel.backend.verify.group import GroupSampler
 from gradsum.worker.data_parallel.backend.verify.samples import SumSamples
+from gradsum.worker.data_parallel.fsdp import deferred_shards
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.hierarchical import gpu_sums
 from gradsum.worker.data_parallel.sharded import gpu_gathers, pieces
@@ -56,7 +57,7 @@ def _check_twice(run):
     """Like ``_check``, but also return the value and the overlap without any samples."""
     with (
         mock.patch.object(GroupSampler, "_choose_subject", return_value=None),
-        _spy(LateSum, "defer") as late,
+        _spy(deferred_shards, "call_when_final") as late,
         count_early() as early,
     ):
         value = run()
@@ -173,7 +174,10 @@ def late_sum_in_the_wrong_gradient():
     def run():
         return train(fsdp.fully_shard(training.make_model(layers=2)), steps=3)
 
-    with mock.patch.object(LateSum, "_add_values", swap):
+    with (
+        mock.patch.object(LateSum, "_add_values", swap),
+        mock.patch.object(deferred_shards, "rehearse_sum", return_value=""),  # it would block
+    ):
         return _check(run)
 
 
