@@ -66,6 +66,15 @@ def verify_lets_ranks_take_different_steps(stage):
 
 
 @scenario()
+def verify_counts_the_steps_of_one_optimizer(stage):
+    with verify(stage, "checked 11 calls in 6 steps"):
+        parameters = list(make_model().parameters())
+        for optimizer in [torch.optim.SGD([p], 0.02) for p in parameters] * 8:
+            dist.all_reduce(torch.ones(3))
+            optimizer.step()
+
+
+@scenario()
 def verify_covers_plain_calls_without_an_optimizer(stage):
     line = r"checked 40 calls against Gloo on 2 ranks \(40 all-reduces"
     with mock.patch.object(job, "MOST_CALLS", 40), verify(stage, line):

@@ -52,6 +52,12 @@ def test_a_wrong_scale_or_a_missing_rank_is_wrong(dtype, size):
         assert compare(found.to(dtype), terms, additions=min(size, 16) - 1).wrong.any()
 
 
+def test_small_gradients_in_float16_may_not_vanish():
+    terms = torch.full((16, 1), 2.0**-21, dtype=torch.float16)
+    assert compare(torch.zeros(1, dtype=torch.float16), terms).wrong.all()
+    assert not compare(terms.sum(0), terms).wrong.any()
+
+
 @pytest.mark.parametrize(
     ("terms", "right", "wrong"),
     [

@@ -298,6 +298,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def abort(self) -> None:
         """Abort the group's backends, and stop waiting for its calls."""
         self._order.forget_calls()
+        if self.parts.sampler is not None:
+            self.parts.sampler.abort()
         if self.parts.shards is not None:
             self.parts.shards.release_optimizers()
         self._forward(self._open_call("abort", ()), "abort")
@@ -606,9 +608,15 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _sample_shards(self, sampler: GroupSampler, call: Call, start: Callable[[], Any]) -> Any:
         """Call ``start`` between the samples that ``--verify`` takes of its input and result."""
         sampled = SampledCall()
-        sample_inputs = partial(sampler.sample_shards, call, sampled, self._sum_samples)
+        is_nccl = self.has_nccl and call.device.type == "cuda"
+
+        def sample_inputs() -> None:
+            if is_nccl:  # as the carried call will, since an earlier one may write its input
+                self._calls.wait_for_nccl()
+            sampler.sample_shards(call, sampled, self._sum_samples)
+
         batch = self._calls.batch
-        if batch is not None and self.has_nccl and call.device.type == "cuda":
+        if batch is not None and is_nccl:
             batch.carried.append(sample_inputs)
             work = start()
             batch.carried.append(sampled.follow_work)

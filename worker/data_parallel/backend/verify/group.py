@@ -206,7 +206,7 @@ class GroupSampler:
         length = shard.numel() * (2 if shard.is_complex() else 1)
         positions = choose_positions(f"{series.name}/{number}", length, shards)
         nbytes = shard.numel() * shard.itemsize * shards
-        return Subject(description, kind, backend, nbytes, positions)
+        return Subject(description, kind, backend, series.name, nbytes, positions)
 
     def _describe_reduction(
         self, result: Tensor, op: str, shards: int, factor: float | Tensor
@@ -218,6 +218,12 @@ class GroupSampler:
         rounding = Rounding(frozenset([result.dtype]), size, additions)
         row = self._row if shards > 1 else 0
         return Reduction(shards, row, factor, size if op == "AVG" else 1, rounding)
+
+    def abort(self) -> None:
+        """Forget the remaining samples, since the group's backends are being aborted."""
+        for series in self._series.values():
+            series.is_stopped = True
+        self._verification.drop_samples([series.name for series in self._series.values()])
 
     def close(self) -> None:
         """Compare the remaining samples, before the group's backends end."""

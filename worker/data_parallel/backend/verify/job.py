@@ -9,22 +9,22 @@ import time
 import uuid
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NoReturn, Protocol
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from gradsum import strict
 from gradsum.errors import StallTimeout, StrictError
 from gradsum.ranges import format_bytes, format_ranges
 from gradsum.system.verdict_file import write_verification
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.autograd import get_backward_id
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.data_parallel.backend.comparison_core import StepCounter
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.verify.samples import Outcome, Samples, Subject
 from gradsum.worker.features import conflicts
@@ -34,7 +34,7 @@ from gradsum.worker.features.ignored_settings import MANUAL_SUMS
 STEPS: Final = 6
 """The cache and late sums are at work from the third step on, and DDP has its final buckets."""
 
-MOST_CALLS: Final = 5000
+MOST_CALLS: Final = 20_000
 """Calls without an optimizer step after which the check ends, as in a script that has none."""
 
 IDLE_STEPS: Final = 20
@@ -126,7 +126,7 @@ class Verification(Resource):
         self._steps = 0
         self._calls = 0  # since the last step
         self._idle_steps = 0  # before the first call
-        self._last_pass = -1  # in which an optimizer has stepped
+        self._counter = StepCounter()
         self._has_published = False
         self._has_reported = False
 
@@ -137,7 +137,7 @@ class Verification(Resource):
         if self._store is not None:
             self.conclude()
         session = self._client.session
-        if len(ranks) == session.size:
+        if is_default and len(ranks) == session.size:
             self.name = f"verify/{session.gather('--verify', uuid.uuid4().hex)[0]}"
         self._reset()
         self._store = weakref.proxy(store)  # its port is freed with the default group
@@ -158,6 +158,11 @@ class Verification(Resource):
         if self._calls >= MOST_CALLS:
             self.stop_sampling()
 
+    def drop_samples(self, series: Collection[str]) -> None:
+        """Forget the samples of these series, whose backends will never sum them."""
+        with self._lock:
+            self._pending = [each for each in self._pending if each.subject.series not in series]
+
     def stop_sampling(self) -> None:
         """Sample no further call, unless another rank has done so already."""
         if not self.is_over:
@@ -170,17 +175,14 @@ class Verification(Resource):
             return None
         return conflicts.Use(f" within its first {STEPS} steps")
 
-    def _after_step(self, *_: object) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if not torch.compiler.is_dynamo_compiling():
-            self._count_step()
+            self._count_step(optimizer)
 
     @untraced
-    def _count_step(self) -> None:
-        """Count a step once, however many optimizers take it, and also in a gradient's hook."""
-        running_pass = get_backward_id()
-        is_in_pass = running_pass != -1
-        if not self.is_over and not (is_in_pass and running_pass == self._last_pass):
-            self._last_pass = running_pass
+    def _count_step(self, optimizer: Optimizer) -> None:
+        """Count the steps of one optimizer. DeepSpeed calls it several times without any call."""
+        if not self.is_over and self._counter.ends_step(id(optimizer)):
             if self._calls:
                 self._steps += 1
                 self._calls = 0

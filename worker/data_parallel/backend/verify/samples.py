@@ -32,12 +32,14 @@ class Subject(NamedTuple):
         description: Names the call and this rank, as the subject of a sentence.
         kind: "all-reduce", "all-gather" or "reduce-scatter".
         backend: "Gloo" or "NCCL", whichever would run it under torchrun.
+        series: The name of the calls that this backend of its process group would run.
         nbytes: The size of its whole tensor.
     """
 
     description: str
     kind: str
     backend: str
+    series: str
     nbytes: int
     positions: Positions
 

@@ -86,9 +86,9 @@ class Rounding(NamedTuple):
         return (self.additions + _OTHER_ROUNDINGS) * eps / 2 + self.size * wide_eps
 
     @property
-    def least_magnitude(self) -> float:
-        """Below this magnitude, the error stops shrinking with the terms."""
-        return 2 * self.size * max(map(_find_least_precise, self.dtypes))
+    def underflow(self) -> float:
+        """The further error of terms that are too small to have their whole precision."""
+        return 2 * self.size * max(map(_find_least_step, self.dtypes))
 
     @property
     def largest_value(self) -> float:
@@ -96,12 +96,12 @@ class Rounding(NamedTuple):
         return min(torch.finfo(dtype).max for dtype in self.dtypes) / (1 + self.tolerance)
 
 
-def _find_least_precise(dtype: torch.dtype) -> float:
-    """Return the smallest magnitude at which a dtype is sure to have its whole precision."""
+def _find_least_step(dtype: torch.dtype) -> float:
+    """Return the distance from zero to the next number that a dtype is sure to keep."""
     info = torch.finfo(dtype)
     if dtype == torch.float16:
-        return info.tiny
-    return info.tiny / info.eps  # a processor may flush subnormal numbers to zero
+        return info.tiny * info.eps
+    return info.tiny  # a processor may flush subnormal numbers to zero
 
 
 class Finding(NamedTuple):
@@ -167,7 +167,8 @@ def compare_floats(
     may_overflow = ~(torch.maximum(magnitude, scale) < rounding.largest_value)  # also for NaN
     is_finite = found.double().isfinite()
     is_comparable = is_finite & expected.isfinite()
-    errors = (found.double() - expected).abs() / (scale + rounding.least_magnitude)
+    least_scale = rounding.underflow / min(abs(divisor), 1) / rounding.tolerance
+    errors = (found.double() - expected).abs() / (scale + least_scale)
     errors = errors.where(is_comparable, 0.0)
     wrong = (errors > rounding.tolerance) | (~is_finite & ~may_overflow)
     if torch.float64 not in rounding.dtypes:  # otherwise the backend's sum may have overflowed
