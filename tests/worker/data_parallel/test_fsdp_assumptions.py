@@ -3,6 +3,7 @@
 One process plays a rank of four, and the sums are made up. With a GPU, the models are there.
 """
 
+import gc
 from functools import partial
 from unittest import mock
 
@@ -286,6 +287,18 @@ def test_a_module_is_checked_once_for_each_form(meshes):
         model.module.set_gradient_divide_factor(5.0)
         model.train()
     assert rehearse.call_count == 2 and model.overlaps == 2 * [False, True, True, True]
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_the_checks_leave_no_alias_of_the_buffer(meshes, path):
+    model = Model(meshes, path, "views")
+    gc.disable()  # a cycle would hold the buffer until the next collection
+    try:
+        model.run_pass()
+        model.run_pass()
+    finally:
+        gc.enable()
+    assert model.overlaps == [False, True] and not model.reasons
 
 
 def test_the_checks_draw_no_random_number(meshes):

@@ -103,6 +103,8 @@ def _compare_runs(call: ReduceCall, buffer: Tensor, conversion: Conversion) -> s
         # those are done, or else the allocator would hand out memory that is still being read.
         if (stream := _get_stream(buffer)) is not None:
             stream.synchronize()
+        blocking.release_tensors()
+        late.release_tensors()
 
 
 def _make_sums(count: int, turn: int, dtype: torch.dtype) -> Tensor:
@@ -123,7 +125,7 @@ class _Run:
 
     def __init__(self, call: ReduceCall, buffer: Tensor, conversion: Conversion) -> None:
         self._call = call
-        self._like = buffer
+        self._like = buffer.new_empty(0)  # the buffer itself would count as an alias
         self._records = call.make_stand_ins(_ELEMENTS)
         self._conversion = conversion._replace(records=self._records)
         self._kept: list[object] = []
@@ -171,6 +173,10 @@ class _Run:
             for hook in hooks:
                 hook.remove()
         return ""
+
+    def release_tensors(self) -> None:
+        """Drop the tensors of all calls, which refer back to this run."""
+        self._kept.clear()
 
     def read_gradients(self) -> Tensor:
         """Return a flat copy of all gradients, in a dtype that holds each of them."""
