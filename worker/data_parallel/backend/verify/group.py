@@ -105,7 +105,7 @@ class _Series:
             if self.is_stopped:
                 return 0
             rank, theirs = self._agree(call if wants_samples else "")
-            if self.is_stopped:
+            if not theirs:
                 return 0
             if theirs == call:
                 self._count += 1
