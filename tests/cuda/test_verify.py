@@ -22,6 +22,7 @@ def job(tmp_path_factory, cases):
     [
         ("verify.ddp", {"all-reduce"}, []),
         ("verify.fsdp2", {"all-gather", "reduce-scatter"}, ["late", "early"]),
+        ("verify.fsdp2_without_synchronizing", {"all-gather", "reduce-scatter"}, ["late"]),
         ("verify.hsdp", {"all-reduce"}, ["late"]),
         ("verify.fsdp1", {"all-gather", "reduce-scatter"}, []),
         ("verify.plain_calls", {"all-reduce", "all-gather", "reduce-scatter"}, []),

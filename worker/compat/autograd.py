@@ -48,6 +48,15 @@ def share_gradient_hooks(source: torch.Tensor, target: torch.Tensor) -> None:
     target._backward_hooks = source._backward_hooks
 
 
+@report_missing_names("torch")
+def run_backward(output: torch.Tensor, gradient: torch.Tensor) -> None:
+    """Run a backward pass without ``torch.autograd.backward``, which a script may have wrapped."""
+    engine = torch.autograd.Variable._execution_engine
+    engine.run_backward(
+        (output,), (gradient,), False, False, (), allow_unreachable=True, accumulate_grad=True
+    )
+
+
 def protect_hook(handle: RemovableHandle) -> RemovableHandle:
     """Shield a tensor's hooks from the garbage collector while the returned handle lives.
 

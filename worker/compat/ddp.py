@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from gradsum.worker.compat.autograd import run_backward
 from gradsum.worker.compat.missing import (
     report_missing_names,
 )
@@ -130,7 +131,7 @@ class BareModel:
         self.reducer.prepare_for_forward()
         output = self.parameter.clone()
         self.reducer.prepare_for_backward([])
-        torch.autograd.backward(output, gradient)
+        run_backward(output, gradient)
         return self.parameter.grad
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -59,3 +60,19 @@ PARAMETER_FLAG: Final = "_is_param"  # makes a subclass count as a Parameter
 LINKED_TENSORS: Final = ("grad", "_grad", "_base")
 FOREACH_PREFIX: Final = "_foreach_"
 QUERY_PREFIXES: Final = ("is_", "_has_")
+
+_disable_modes = resolve_private(lambda: torch.utils._python_dispatch._disable_current_modes)
+
+
+@contextmanager
+def suspend_debugging(device: torch.device) -> Iterator[None]:
+    """Hide a self-test from the script's dispatch modes, and let it synchronize with a GPU.
+
+    A mode that looks for NaN or for synchronization would otherwise blame the script.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(_disable_modes())
+        if device.type == "cuda" and (mode := torch.cuda.get_sync_debug_mode()):
+            torch.cuda.set_sync_debug_mode(0)
+            stack.callback(torch.cuda.set_sync_debug_mode, mode)
+        yield

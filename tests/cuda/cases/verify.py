@@ -90,6 +90,22 @@ def fsdp2():
     return _check_twice(lambda: _accumulate(_shard_halves()))
 
 
+def fsdp2_without_synchronizing():
+    """Neither the samples nor the checks of FSDP2's first pass upset a script that forbids it."""
+    batch = make_batch()
+
+    def run():
+        model = training._shard()
+        torch.cuda.set_sync_debug_mode("error")
+        try:
+            for _ in range(2):
+                compute_loss(model(batch)).backward()
+        finally:
+            torch.cuda.set_sync_debug_mode("default")
+
+    return _check_twice(run)
+
+
 def hsdp():
     mesh = training._make_grid()
     return _check_twice(lambda: _accumulate(_shard_halves(mesh=mesh)))

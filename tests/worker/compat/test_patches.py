@@ -49,7 +49,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "overrides": "nn.modules.module",
     "profiler": "autograd.profiler",
     "streams": "cuda",
-    "tensors": "_utils _ops nn.parameter",
+    "tensors": "_utils _ops nn.parameter utils._python_dispatch",
 }
 EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
 EXEMPT |= {"_tensors", "_write"}  # attributes of fsdp_reduce.py's own classes

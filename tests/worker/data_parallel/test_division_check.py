@@ -34,6 +34,12 @@ def test_this_reducer_divides_by_the_size_of_its_group(ddp, size, mode):
         assert choose_group(ddp, size) == {False}
 
 
+def test_a_script_that_wraps_the_backward_pass_does_not_see_the_check(ddp):
+    with mock.patch.object(torch.autograd, "backward") as backward:
+        assert choose_group(ddp, 3) == {False}
+    assert not backward.called
+
+
 def keep_divisor(model, group):
     """Act like a reducer that divides by the size of its first group, and sums in the new one."""
     model.reducer._update_process_group(group)

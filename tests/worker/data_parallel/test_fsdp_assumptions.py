@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from gradsum.worker.compat.fsdp_reduce import find_fsdp_conversion
 from gradsum.worker.data_parallel.fsdp import deferred_shards
@@ -298,6 +299,22 @@ def test_the_checks_leave_no_alias_of_the_buffer(meshes, path):
         model.run_pass()
     finally:
         gc.enable()
+    assert model.overlaps == [False, True] and not model.reasons
+
+
+class RefuseNan(TorchDispatchMode):
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        if func is torch.ops.aten.cat.default and type(result) is torch.Tensor:
+            assert not result.isnan().any()
+        return result
+
+
+def test_a_scripts_debugging_does_not_see_the_rehearsal(meshes):
+    model = Model(meshes, "all_reduce", "divided")
+    with RefuseNan():
+        model.run_pass()
+    model.run_pass()
     assert model.overlaps == [False, True] and not model.reasons
 
 

@@ -26,7 +26,12 @@ from gradsum.worker.compat.fsdp_reduce import (
     find_reduce_call,
 )
 from gradsum.worker.compat.stack import Conversion
-from gradsum.worker.compat.tensors import TorchDispatchMode, foreach_mul_, tree_leaves
+from gradsum.worker.compat.tensors import (
+    TorchDispatchMode,
+    foreach_mul_,
+    suspend_debugging,
+    tree_leaves,
+)
 from gradsum.worker.data_parallel.fsdp.guarded_gradients import guard_gradient
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum, only_stores_views
 from gradsum.worker.data_parallel.fsdp.obstacles import (
@@ -49,10 +54,11 @@ _UNGUARDED: Final = f"a DTensor of torch {torch.__version__} can be read without
 def rehearse_sum(buffer: Tensor, parts: list[Part], conversion: Conversion) -> str:
     """Return why a late sum cannot replace the running collective of FSDP2, or "" if it can."""
     try:
-        if not _guard_sees_reads(parts[0].parameter):
-            return _UNGUARDED
-        if (call := find_reduce_call()) is not None:
-            return _compare_runs(call, buffer, conversion)
+        with suspend_debugging(buffer.device):
+            if not _guard_sees_reads(parts[0].parameter):
+                return _UNGUARDED
+            if (call := find_reduce_call()) is not None:
+                return _compare_runs(call, buffer, conversion)
     except UnknownArgument as error:
         return f"{THIS_FSDP} has an argument that gradsum does not know, {error}"
     except Exception as error:  # code that has changed may fail in any way

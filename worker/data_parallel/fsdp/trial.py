@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gradsum.worker.compat.fsdp import get_local_shard
+from gradsum.worker.compat.tensors import suspend_debugging
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum, store_values
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.lanes import lanes_of
@@ -54,7 +55,8 @@ class Trial:
         """Wait for the comparisons, and return whether any gradient has differed."""
         if self._lanes is not None and self._compared is not None:
             self._lanes.wait_event(self._compared, self._differs)
-        return bool(self._differs)
+        with suspend_debugging(self._differs.device):
+            return bool(self._differs)
 
 
 def differ_in_bits(one: Tensor, other: Tensor) -> Tensor:
