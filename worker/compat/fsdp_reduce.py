@@ -158,8 +158,8 @@ class _Collective:
         self._write = write
         self._tensors: list[Tensor] = []
 
-    def allocate(self, size: tuple[int, ...], **options: Any) -> Tensor:
-        self._tensors.append(torch.empty(*size, **options))
+    def allocate(self, size: tuple[int, ...], *, device: torch.device, **options: Any) -> Tensor:
+        self._tensors.append(torch.empty(*size, device=device, **options))
         return self._tensors[-1]
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:

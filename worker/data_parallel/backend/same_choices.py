@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gradsum.errors import ConfigError
-from gradsum.worker.compat.c10d import Store
 from gradsum.worker.interfaces import Session
+
+if TYPE_CHECKING:  # torch can be built without torch.distributed
+    from gradsum.worker.compat.c10d import Store
 
 
 def agree_on(store: Store, key: str, proposal: object) -> Any:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
@@ -22,14 +22,17 @@ from gradsum.errors import StallTimeout, StrictError
 from gradsum.ranges import format_bytes, format_ranges
 from gradsum.system.verdict_file import write_verification
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.backend.comparison_core import StepCounter
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.verify.samples import Outcome, Samples, Subject
 from gradsum.worker.features import conflicts
 from gradsum.worker.features.components import Resource
+from gradsum.worker.features.conflicts import VERIFY
 from gradsum.worker.features.ignored_settings import MANUAL_SUMS
+
+if TYPE_CHECKING:  # torch can be built without torch.distributed
+    from gradsum.worker.compat.c10d import Store
+    from gradsum.worker.data_parallel.backend.verify.samples import Outcome, Samples, Subject
 
 STEPS: Final = 6
 """The cache and late sums are at work from the third step on, and DDP has its final buckets."""
@@ -94,7 +97,7 @@ def start_verification(client: Client) -> None:
     if settings.verify and client.features.find(Verification) is None:
         if settings.compression != "none":
             detail = f" (GRADSUM_COMPRESSION={settings.compression})"
-            conflicts.refuse(conflicts.VERIFY, conflicts.LOSSY, conflicts.Use(detail))
+            conflicts.refuse(VERIFY, conflicts.LOSSY, conflicts.Use(detail))
         client.features.keep(Verification(client))
 
 
@@ -106,7 +109,7 @@ class Verification(Resource):
         is_over: Whether this rank needs no further calls.
     """
 
-    feature = conflicts.VERIFY
+    feature = VERIFY
 
     def __init__(self, client: Client) -> None:
         self._client = client
