@@ -36,8 +36,8 @@ def verify(stage, pattern, **settings):
 @scenario(ranks=(3,))
 def verify_reports_while_training_continues(stage):
     line = (
-        r"checked 6 calls in 6 steps against Gloo on 3 ranks \(6 all-reduces; 1.3 KiB\), and all "
-        r"were right. The largest difference was \S+ of .* The samples were not encrypted.$"
+        r"checked 6 calls in 6 steps against Gloo on 3 ranks \(6 all-reduces; 1.312 KiB\), and "
+        r"all were right. The largest difference was \S+ of .* The samples were not encrypted.$"
     )
     with verify(stage, line) as output:
         model = DistributedDataParallel(make_model())
@@ -114,10 +114,12 @@ def verify_refuses_lossy_compression(stage):
 def verify_refuses_join_only_while_it_samples(stage):
     with verify(stage, "checked 6 calls in 6 steps"):
         model = DistributedDataParallel(make_model())
-        train(stage, model, 5)
-        with pytest.raises(UsageError, match=r"join\(\) does not support --verify within"):
-            gradsum.join()
-        train(stage, model, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.02)
+        for step in range(6):
+            with pytest.raises(UsageError, match=r"join\(\) does not support --verify within"):
+                gradsum.join()
+            compute_loss(model, stage.rank, step).backward()
+            optimizer.step()
         gradsum.join()
 
 
