@@ -56,7 +56,8 @@ def _check(run):
 def _check_twice(run):
     """Like ``_check``, but also return the value and the overlap without any samples."""
     with (
-        mock.patch.object(GroupSampler, "_choose_subject", return_value=None),
+        # A mock would keep its arguments, and so an alias of the gradients.
+        mock.patch.object(GroupSampler, "_choose_subject", lambda *args, **kwargs: None),
         _spy(deferred_shards, "call_when_final") as late,
         count_early() as early,
     ):
