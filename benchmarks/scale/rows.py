@@ -30,6 +30,8 @@ _GROUPS: Final[dict[str, dict[str, float | None]]] = {
     "one GPU": {"1x10-fsdp": 1.15, "1x2.5-fsdp": None},
     "replicas": dict.fromkeys(("4x40-ddp", "8x25-ddp", "4x40-hsdp", "8x25-hsdp")),
     "DeepSpeed": dict.fromkeys(("4x40-zero2", "8x25-zero2", "4x40-zero3", "8x25-zero3")),
+    "other links, DDP": dict.fromkeys(("1x10-ddp", "8x100-ddp")),
+    "other links, ZeRO": dict.fromkeys(("1x10-zero2", "8x100-zero2", "1x10-zero3", "8x100-zero3")),
 }
 _VGG_TARGETS: Final = {"vgg-4+4": 1.4, "vgg-4+4-sums": 1.4}
 
