@@ -383,9 +383,10 @@ def _list_ring_rows() -> Iterator[Row]:
         1, compare("ddp", "DDP", ddp), compare("ddp-last", "DDP with --divide-last", ddp, "last_")
     )
     fsdp = replace(ddp, workload="ring_shares.FsdpShares")
-    yield compare("fsdp", "FSDP", fsdp)
+    yield compare("fsdp", "FSDP or ZeRO-3", fsdp)
     lora = replace(fsdp, needs=(*TRANSFORMERS, "peft")).with_options(lora=True, rate=2e-4)
     yield compare("lora", "FSDP with LoRA", lora)
+    yield compare("zero2", "ZeRO-2", replace(fsdp, workload="ring_shares.Zero2Shares"))
 
 
 def _list_sharded_rows() -> Iterator[Row]:

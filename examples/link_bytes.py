@@ -49,17 +49,18 @@ class Traffic:
 
 
 def transmit(values: Tensor, divisor: int) -> tuple[Tensor, int]:
-    """Return float32 values as their receiver restores them, and their bytes on the link."""
-    payload = values.numpy().data.cast("B")
+    """Return values as their receiver restores them, and their bytes on the link."""
+    payload = values.view(torch.uint8).numpy().data
+    code = CODES[str(values.dtype).removeprefix("torch.")]
     level = condensing.find_level(is_enabled=True)
-    body: Any = condensing.condense(payload, CODES["float32"], divisor, level)
+    body: Any = condensing.condense(payload, code, divisor, level)
     sent = payload if body is None else memoryview(body)
     if sent.nbytes == payload.nbytes:  # it does not shrink, and is sent as it is
         return values, payload.nbytes
     restored = bytearray(condensing.open_body(sent, payload.nbytes))
     if restored != payload:
         raise RuntimeError("condensing has changed a bit")
-    return torch.frombuffer(restored, dtype=torch.float32), sent.nbytes
+    return torch.frombuffer(restored, dtype=values.dtype), sent.nbytes
 
 
 def sum_on_servers(
@@ -71,13 +72,13 @@ def sum_on_servers(
     sums = []
     for number, pushes in enumerate(zip(*slices, strict=True)):
         server = number % machines
-        total = torch.zeros_like(pushes[0])
+        total = torch.zeros_like(pushes[0], dtype=torch.float32)
         for machine, push in enumerate(pushes):
             if machine != server:  # a worker reaches its own server through shared memory
                 push, nbytes = transmit(push, divisor=machines)
                 traffic.pushes += nbytes
             total += push
-        total, nbytes = transmit(total, divisor=1)
+        total, nbytes = transmit(total.to(pushes[0].dtype), divisor=1)
         traffic.sums += (machines - 1) * nbytes
         sums.append(total)
     # In a ring, each byte makes machines - 1 hops to be summed, and as many to reach all machines.

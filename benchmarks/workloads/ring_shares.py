@@ -140,9 +140,34 @@ class FsdpShares(_FineTuning):
             for block in 3 * list(previous.transformer.h):  # earlier steps have filled the caches
                 links.gather_weights(list(block.parameters()))
             links.reset_counts()
-            for block in (*current.transformer.h, *reversed(current.transformer.h)):
-                links.gather_weights(list(block.parameters()))
-            for by_rank in zip(*gradients[: links.ranks], strict=True):
-                links.average_gradients(by_rank)
-            self._shares[f"{machines}x{gpus}"] = links.sent / links.ring
+            share = self._count_share(links, list(current.transformer.h), gradients[: links.ranks])
+            self._shares[f"{machines}x{gpus}"] = share
         return time.perf_counter() - start
+
+    def _count_share(self, links: ShardLinks, blocks: list[Any], gradients: list[ByBlock]) -> float:
+        """Return gradsum's bytes over a ring's in one step."""
+        for block in (*blocks, *reversed(blocks)):
+            links.gather_weights(list(block.parameters()))
+        for by_rank in zip(*gradients, strict=True):
+            links.average_gradients(by_rank)
+        return links.sent / links.ring
+
+
+@dataclass
+class Zero2Shares(FsdpShares):
+    """ZeRO-2, which all-reduces the gradients in bfloat16, and then gathers the weights once."""
+
+    def _count_share(self, links: ShardLinks, blocks: list[Any], gradients: list[ByBlock]) -> float:
+        for block in blocks:
+            links.gather_weights(list(block.parameters()))
+        traffic = Traffic()
+        for by_rank in zip(*gradients, strict=True):
+            sums: list[Tensor] = []
+            for rank, own in enumerate(by_rank):
+                bucket = torch.cat([gradient.flatten() for gradient in own]) / links.ranks
+                if rank % links.gpus:
+                    sums[-1] += bucket  # rounds, as NCCL does with --local group
+                else:
+                    sums.append(bucket)
+            sum_on_servers(sums, traffic, SLICE_BYTES)
+        return (links.sent + traffic.pushes + traffic.sums) / (links.ring + traffic.ring)

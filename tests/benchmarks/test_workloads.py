@@ -42,6 +42,7 @@ TINY = {
     "pipelines.SlowDevice": {"microbatches": 2},
     "ring_shares.DdpShares": {"machines": (3,), "gpus": (1,), "tokens": 2},
     "ring_shares.FsdpShares": {"machines": (2,), "gpus": (2,), "tokens": 2, "steps": 1},
+    "ring_shares.Zero2Shares": {"machines": (2,), "gpus": (2,), "tokens": 2, "steps": 1},
     "shared_link.CompetingSums": {"seconds": 1.5},
     "sleeping_model.SleepingSteps": {"compute": 0.01},
     "sparse_tables.HostedStep": {"ids": 64},
@@ -63,7 +64,7 @@ NAMES = """
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
     lost-machine shards-host machines-growth machines-16-keys
 """.split()
-DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits", "ring-ddp-last", "ring-lora"]
+DOWNLOADING = "finetune-384 freeze-cache amp-bits ring-ddp-last ring-lora ring-zero2".split()
 
 
 def shrink_job(spec, mbit):
