@@ -7,7 +7,6 @@ import pytest
 import safetensors.torch
 from transformers import TrainerCallback
 
-from gradsum.errors import UsageError
 from gradsum.huggingface.disk import TrainerDisk
 from gradsum.huggingface.integrity import is_whole
 from gradsum.huggingface.resuming import describe_entry
@@ -110,8 +109,17 @@ def test_a_bucket_that_deletes_nothing_is_named_before_training(caplog, monkeypa
         train("run")
         assert list_whole("run") == ["checkpoint-2", "checkpoint-4"]
         assert "--allow-delete" in caplog.text
-        write_files(Path("run"), {"checkpoint-6/model.safetensors": b"cut"})
-        trainer = build(False, **SHORT | {"max_steps": 8})
-        with pytest.raises(UsageError, match="checkpoint-6 is half-written"):
-            trainer.train(True)
-    assert not trainer.steps.rates
+
+
+def test_a_half_written_checkpoint_that_cannot_be_deleted_fails_only_its_own_step(
+    caplog, monkeypatch
+):
+    monkeypatch.setattr(logging.getLogger("gradsum.worker"), "handlers", [caplog.handler])
+    with Bucket("run", deletes=False):
+        train("run")
+        write_files(Path("run"), {"checkpoint-7/model.safetensors": b"cut"})
+        build(False, **SHORT | {"max_steps": 6}).train(True)
+        assert "checkpoint-7 is half-written" in caplog.text
+        with pytest.raises(PermissionError):
+            build(False, **SHORT | {"max_steps": 7}).train(True)
+        assert list_whole("run") == ["checkpoint-2", "checkpoint-4", "checkpoint-6"]

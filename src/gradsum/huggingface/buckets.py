@@ -38,19 +38,19 @@ def check_bucket(client: Client, trainer: Any) -> Abilities:
             f"{directory} cannot rename files, which FSDP's sharded checkpoints need",
             hint="set state_dict_type to FULL_STATE_DICT in fsdp_config, or use another output_dir",
         )
-    if abilities.deletes:
+    if abilities.deletes or client.session.local_rank:
         return abilities
+    _LOG.warning(
+        "no file can be deleted in %s, so survivors cannot save there, no step can be saved "
+        "twice, and save_total_limit has no effect: %s",
+        *(directory, ALLOW_DELETE),
+    )
     begun = [path for path in directory.glob("checkpoint-*") if _is_half_written(path)]
-    if begun and not (abilities.overwrites or client.session.outside):
-        raise UsageError(
-            f"{begun[0]} is half-written, and can be neither deleted nor overwritten",
-            hint=f"{ALLOW_DELETE}, or delete that folder with the bucket's own tools",
-        )
-    if not client.session.local_rank:
+    if begun and not abilities.overwrites:
         _LOG.warning(
-            "no file can be deleted in %s, so survivors cannot save there, no step can be saved "
-            "twice, and save_total_limit has no effect: %s",
-            *(directory, ALLOW_DELETE),
+            "%s is half-written, and can be neither deleted nor overwritten, so a save of that "
+            "step will fail: %s, or delete that folder with the bucket's own tools",
+            *(begun[0], ALLOW_DELETE),
         )
     return abilities
 
