@@ -17,7 +17,7 @@ from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import EndingReply, EndingReport
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.standby_links import StandbyLinks
-from gradsum.settings.leader_notes import Entry, LeaderNotes, Stage
+from gradsum.settings.leader_notes import Entry, Stage
 from gradsum.settings.table import Settings
 
 _INTERVAL: Final = 0.1  # shortest time between two looks at the workers' notes, in seconds
@@ -73,12 +73,9 @@ class JobEnding:
             self._sent = report
             self._sent_at = now
 
-    def _open_notes(self, worker: Child | None = None) -> LeaderNotes:
-        return LeaderNotes(worker.env if worker else {}, self._node.run_notes)
-
     def _describe_workers(self, final_save: FinalSave) -> Workers:
         workers = [child for child in self._monitor.children if not child.daemon]
-        notes = self._open_notes()
+        notes = self._node.open_leader_notes()
         entry = notes.entry or Entry("", "", 0, 0)
         failure = final_save.find_failure()
         may_finish = not (self._monitor.signals or self._node.has_wrong_result)
@@ -101,7 +98,7 @@ class JobEnding:
         """
         if not worker.running:
             return False
-        stage = self._open_notes(worker).stage
+        stage = self._node.open_leader_notes(worker).stage
         if stage is None:
             return "GRADSUM_RESTART_COUNT" not in worker.env
         return stage != Stage.OUTSIDE
@@ -109,18 +106,18 @@ class JobEnding:
     def _has_finished_as_leader(self, worker: Child) -> bool:
         if worker.running or worker.code or worker.left:
             return False
-        notes = self._open_notes(worker)
+        notes = self._node.open_leader_notes(worker)
         if notes.has_leader or notes.stage is not None:
             return notes.leads and not notes.is_late
         return worker.env.get("RANK") == "0"  # of a command that has not joined any job
 
     def has_left_loop(self, workers: list[Child]) -> bool:
         """Return whether any of these workers has completed its training loop."""
-        return any(self._open_notes(each).stage == Stage.TRAINED for each in workers)
+        return any(self._node.open_leader_notes(each).stage == Stage.TRAINED for each in workers)
 
     def has_stayed_outside(self, worker: Child) -> bool:
         """Return whether a worker has not been admitted to a job."""
-        return self._open_notes(worker).stage in (None, Stage.OUTSIDE)
+        return self._node.open_leader_notes(worker).stage in (None, Stage.OUTSIDE)
 
     def close(self) -> None:
         """Stop reporting."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.node import NodeDirectory
-from gradsum.settings.leader_notes import LeaderNotes
 
 
 class FinalSave:
@@ -24,13 +23,10 @@ class FinalSave:
         if child.code and not child.daemon and self._node.is_elastic:
             self._causes.setdefault(child.env["GRADSUM_NODE"], child)
 
-    def _open_notes(self, worker: Child | None = None) -> LeaderNotes:
-        return LeaderNotes(worker.env if worker else {}, self._node.run_notes)
-
     def _find_leader(self) -> Child | None:
         """Return the last leader if it ran here, or its restart that has finished the script."""
         workers = [child for child in reversed(self._monitor.children) if not child.daemon]
-        leader = next((each for each in workers if self._open_notes(each).leads), None)
+        leader = next((each for each in workers if self._node.open_leader_notes(each).leads), None)
         if leader is None:
             return None
         last = self._find_last_start(leader)
@@ -41,7 +37,7 @@ class FinalSave:
         return next(each for each in workers if each.env["LOCAL_RANK"] == worker.env["LOCAL_RANK"])
 
     def _has_finished(self, worker: Child) -> bool:
-        is_late = self._open_notes(worker).is_late
+        is_late = self._node.open_leader_notes(worker).is_late
         return not (worker.running or worker.code or worker.left or is_late)
 
     @property
@@ -53,7 +49,7 @@ class FinalSave:
     @property
     def is_done_here(self) -> bool:
         """Whether the leader has finished here, or any worker of a job without one."""
-        if self._open_notes().has_leader:
+        if self._node.open_leader_notes().has_leader:
             return self.leads
         return any(self._has_finished(each) for each in self._monitor.children if not each.daemon)
 
@@ -67,12 +63,14 @@ class FinalSave:
     def may_be_repeated(self) -> bool:
         """Return whether a wrapper may have failed after the script, and has since succeeded."""
         leader = self._find_leader()
-        if leader is None or not self._open_notes(leader).has_exited_within(leader.process.pid):
+        if leader is None or not self._node.open_leader_notes(leader).has_exited_within(
+            leader.process.pid
+        ):
             return False
         last = self._find_last_start(leader)
         return not (last.running or last.code or last.left)
 
     def describe_checkpoint(self) -> str:
         """Return a clause that names the last checkpoint, or "" if none is known."""
-        place = self._open_notes().checkpoint
+        place = self._node.open_leader_notes().checkpoint
         return place and f"the last checkpoint is in {place}"

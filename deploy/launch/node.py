@@ -12,7 +12,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+from gradsum.deploy.launch.child_processes import Child
 from gradsum.proto.shm import memfd
+from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import (
     CREATED,
     ELASTIC,
@@ -57,6 +59,10 @@ class NodeDirectory:
         with suppress(OSError):
             paths.append(memfd.create_path())
         return RunNotes.create(paths)
+
+    def open_leader_notes(self, worker: Child | None = None) -> LeaderNotes:
+        """Return the notes on the leader that ``worker`` has left, or only those of the run."""
+        return LeaderNotes(worker.env if worker else {}, self.run_notes)
 
     def open_notes(self) -> dict[str, str]:
         """Return the variables by which the workers' notes arrive without the directory."""
