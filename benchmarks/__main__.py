@@ -97,7 +97,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     summary = "write the rows of result files into the manual and the guards; other rows stay"
     add = commands.add_parser("publish", help=summary).add_argument
     add("results", type=Path, metavar="FILE", nargs="*", default=[manual.RESULTS])
-    summary = "why this row, or the rows of this pattern, lost a guard; the manual shows it"
+    summary = "why this row, or the rows of this pattern, lost a guard; guards.json keeps it"
     add("--reason", nargs=2, action="append", default=[], metavar=("ROW", "TEXT"), help=summary)
     args = parser.parse_args(words)
     if args.command == "cuda":
@@ -213,7 +213,7 @@ def _publish(runs: Sequence[dict[str, Any]], reasons: Sequence[Sequence[str]]) -
     write_results(manual.RESULTS, merged, [drop_samples(row) for row in rows])
     manual.GUARDS.write_text(json.dumps(record, indent=1) + "\n", "utf-8")
     for page, text in pages.items():
-        page.write_text(manual.fill_losses(text, record["losses"]), "utf-8")
+        page.write_text(text, "utf-8")
 
 
 def _write_costs(rows: Sequence[Result], path: Path) -> None:

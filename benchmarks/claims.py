@@ -32,7 +32,7 @@ BYTESCHEDULER: Final = Claim(
     "ByteScheduler",
     "Priorities hide communication: a step of a GPT-2 of 16 MB, 2 workers and 2 servers",
     "the links",
-    "complete overlap",
+    "the transfer alone, without any computation. Scheduling cannot reach it here",
     _time_one_copy,
     baseline="FIFO",
 )

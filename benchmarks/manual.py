@@ -5,20 +5,23 @@ A comment above a table selects its rows by patterns, and may give the template 
     <!-- ours gpt2-*-attach | {case} | {speedup:.2f} | -->
 
 ``first`` makes one line for a row, ``ours`` one for each of gradsum's contenders, and ``all`` one
-for each peer too. The table's header is written by hand. The paragraph after ``<!-- run -->`` names
-the machines and commits. The table and the paragraph after ``<!-- goals -->`` have missed goals.
-The table after ``<!-- losses -->`` has the reasons for lost guards.
+for each peer too. The table's header is written by hand.
+
+Other tables and paragraphs are written by hand altogether, below ``<!-- figures ROW ... -->``. Up
+to the next blank line, each number with two decimals is then the figure of the next named row.
+
+The paragraph after ``<!-- run -->`` names the machines and their software. The table and the
+paragraph after ``<!-- goals -->`` have missed goals.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatch
 from typing import Any, Final
 
 from benchmarks.goals import list_goal_lines
-from benchmarks.guards import Loss, format_figure
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import PACKAGES, Result, compute_speedup, list_peers
 from benchmarks.harness.spec import ROOT
@@ -39,15 +42,17 @@ _RUN: Final = re.compile(r"^<!-- run -->\n\n.*\n", re.MULTILINE)
 _GOALS: Final = re.compile(
     r"^(?P<head><!-- goals -->\n\|.*\n\|.*\n)(?:\|.*\n)*\n.*\n", re.MULTILINE
 )
-_LOSSES: Final = re.compile(r"^(?P<head><!-- losses -->\n\|.*\n\|.*\n)(?:\|.*\n)*", re.MULTILINE)
-_NAMED_LOSSES: Final = 3  # rows in a line of that table
+_FIGURES: Final = re.compile(
+    r"^(?P<head><!-- figures (?P<patterns>[^\n]+) -->\n)(?P<body>(?:.+\n)+)", re.MULTILINE
+)
+_NUMBER: Final = re.compile(r"\b\d+\.\d\d\b")
 _ROWS: Final = {row.name: row for row in ROWS}
 
 
 def list_cited_rows() -> set[str]:
     """Return the names of the rows that the manual's tables and plots need."""
     texts = [page.read_text("utf-8") for page in PAGES]
-    tables = [table for text in texts for table in _TABLE.finditer(text)]
+    tables = [each for text in texts for kind in (_TABLE, _FIGURES) for each in kind.finditer(text)]
     names = [*(_match_names(table["patterns"]) for table in tables), *list_plots().values()]
     if any(_GOALS.search(text) for text in texts):
         names.append([row.name for row in ROWS if row.target is not None])
@@ -67,38 +72,35 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
     """Return a page with the figures of ``results``. Raise Failed if a row was not measured."""
     measured = {row["name"]: row for row in results["rows"] if "seconds" in row}
 
-    def fill_table(table: re.Match[str]) -> str:
-        names = _match_names(table["patterns"])
+    def select_rows(patterns: str) -> list[Result]:
+        names = _match_names(patterns)
         if missing := [name for name in names if name not in measured]:
             raise Failed(f"not measured: {', '.join(missing)}")
+        return [measured[name] for name in names]
+
+    def fill_table(table: re.Match[str]) -> str:
         lines = (
             (table["line"] or _SPEEDUPS).format_map(fields)
-            for name in names
-            for fields in _list_fields(measured[name], table["scope"])
+            for row in select_rows(table["patterns"])
+            for fields in _list_fields(row, table["scope"])
         )
         return table["head"] + "".join(f"{line}\n" for line in lines)
+
+    def fill_figures(passage: re.Match[str]) -> str:
+        rows = select_rows(passage["patterns"])
+        count = len(_NUMBER.findall(passage["body"]))
+        if count != len(rows):
+            raise Failed(f"{passage['head'].strip()} names {len(rows)} rows for {count} numbers")
+        figures = (f"{row['figure']:.2f}" for row in rows)
+        return passage["head"] + _NUMBER.sub(lambda _: next(figures), passage["body"])
 
     def fill_goals(table: re.Match[str]) -> str:
         return table["head"] + "".join(f"{line}\n" for line in list_goal_lines(ROWS, measured))
 
     text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_runs(results)}\n", text)
     text = _GOALS.sub(fill_goals, text)
+    text = _FIGURES.sub(fill_figures, text)
     return _TABLE.sub(fill_table, text)
-
-
-def fill_losses(text: str, losses: Sequence[Loss]) -> str:
-    """Return a page with a line for each recorded reason."""
-    lines = []
-    for loss in losses:
-        rows = [
-            f"`{name}` from {format_figure(old)} to {format_figure(new)}"
-            for name, (old, new) in loss["rows"].items()
-        ]
-        if more := rows[_NAMED_LOSSES:]:
-            rows[_NAMED_LOSSES:] = [f"and {len(more)} more"]
-        reason = " ".join(loss["reason"].split()).replace("|", r"\|")
-        lines.append(f"| {loss['date']} | {', '.join(rows)} | {reason} |\n")
-    return _LOSSES.sub(lambda table: table["head"] + "".join(lines), text)
 
 
 def _match_names(patterns: str) -> list[str]:
@@ -151,45 +153,17 @@ def _format_time(row: Result, label: str) -> str:
 
 
 def _describe_runs(results: Mapping[str, Any]) -> str:
-    """Return a sentence on the file's run, and on the rows that come from other runs."""
-    names = [row["name"] for row in results["rows"]]
-    others: dict[tuple[str, ...], list[str]] = {}
-    for row in results["rows"]:
-        if "run" in row:
-            others.setdefault(_describe_run(row["run"]), []).append(row["name"])
-    if any("run" not in row for row in results["rows"]):
-        main: tuple[str, ...] = _describe_run(results)
-    else:
-        main = next(iter(others))
-        del others[main]
-    clauses = [", ".join(main)]
-    for (commit, *setup), own in others.items():
-        differences = [part for part in setup if part not in main]
-        rows = f"the row{'s' * (len(own) > 1)} {_abbreviate_names(own, names)}"
-        clauses.append(", ".join([f"{rows} {commit}", *differences]))
-    return f"Measured {'; '.join(clauses)}."
+    """Return a sentence on the machines and the software of all rows."""
+    firsts = [row.get("run", results) for row in results["rows"]]
+    machines = [run["machine"] for first in firsts for run in (first, *first.get("resumed", ()))]
+    hardware = _join_distinct(f"{each['cores']} cores ({each['processor']})" for each in machines)
+    software = [f"Python {_join_distinct(each['python'] for each in machines)}"]
+    for name in PACKAGES:
+        versions = _join_distinct(each[name] for each in machines if name in each)
+        if versions:
+            software.append(f"{name} {versions}")
+    return f"Measured on {hardware} without a GPU, with {', '.join(software)}."
 
 
-def _abbreviate_names(own: Sequence[str], names: Sequence[str]) -> str:
-    """Return a list of rows, with a pattern for each family that it has completely."""
-    words = []
-    for name in own:
-        pattern = f"{name.partition('-')[0]}-*"
-        family = {other for other in names if fnmatch(other, pattern)}
-        words.append(pattern if {name} < family <= set(own) else name)
-    return ", ".join(f"`{word}`" for word in dict.fromkeys(words))
-
-
-def _describe_run(results: Mapping[str, Any]) -> tuple[str, str]:
-    """Return the date with the commit, and the machine with its software."""
-    machine = results["machine"]
-    versions = ", ".join(f"{name} {machine[name]}" for name in PACKAGES if name in machine)
-    runs = results, *results.get("resumed", ())
-    commits = dict.fromkeys(run["commit"][:8] + run["commit"][40:] for run in runs)  # "-dirty"
-    dates = " and ".join(dict.fromkeys(run["date"][:10] for run in runs))
-    pythons = " and ".join(dict.fromkeys(run["machine"]["python"] for run in runs))
-    return (
-        f"on {dates} at commit {', '.join(commits)}",
-        f"on {machine['cores']} cores ({machine['processor']}) without a GPU, with Python "
-        f"{pythons}, {versions}",
-    )
+def _join_distinct(words: Iterable[str]) -> str:
+    return " or ".join(dict.fromkeys(words))

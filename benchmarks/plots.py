@@ -29,7 +29,7 @@ def draw_ratios(rows: Sequence[Result], path: Path) -> None:
     for kind, label, offset, color in (
         ("ddp", "DDP", -0.27, _OURS),
         ("fsdp", "FSDP2", 0.0, "#009e73"),
-        ("lora", "FSDP2 with LoRA", 0.27, "#e69f00"),
+        ("lora", "FSDP2 that trains only biases", 0.27, "#e69f00"),
     ):
         own = [row for row in rows if _read_spec(row)["options"]["kind"] == kind]
         places = [index + offset for index in range(len(own))]

@@ -913,17 +913,11 @@ HEADLINES: Final = (
 BY_RATIO: Final = tuple(
     f"cuda-{kind}-{ratio:g}" for kind in ("ddp", "fsdp", "lora") for ratio in (0.5, 1, 2, 4)
 )
-"""The rows of the README's plot."""
+"""The rows of the plot for emulated GPUs."""
 
 LABELS: Final = {
-    "cuda-ddp-hook-2": "DDP on emulated GPUs at ratio 2, against NCCL with the bf16 hook",
-    "amp-4+0": "DDP on CPUs with gradients rounded to bfloat16, 200 Mbit/s, against Gloo",
-    "amp-hook": "the same, against Gloo with the fp16 hook",
-    "amp-4+0-1g": "at 1 Gbit/s, against Gloo",
-    "amp-4+0-10g": "at **10 Gbit/s**, against Gloo",
-    "fsdp-2-1g": "FSDP2 on CPUs, 1 Gbit/s, against Gloo",
     "lost-process": "a training process",
     "lost-machine": "a machine, without warning",
     "lost-coordinator": "the coordinator's machine, without warning",
 }
-"""What the README's tables call their rows."""
+"""What the tables of pauses call their rows."""

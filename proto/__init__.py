@@ -1,4 +1,4 @@
 """The wire protocol: data frames, control messages, dtypes and limits.
 
-docs/wire.md specifies it. Only transport/, http/ and shm/ perform I/O.
+docs/internals/wire.md specifies it. Only transport/, http/ and shm/ perform I/O.
 """

@@ -1,7 +1,8 @@
 """Condensing: the lossless form in which payloads cross TCP. No I/O.
 
 Rows of zeros are left out, and floats are sent as bit planes, most of which are empty. It is only
-a form in transit: sums and recovery see the original bytes. docs/wire.md specifies the format.
+a form in transit: sums and recovery see the original bytes.
+docs/internals/wire.md specifies the format.
 
 The C extension converts a payload as late as it can, in the same pass as the cipher, the addition
 or the write. A process without it sends and accepts only the removal of rows, in NumPy.

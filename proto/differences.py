@@ -1,7 +1,8 @@
 """Differences: a lossless code for a buffer whose previous version the receiver has. No I/O.
 
 Floats are subtracted as integers, so a small change gives a small step. Unchanged groups of numbers
-are left out, and the other steps get an exp-Golomb code. docs/wire.md specifies the format.
+are left out, and the other steps get an exp-Golomb code.
+docs/internals/wire.md specifies the format.
 
 The C extension and the NumPy form write the same bytes.
 """

@@ -1,4 +1,4 @@
-"""docs/configuration.md has every command, option and setting, with its default, and no other."""
+"""The page on configuration has every command, option and setting with its default, and no more."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from gradsum.cli.exit_codes import MEANINGS
 from gradsum.deploy.top import view
 from gradsum.settings.table import MIB, Option, options
 
-PAGE = (Path(__file__).parent.parent / "docs" / "configuration.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parent.parent / "docs/reference/configuration.md").read_text(
+    encoding="utf-8"
+)
 SETTINGS, _, COMMANDS = PAGE.partition("## Commands")
 SECTIONS = dict(re.findall(r"^### gradsum (\S+)\n(.*?)(?=^##)", COMMANDS, re.MULTILINE | re.DOTALL))
 GROUPS = dict(re.findall(r"^- \*\*(\w+) flags:\*\* (.*(?:\n  .*)*)", COMMANDS, re.MULTILINE))

@@ -5,9 +5,10 @@ The word after a fence says what becomes of a block, in a folder of its own for 
 * ``bash run``: a shell runs it, its commands must succeed.
 * ``bash run machines``: each line is a process of its own; coordinators and servers are ended once
   the others are through. Machines are loopback addresses here, the port is a free one, and the
-  README's jobs take fewer steps. A single line with ``--failover`` runs once for each of its hosts,
+  examples take fewer steps. A single line with ``--failover`` runs once for each of its hosts,
   with a ``--node-rank``, since all loopback addresses belong to this machine.
 * ``python run``: a process runs it alone. ``python file=NAME``: it is kept, a later block runs it.
+* ``output``: the block before it has printed these lines, apart from their numbers and host names.
 * ``toml``: it is read as settings. ``yaml``: a test in tests/deploy_real reads it.
 * ``picture``, ``hex ...``, ``decoded``: not to be run.
 * ``text not run: REASON``: cannot run here.
@@ -50,6 +51,7 @@ PAGES = sorted(
 LIMIT = 600.0  # seconds a block may take on a machine that is busy with others
 
 FENCE = re.compile(r"^```(\S[^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+VARYING = re.compile(r" ?\.\.\. ?|(?:gpu|cpu)\d|\d[\d.,]*(?:e-\d+)?(?: (?:[KMG]i)?B\b)?")
 NOT_RUN = re.compile(r"picture|yaml|decoded|hex \w+|text not run: .+")
 
 
@@ -84,12 +86,23 @@ def choose_marks(page: Path) -> list[pytest.MarkDecorator]:
     return [pytest.mark.long] if page.name in LONG else []
 
 
+def list_missing_lines(shown: str, output: str) -> list[str]:
+    """Return the lines of a page that the output lacks. ``...`` stands for any text."""
+    missing = []
+    for line in shown.splitlines():
+        pattern = ".*".join(map(re.escape, VARYING.split(line)))
+        if not re.search(pattern, output):
+            missing.append(line)
+    return missing
+
+
 class Reader:
     """Does what a page says, in a folder that starts with the examples and nothing else."""
 
     def __init__(self, folder: Path, page: Path) -> None:
         self.folder = folder
         self.page = page
+        self._output = ""
         self._held = socket.socket()  # bound and silent: other tests are not given the port
         self._held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._held.bind(("127.0.0.1", 0))
@@ -107,10 +120,14 @@ class Reader:
     def follow(self, block: Block) -> None:
         body = block.body.replace("10.0.0.", "127.0.0.").replace(":7700", f":{self.port}")
         body = body.replace(":7780", ":0")  # the monitoring
-        body = body.replace("range(300)", "range(10)").replace("max_steps=2000", "max_steps=12")
+        body = body.replace(".stock_ddp", ".stock_ddp --steps 10")
+        body = body.replace(".elastic_trainer", ".elastic_trainer --steps 12")
         name = block.info.partition(" file=")[2]
+        output, self._output = self._output, ""
         if name:
             (self.folder / name).write_text(body, encoding="utf-8")
+        elif block.info == "output":
+            assert not list_missing_lines(block.body, output), output
         elif block.info == "python run":
             self.finish("block", self.start([sys.executable, "-c", body]))
         elif block.info == "bash run":
@@ -148,6 +165,7 @@ class Reader:
             pytest.fail(f"{title(self.page)}: {what}\nnot finished in {LIMIT} s\n{output}")
         allowed = (0, -signal.SIGTERM, 128 + signal.SIGTERM) if asked_to_end else (0,)
         assert child.returncode in allowed, f"{title(self.page)}: {what}\n{output}"
+        self._output += output
 
     def machines(self, lines: list[str]) -> None:
         ports = f"--master-port {find_lasting_port()} --coordinator 127.0.0.1:{self.port}"
@@ -156,7 +174,8 @@ class Reader:
             hosts = [f"{host}:{self.port}" for host in listed[1].split(",")]
             flags = [f"{','.join(hosts)} --node-rank {rank}" for rank in range(len(hosts))]
             lines = [lines[0].replace(listed[1], each) for each in flags]
-        running = [(line, self.start(["bash", "-c", f"exec {line}"])) for line in lines]
+        prefix = "GRADSUM_TRANSPORT=tcp exec"  # loopback addresses would otherwise share memory
+        running = [(line, self.start(["bash", "-c", f"{prefix} {line}"])) for line in lines]
         daemons = [pair for pair in running if pair[0].split()[1] in ("coordinator", "server")]
         try:
             for line, child in running:
@@ -184,7 +203,7 @@ def test_every_block_of_the_page_runs(page: Path, tmp_path: Path) -> None:
 
 
 def test_every_block_is_run_or_says_why_not() -> None:
-    kinds = re.compile(r"bash run( machines)?|python run|\w+ file=\S+|toml")
+    kinds = re.compile(r"bash run( machines)?|python run|\w+ file=\S+|toml|output")
     for block in (block for page in PAGES for block in blocks(page)):
         assert kinds.fullmatch(block.info) or NOT_RUN.fullmatch(block.info), title(block.page)
 
@@ -192,6 +211,39 @@ def test_every_block_is_run_or_says_why_not() -> None:
 def test_the_newest_entry_of_the_changelog_fits_a_page() -> None:
     newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
     assert len(newest.split()) <= 600
+
+
+def test_shown_output_may_differ_only_in_numbers_hosts_and_omissions() -> None:
+    output = "a.example: sent 1.5 GiB in 3 steps (12%), as planned\n"
+    shown = "gpu1: sent 900 MiB in 40 steps (7%)...\nsent 900 MiB in 40 rounds"
+    assert list_missing_lines(shown, output) == ["sent 900 MiB in 40 rounds"]
+
+
+def list_links(page: Path) -> list[Path]:
+    names = re.findall(r"\]\(([^)#\s]+\.md)", page.read_text(encoding="utf-8"))
+    return [(page.parent / name).resolve() for name in names]
+
+
+def test_the_index_lists_every_page() -> None:
+    index = ROOT / "docs/README.md"
+    assert {*list_links(index), index} >= set((ROOT / "docs").rglob("*.md"))
+
+
+def test_each_page_of_the_guide_leads_to_the_next_and_shows_an_output() -> None:
+    guide = list_links(ROOT / "docs/README.md")[:7]
+    assert [list_links(page)[-1] for page in guide] == [*guide[1:], ROOT / "docs/README.md"]
+    for page in guide:
+        kinds = {block.info.split()[0] for block in blocks(page)}
+        assert "bash" in kinds and kinds & {"output", "picture"}, title(page)
+
+
+def test_pages_that_the_source_names_exist() -> None:
+    folders = "proto", "scheduler", "server", "worker", "deploy", "src", "benchmarks", "examples"
+    texts = (file.read_text("utf-8") for top in folders for file in (ROOT / top).rglob("*.py"))
+    named = {name for text in texts for name in re.findall(r"docs/[\w/-]+\.md", text)}
+    released = "compatibility elastic maintenance security sharded spot training".split()
+    named |= {f"docs/{name}.md" for name in released}  # in the messages of 0.7.0
+    assert [name for name in sorted(named) if not (ROOT / name).is_file()] == []
 
 
 def anchors(page: Path) -> set[str]:

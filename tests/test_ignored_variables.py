@@ -55,7 +55,7 @@ def test_what_changes_training_elsewhere_is_said_with_what_does_it_here() -> Non
 
 def test_the_page_on_porting_says_the_same() -> None:
     variables = {option.variable for option in options()}
-    page = (Path(__file__).parent.parent / "docs" / "porting.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parent.parent / "docs/api/porting.md").read_text(encoding="utf-8")
     for theirs, ours in _SETTINGS.items():
         assert ours in variables
         assert re.search(rf"^\|.*`{theirs}`.*`{ours}", page, re.MULTILINE), theirs

@@ -1,4 +1,4 @@
-"""Messages that docs/troubleshooting.md and docs/compatibility.md quote are those of the code."""
+"""The messages that the manual quotes are those of the code."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from gradsum import errors
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("proto", "scheduler", "server", "worker", "deploy", "src")
 QUOTED = {  # page: heading of its table, and the column of the messages
-    "troubleshooting.md": ("## Common errors", 0),
+    "reference/messages.md": ("# Messages", 0),
     "compatibility.md": ("## What is refused", 1),
 }
 
 
 def quoted(page: str) -> list[str]:
     heading, column = QUOTED[page]
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"\n{heading}\n")[2]
-    rows = re.findall(r"^\| (.+) \|$", text.partition("\n## ")[0], re.MULTILINE)[1:]
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"{heading}\n")[2]
+    section = text.partition(f"\n{heading.split()[0]} ")[0]
+    rows = re.findall(r"^\| (.+) \|$", section, re.MULTILINE)[1:]
     return re.findall(r"`([^`]+)`", " ".join(row.split(" | ")[column] for row in rows))
 
 

@@ -1,7 +1,7 @@
 """What ``gradsum top`` shows: the job, its members with their rates, and who waits for whom.
 
-The names of the fields are the keys of ``gradsum top --json``: docs/configuration.md lists them,
-and programs rely on them.
+The names of the fields are the keys of ``gradsum top --json``: docs/reference/configuration.md
+lists them, and programs rely on them.
 """
 
 from __future__ import annotations

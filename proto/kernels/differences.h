@@ -1,4 +1,4 @@
-/* Codes the difference between two versions of a buffer. docs/wire.md specifies the format.
+/* Codes the difference between two versions of a buffer. See docs/internals/wire.md.
  *
  * Codes have the width of the numbers. A group is one byte of each bitmap. Only parse_changes checks
  * bounds. The shuffle tables are in planes.h.

@@ -1,4 +1,4 @@
-/* Converts a block of 256 numbers to bit planes and back. docs/wire.md specifies the format.
+/* Converts a block of 256 numbers to bit planes and back. See docs/internals/wire.md.
  *
  * A block is 8 lines of 32 numbers. Each byte of their fields becomes 8 lines of 32 bytes, which a
  * transposition turns into 8 planes. The 32 columns are independent, so one vector covers them on

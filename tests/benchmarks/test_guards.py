@@ -43,8 +43,7 @@ def test_the_guards_and_reasons_are_those_of_the_manual():
     assert check_guards(record, published) == ([], [])
     update_guards(record, published, [])
     assert record == RECORD, "run python -m benchmarks publish"
-    text = manual.PAGES[1].read_text("utf-8")
-    assert manual.fill_losses(text, RECORD["losses"]) == text != manual.fill_losses(text, [])
+    assert all(loss["reason"] and loss["rows"] for loss in RECORD["losses"])
 
 
 @pytest.mark.parametrize("processor", RECORD["guards"])

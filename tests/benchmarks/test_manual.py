@@ -31,10 +31,6 @@ Outdated.
 <!-- ours 1g sum-* | {name} | {speedup:.0f} | -->
 | row | speedup |
 |---|---|
-
-<!-- losses -->
-| date | rows | reason |
-|---|---|---|
 """
 SETUP = "cores (Xeon) without a GPU, with Python 3.11.2, torch 2.13.0"
 
@@ -89,6 +85,17 @@ def test_a_table_needs_known_and_measured_rows():
         manual.fill_page(PAGE, {"rows": [{"name": "byteps-10g", "skipped": "no root"}]})
     with pytest.raises(Failed, match="names 'unknown'"):
         manual.fill_page(PAGE.replace("byteps-10g", "unknown"), {"rows": []})
+
+
+def test_a_passage_gets_the_figures_of_its_rows_in_their_order():
+    rows = [measure("1g", [1.0, 1.25]), measure("shm", [2.0, 1.0])]
+    page = "<!-- figures shm 1g -->\nAt 2.5 Gbit/s: {},\nand **{}**.\n\nNot 7.77.\n"
+    outdated = page.format("10.00", "9.99")
+    assert manual.fill_page(outdated, {"rows": rows}) == page.format("0.50", "1.25")
+    with pytest.raises(Failed, match="names 2 rows for 1 numbers"):
+        manual.fill_page(page.format("1.00", "more"), {"rows": rows})
+    with pytest.raises(Failed, match="not measured: shm"):
+        manual.fill_page(outdated, {"rows": rows[:1]})
 
 
 def test_the_table_of_goals_has_each_missed_target(monkeypatch):
@@ -156,36 +163,33 @@ def publish(folder, run, rows, *options):
 
 
 def read_figures(page):
-    """Return the sentence about the runs, and each row's speedup."""
-    text = page.read_text()
-    assert manual.fill_page(text, read_results(manual.RESULTS)) == text
-    return text.splitlines()[2], dict(re.findall(r"\| (\S+) \| (\d) \|", text))
+    """Return each row's speedup, with the first letter of its commit."""
+    text, results = page.read_text(), read_results(manual.RESULTS)
+    assert manual.fill_page(text, results) == text
+    commits = {row["name"]: row.get("run", results)["commit"][0] for row in results["rows"]}
+    return {name: f"{n} at {commits[name]}" for name, n in re.findall(r"\| (\S+) \| (\d) \|", text)}
+
+
+def read_setup(page):
+    return page.read_text().splitlines()[2]
 
 
 def test_a_run_of_some_rows_replaces_and_joins_the_published_ones(copied_manual, tmp_path):
-    first = f"Measured on 2030-01-01 at commit aaaaaaaa, on 2 {SETUP}"
-    assert read_figures(copied_manual)[0] == f"{first}."
+    assert read_setup(copied_manual) == f"Measured on 2 {SETUP}."
     kept = read_results(manual.RESULTS)["rows"][0]
     assert publish(tmp_path, make_run("b", 2), measure_all(["sum-int8", "sum-topk", "shm"], 3)) == 0
-    assert read_figures(copied_manual) == (
-        f"{first}; the rows `sum-*` on 2030-01-02 at commit bbbbbbbb.",
-        {"1g": "2", "sum-int8": "3", "sum-topk": "3"},
-    )
+    expected = {"1g": "2 at a", "sum-int8": "3 at b", "sum-topk": "3 at b"}
+    assert read_figures(copied_manual) == expected
     copied_manual.write_text(copied_manual.read_text().replace("ours 1g", "ours 1g 1g-keys"))
     assert publish(tmp_path, make_run("c", 3, 8), measure_all(["1g-keys", "sum-topk"], 4)) == 0
-    expected = (
-        f"{first}; the rows `1g-keys`, `sum-topk` on 2030-01-03 at commit cccccccc, on 8 {SETUP}; "
-        "the row `sum-int8` on 2030-01-02 at commit bbbbbbbb.",
-        {"1g": "2", "1g-keys": "4", "sum-int8": "3", "sum-topk": "4"},
-    )
+    expected |= {"1g-keys": "4 at c", "sum-topk": "4 at c"}
     assert read_figures(copied_manual) == expected
+    assert read_setup(copied_manual) == f"Measured on 2 cores (Xeon) or 8 {SETUP}."
     assert read_results(manual.RESULTS)["rows"][0] == kept
     assert main(["publish"]) == 0 and read_figures(copied_manual) == expected
-    assert publish(tmp_path, make_run("d", 4), measure_all(expected[1], 5)) == 0
-    assert (
-        read_figures(copied_manual)[0]
-        == f"Measured on 2030-01-04 at commit dddddddd, on 2 {SETUP}."
-    )
+    assert publish(tmp_path, make_run("d", 4), measure_all(expected, 5)) == 0
+    assert read_figures(copied_manual) == dict.fromkeys(expected, "5 at d")
+    assert read_setup(copied_manual) == f"Measured on 2 {SETUP}."
 
 
 def test_a_lost_guard_is_published_only_with_its_reason(copied_manual, tmp_path, capsys):
@@ -198,9 +202,10 @@ def test_a_lost_guard_is_published_only_with_its_reason(copied_manual, tmp_path,
         assert [path.read_bytes() for path in files] == before
     assert publish(tmp_path, run, rows, "--reason", "1g", "One.", "--reason", "sum*", "Two.") == 0
     assert main(["publish"]) == 0
-    assert copied_manual.read_text().splitlines()[-2:] == [
-        "| 2030-01-02 | `1g` from 2 to 1 | One. |",
-        "| 2030-01-02 | `sum-topk` from 2 to 1 | Two. |",
+    losses = read_results(manual.GUARDS)["losses"]
+    assert [(loss["date"], loss["rows"], loss["reason"]) for loss in losses] == [
+        ("2030-01-02", {"1g": [2, 1]}, "One."),
+        ("2030-01-02", {"sum-topk": [2, 1]}, "Two."),
     ]
 
 
@@ -232,11 +237,9 @@ def test_a_run_is_not_resumed_on_another_processor(tmp_path, capsys):
 
 
 def test_a_run_whose_rows_are_all_replaced_is_not_named(copied_manual, tmp_path):
-    assert publish(tmp_path, make_run("b", 2), measure_all(["1g"], 3)) == 0
-    assert publish(tmp_path, make_run("c", 3), measure_all(["sum-int8", "sum-topk"], 3)) == 0
-    sentence, _ = read_figures(copied_manual)
-    assert re.findall(r"commit (\w)", sentence) == ["b", "c"]
-    assert sentence.startswith("Measured on 2030-01-02") and "; the rows `sum-*` on" in sentence
+    assert publish(tmp_path, make_run("b", 2, 8), measure_all(["1g"], 3)) == 0
+    assert publish(tmp_path, make_run("c", 3, 8), measure_all(["sum-int8", "sum-topk"], 3)) == 0
+    assert read_setup(copied_manual) == f"Measured on 8 {SETUP}."
 
 
 def test_new_rows_of_several_runs_are_published_together(copied_manual, tmp_path):
@@ -244,9 +247,13 @@ def test_new_rows_of_several_runs_are_published_together(copied_manual, tmp_path
     write_results(tmp_path / "b.json", make_run("b", 2), measure_all(["1g", "1g-keys"], 3))
     write_results(tmp_path / "c.json", make_run("c", 3), measure_all(["1g", "shm"], 4))
     assert main(["publish", str(tmp_path / "b.json"), str(tmp_path / "c.json")]) == 0
-    sentence, figures = read_figures(copied_manual)
-    assert figures == {"1g": "4", "1g-keys": "3", "shm": "4", "sum-int8": "2", "sum-topk": "2"}
-    assert "the row `1g-keys` on 2030-01-02 at commit bbbbbbbb" in sentence
+    assert read_figures(copied_manual) == {
+        "1g": "4 at c",
+        "1g-keys": "3 at b",
+        "shm": "4 at c",
+        "sum-int8": "2 at a",
+        "sum-topk": "2 at a",
+    }
 
 
 def test_a_plot_is_redrawn_with_the_rows_of_both_runs(copied_manual, tmp_path, monkeypatch):
@@ -273,19 +280,3 @@ def test_an_unusable_run_is_not_published(copied_manual, capsys, cited, names, f
     assert publish(copied_manual.parent, make_run("b", 2), rows) == 1
     assert message in capsys.readouterr().err
     assert [path.read_bytes() for path in (manual.RESULTS, copied_manual)] == before
-
-
-def test_the_example_of_the_readme_follows_from_the_published_figures():
-    rows = {row["name"]: row for row in read_results(manual.RESULTS)["rows"]}
-    host, shares = rows["shards-host"]["figure"], rows["ring-fsdp"]["values"]
-    nccl = [48 * (1 - 1 / (2 * gpus)) / 1.2 for gpus in (1, 8)]
-    ours = [nccl[0] * shares[layout] for layout in ("2x1", "2x8")]
-    assert 16 * host > nccl[0] and 5 + ours[1] + 2 * host < nccl[1]
-    assert (
-        f"| NCCL's transfer time | {nccl[0]:.0f} s | {nccl[1]:.0f} s |\n"
-        f"| ratio | {nccl[0] / 5:g} | {nccl[1] / 5:g} |\n"
-        f"| gradsum's transfer time | {ours[0]:.0f} s | {ours[1]:.0f} s |\n"
-        f"| its host time, from the measured {host:.2f} s per GB with one core for each GPU "
-        f"| {16 * host:.0f} s | {2 * host:.0f} s |\n"
-        "| gradsum is | **slower** | **faster** |\n"
-    ) in manual.PAGES[0].read_text()

@@ -1,4 +1,4 @@
-"""The mean of the ranks' tensors under compression, as docs/compression.md defines it."""
+"""The mean of the ranks' tensors under compression, as docs/api/compression.md defines it."""
 
 import zlib
 

@@ -130,7 +130,7 @@ class Fragment:
 
 
 class LocalSteps(Reference):
-    """Ranks step alone, and mean deltas move the common parameters (docs/asynchronous.md)."""
+    """Ranks step alone, and mean deltas move the common parameters (docs/api/asynchronous.md)."""
 
     def __init__(
         self,

@@ -17,17 +17,18 @@ STEPS, LOST_AFTER = 8, 4
 
 
 def replace(text, old, new):
-    assert old in text, f"the README no longer has {old!r}"
+    assert old in text, f"the recipe no longer has {old!r}"
     return text.replace(old, new)
 
 
 def read_spot_recipe(machines):
     """Return the README's script, shortened and observed, and its commands for two GPUs each."""
     readme = (ROOT / "README.md").read_text()
-    script = re.search(r"^```python file=finetune.py\n(.*?)^```", readme, re.M | re.S)[1]
-    script = replace(script, "max_steps=2000", f"max_steps={STEPS}")
+    script = (ROOT / "examples/elastic_trainer.py").read_text()
     script = replace(script, "dataset=data", f"dataset=data, callbacks=[Observer({LOST_AFTER})]")
-    (command,) = re.findall(r"^gradsum launch .* finetune.py$", readme, re.M)
+    (command,) = re.findall(r"^gradsum launch .*elastic_trainer.*$", readme, re.M)
+    module = "-m gradsum.examples.elastic_trainer"
+    command = replace(command, module, f"finetune.py --steps {STEPS}")
     command = replace(command, " -- ", " --nproc-per-node 2 -- ")
     for number, machine in enumerate(machines, 1):
         command = replace(command, f"10.0.0.{number}", machine.address)

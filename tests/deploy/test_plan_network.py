@@ -133,7 +133,9 @@ def test_the_loads_are_those_of_a_simulated_step() -> None:
 
 
 def test_the_text_is_that_of_the_manual(text: Any, repository: Any) -> None:
-    section = (repository / "docs/planning.md").read_text().partition("## Unequal links")[2]
+    section = (
+        (repository / "docs/reference/planning.md").read_text().partition("## Unequal links")[2]
+    )
     words = section.partition("gradsum plan --model resnet50")[2].partition("\n")[0]
     assert section.partition("```picture\n")[2].partition("```")[0] in text(words)
 

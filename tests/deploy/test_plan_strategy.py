@@ -370,7 +370,7 @@ def test_the_other_form_says_what_it_models_before_it_imports_the_simulator():
 
 
 def test_the_manual_shows_the_real_output(capsys):
-    page = (DOCS / "planning.md").read_text()
+    page = (DOCS / "will-it-help.md").read_text()
     words = page.partition("```bash run\ngradsum plan ")[2].partition("\n")[0]
     picture = page.partition("```picture\n")[2].partition("```")[0]
     assert "speedup" in picture

@@ -1,4 +1,4 @@
-"""The systemd unit for spot machines, and the recipe of docs/spot.md, on loopback addresses."""
+"""The systemd unit for spot machines, and the recipe of docs/elastic.md, on loopback addresses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.polling import until
 from tests.support.processes import Processes
 
 UNIT = "gradsum-spot@.service"
-PAGE = Path(__file__).parents[2] / "docs/spot.md"
+PAGE = Path(__file__).parents[2] / "docs/elastic.md"
 LIMIT = 240.0
 
 # The first start trains slowly from step 5 on, so that the signal arrives before its end.

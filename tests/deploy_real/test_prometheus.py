@@ -19,7 +19,7 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.deploy
 
-PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/monitoring.md"
 NAME = 'a "quoted" job'
 ELEMENTS = 1 << 25  # bandwidth is measured only while a link is busy for 20 ms
 EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottleneck")

@@ -1,4 +1,4 @@
-"""The recipes of docs/launchers.md that need Slurm or DeepSpeed, on nodes in network namespaces."""
+"""The recipes of docs/reference/launchers.md for Slurm and DeepSpeed, in network namespaces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The recipes of docs/launchers.md give the weights that the usual launchers give with Gloo.
+"""The recipes of docs/reference/launchers.md give the weights of the usual launchers with Gloo.
 
 The machines share the loopback address, and srun is a stand-in that only sets Slurm's variables.
 tests/deploy_real/test_recipes.py has real Slurm, and DeepSpeed.

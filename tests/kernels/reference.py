@@ -1,4 +1,4 @@
-"""Condensed payloads in NumPy, written from docs/wire.md and independent of the product's code."""
+"""Condensed payloads in NumPy, written from docs/internals/wire.md without the product's code."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""The kernels condense payloads to the bytes that docs/wire.md specifies, and restore every bit."""
+"""The kernels condense payloads as docs/internals/wire.md specifies, and restore every bit."""
 
 import contextlib
 import itertools

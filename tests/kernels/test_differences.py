@@ -72,7 +72,7 @@ def test_a_single_changed_bit_is_found(width, length):
 @pytest.mark.parametrize(
     ("width", "steps", "body"),
     [
-        (2, [0] * 8 + [0, 1, 0, -1, 0, 0, 2, 0], "02 01 02 4a 05 04 00 00"),  # as in docs/wire.md
+        (2, [0] * 8 + [0, 1, 0, -1, 0, 0, 2, 0], "02 01 02 4a 05 04 00 00"),  # as in wire.md
         (4, [256, -257, 258, 259, 384, 1, 0, 512], "27 00 0001040600020000 10 9f 20 00"),
         (2, [0] * BLOCK + [0x7F01] * 8, "00 01" + "017f" * 8),
     ],

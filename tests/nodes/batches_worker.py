@@ -25,7 +25,7 @@ elif "ddp" in MODE:
     model = gradsum.torch.attach(torch.nn.parallel.DistributedDataParallel(model))
 optimizer = shared.build_optimizer(model)
 backward = torch.Tensor.backward
-if "accelerate" in MODE:  # the recipe of docs/huggingface.md
+if "accelerate" in MODE:  # the recipe of docs/api/huggingface.md
     accelerator = importlib.import_module("accelerate").Accelerator(cpu=True)
     model, optimizer = accelerator.prepare(model, optimizer)
     gradsum.torch.attach(model)

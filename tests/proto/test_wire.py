@@ -1,4 +1,4 @@
-"""docs/wire.md says what the code does: its messages, limits and examples are compared with it."""
+"""The messages, limits and examples of docs/internals/wire.md are those of the code."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gradsum.worker.protocol import sender
 from gradsum.worker.protocol.phases import TRANSITIONS
 from tests.proto.channels import make_channels
 
-PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/internals/wire.md").read_text(encoding="utf-8")
 
 MESSAGES: dict[str, Any] = {
     **control.CONTROL._kinds,

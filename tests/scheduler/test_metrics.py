@@ -275,7 +275,7 @@ def test_the_dashboard_asks_for_metrics_and_labels_that_exist(driver: CoreDriver
 
 
 def test_the_manual_has_every_metric_and_no_other() -> None:
-    text = (DASHBOARD.parents[3] / "docs" / "monitoring.md").read_text(encoding="utf-8")
+    text = (DASHBOARD.parents[3] / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(gradsum_\w+)` \| (\w+) \| [\w, ]+ \| (.*) \|$", text, re.MULTILINE)
     assert rows == [(metric.name, metric.kind, metric.doc) for metric in ALL]
 

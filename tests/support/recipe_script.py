@@ -1,4 +1,4 @@
-"""The train.py of docs/launchers.md, which does not know gradsum. $FRAMEWORK selects its loop.
+"""The train.py of the launchers' recipes, which does not know gradsum. $FRAMEWORK selects its loop.
 
 Each rank has its own data, and saves its weights into $RESULTS.
 """

@@ -1,4 +1,4 @@
-"""Follows the recipes of docs/launchers.md, and compares their results with those of Gloo."""
+"""Follows the recipes of docs/reference/launchers.md, and compares their results with Gloo's."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ACCELERATE_LAUNCH = (
 
 def read_recipe(name: str, workers: int) -> str:
     """Return a block of the page, for machines with ``workers`` workers and a first one $HEAD."""
-    page = (ROOT / "docs/launchers.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/launchers.md").read_text(encoding="utf-8")
     [block] = re.findall(rf"^```bash file={name}\.sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     return re.sub(r"(?<=-per-node[ =])8", str(workers), block).replace("10.0.0.1", "$HEAD")
 
