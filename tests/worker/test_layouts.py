@@ -1,5 +1,6 @@
 """State gets the layout of the receiver's parameters, on another rank and after a resume."""
 
+import copy
 import logging
 from unittest import mock
 
@@ -8,6 +9,9 @@ import torch
 from torch import nn
 
 from gradsum.worker.calls import broadcast
+from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
+from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
+from gradsum.worker.steps.state_entry import observe_state_dicts
 from gradsum.worker.tensors import layouts
 from gradsum.worker.tensors.layouts import match_layout, match_state_dict
 from tests.worker import layout_runs as runs
@@ -113,3 +117,62 @@ def test_a_custom_optimizer_keeps_row_major_state_unless_it_asks(options):
         moment = match_state_dict(optimizer, saved)["state"][0]["moment"]
     assert moment.tolist() == [[0, 1, 2], [3, 4, 5]]
     assert (moment.stride(), warn.call_count) == (((1, 2), 0) if options else ((3, 1), 1))
+
+
+@pytest.mark.parametrize("orders", [runs.ORDERS[:2], runs.ORDERS[1::-1]])
+def test_a_script_may_convert_its_model_after_it_has_loaded_a_fused_optimizer(orders):
+    observe_state_dicts()  # as gradsum.init() does
+    old, new = (runs.build("cpu", order, True) for order in orders)
+    runs.train(*old, range(2))
+    for source, target in zip(old, new, strict=True):
+        target.load_state_dict(copy.deepcopy(source.state_dict()))
+    is_last = orders[0] == runs.CHANNELS_LAST
+    new[0].to(memory_format=torch.channels_last if is_last else torch.contiguous_format)
+    runs.assert_weights([runs.train(*new, range(2, 4))], runs.train(*old, range(2, 4)))
+
+
+@either_kernel
+def test_the_own_state_of_a_subclass_keeps_its_layout(fused):
+    model, optimizer = runs.build("cpu", runs.CONTIGUOUS, fused)
+    runs.train(model, optimizer, range(1))
+    saved = optimizer.state_dict()
+    saved["state"][0]["average"] = torch.ones(4, 4, 3, 3)
+    state = match_state_dict(runs.build("cpu", runs.CHANNELS_LAST, fused)[1], saved)["state"][0]
+    assert state["average"].is_contiguous() and not state["exp_avg"].is_contiguous()
+
+
+class _RowMomentum(torch.optim.SGD):
+    """Keeps row-major state of its own, and records whether its gradients are row-major."""
+
+    are_row_major = True
+
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            if parameter.grad is not None:
+                self.are_row_major &= parameter.grad.is_contiguous()
+                rows = self.state[parameter].setdefault("rows", torch.zeros(parameter.shape))
+                rows.view(-1).add_(1)
+
+
+def test_a_new_cut_keeps_the_layout_of_custom_state():
+    def work(client):
+        options = {"example": runs.make_batch(0, "cpu"), "loss_fn": nn.functional.mse_loss}
+        model = runs.Network("cpu", runs.CHANNELS_LAST)
+        pipe = Pipeline(client, model, lambda held: _RowMomentum(held, 0.1), cut=[1], **options)
+        pipe.step(*runs.make_batch(0, "cpu"))
+        pipe.rebalance(0, stages=2, cut=[3])
+        pipe.step(*runs.make_batch(1, "cpu"))
+        return {float(state["rows"].mean()) for state in pipe.optimizer.state.values()}
+
+    assert run_ranks(2, work) == [{2.0}, {2.0}]
+
+
+def test_an_outer_optimizer_that_is_not_fused_gets_row_major_gradients():
+    def work(client):
+        model, inner = runs.build("cpu", runs.CHANNELS_LAST, False)
+        outer = _RowMomentum(model.parameters(), 0.1)
+        with LocalSteps(client, model, inner, 2, outer=outer):
+            runs.train(model, inner, range(2))
+        return bool(outer.state) and outer.are_row_major
+
+    assert run_ranks(2, work) == [True, True]

@@ -5,7 +5,8 @@ given. A fused optimizer walks through the memory of a parameter, its gradient a
 side. If their strides differ, it raises on a GPU, and on a CPU it updates the wrong elements.
 
 Other optimizers may need row-major state, or compute norms whose last bits depend on the layout.
-So only the groups that ``follows_layout`` accepts are changed.
+So only the entries that torch itself creates in that layout are changed, and the gradients only of
+fused groups.
 """
 
 from __future__ import annotations
@@ -13,19 +14,51 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard, shard_like
 
+_ELEMENTWISE: Final = frozenset(
+    "exp_avg exp_avg_sq max_exp_avg_sq momentum_buffer sum square_avg grad_avg acc_delta exp_inf "
+    "ax prev step_size".split()
+)
+"""The entries of state that torch's optimizers create in the layout of their parameter."""
 
-def follows_layout(group: Mapping[str, Any]) -> bool:
-    """Return whether a parameter group has an option of torch's elementwise optimizers."""
-    return "fused" in group or "capturable" in group
+_converted: set[int] = set()
+"""The IDs of fused parameters whose state was converted at a load, and that have not stepped."""
+
+
+def is_fused(group: Mapping[str, Any]) -> bool:
+    """Return whether the kernel of a parameter group needs equal strides."""
+    return bool(group.get("fused"))
+
+
+def _list_matched_entries(state: Any, group: Mapping[str, Any]) -> list[Any]:
+    """Return the keys of a parameter's state that must have its layout.
+
+    A subclass of one of torch's optimizers may keep further entries in any layout. An optimizer
+    with names of its own gets the layout only if it is fused.
+    """
+    if not isinstance(state, dict) or not ("fused" in group or "capturable" in group):
+        return []
+    known = [key for key in state if key in _ELEMENTWISE]
+    if not known and is_fused(group):
+        return list(state)
+    return known
+
+
+def _match_entries(state: Any, parameter: Tensor, group: Mapping[str, Any]) -> dict[Any, Any]:
+    """Return those entries of a parameter's state that had to be copied into its layout."""
+    keys = _list_matched_entries(state, group)
+    matched = {key: match_layout(state[key], parameter) for key in keys}
+    return {key: value for key, value in matched.items() if value is not state[key]}
 
 
 def compute_strides(parameter: Tensor) -> tuple[int, ...]:
@@ -69,8 +102,7 @@ def place_state(
         group: The parameter's group in its optimizer.
     """
     placed = dict(state)
-    if follows_layout(group):
-        placed = match_layout(placed, parameter)
+    placed.update(_match_entries(placed, parameter, group))
     if isinstance(step := placed.get("step"), Tensor) and counts_on_device(group):
         placed["step"] = step.to(get_local_shard(parameter).device)
     return placed
@@ -99,16 +131,43 @@ def match_state_dict(optimizer: Optimizer, state_dict: Any, *, fused_only: bool 
     states = dict(state_dict["state"])
     groups = []
     for own, saved in zip(optimizer.param_groups, state_dict["param_groups"], strict=True):
-        is_matched = saved.get("fused") if fused_only else follows_layout(own | saved)
+        options = saved if fused_only else own | saved
         for key, parameter in zip(saved["params"], own["params"], strict=True):
-            if key in states and is_matched:
-                states[key] = match_layout(states[key], parameter)
-            elif key in states and not fused_only and _has_other_layout(states[key], parameter):
-                _warn_of_layout(type(optimizer).__name__)
+            if key not in states or (fused_only and not is_fused(options)):
+                continue
+            if entries := _match_entries(states[key], parameter, options):
+                states[key] = states[key] | entries
+                if is_fused(options):
+                    _install_step_hook()
+                    _converted.add(id(parameter))
+            elif not (fused_only or _list_matched_entries(states[key], options)):
+                if _has_other_layout(states[key], parameter):
+                    _warn_of_layout(type(optimizer).__name__)
         if not fused_only:
             saved = {key: _match_device(value, own.get(key)) for key, value in saved.items()}
         groups.append(saved)
     return state_dict | {"state": states, "param_groups": groups}
+
+
+@functools.cache
+def _install_step_hook() -> None:
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def _before_step(optimizer: Optimizer, *_: object) -> None:
+    if _converted:  # Dynamo can trace this test, so later compiled steps keep their single graph
+        _match_again(optimizer)
+
+
+@untraced
+def _match_again(optimizer: Optimizer) -> None:
+    """Follow a script that has changed the layout of its model between a load and the next step."""
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if id(parameter) in _converted and parameter in optimizer.state:
+                _converted.discard(id(parameter))
+                state = optimizer.state[parameter]
+                state.update(_match_entries(state, parameter, group))
 
 
 def _has_other_layout(state: Any, parameter: Tensor) -> bool:

@@ -18,7 +18,7 @@ from gradsum.worker.data_parallel.local_sgd.replicas import ReplicaGroup, copy_t
 from gradsum.worker.steps.optimizer_wrappers import map_groups, unwrap_optimizer
 from gradsum.worker.steps.tracker import parameters_of
 from gradsum.worker.steps.weights import to_local
-from gradsum.worker.tensors.layouts import follows_layout, place_state
+from gradsum.worker.tensors.layouts import is_fused, place_state
 
 
 class OuterOptimizer:
@@ -84,7 +84,7 @@ class OuterOptimizer:
         try:
             optimizer.state = defaultdict(dict)
             for (parameter, value), delta in zip(values.items(), deltas, strict=True):
-                like = to_local(value) if follows_layout(groups[parameter]) else delta
+                like = to_local(value) if is_fused(groups[parameter]) else delta
                 value.grad = shard_like(_make_gradient(delta, like), value)
                 placed = place_state(_place(state[parameter], value), value, groups[parameter])
                 optimizer.state[value] = state[parameter] = placed

@@ -35,8 +35,6 @@ from gradsum.worker.tensors.layouts import (
     apply_strides,
     compute_strides,
     counts_on_device,
-    match_layout,
-    place_state,
 )
 
 WHAT: Final = "Pipeline.rebalance()"
@@ -163,11 +161,12 @@ class Transition:
         rest = {key: None if key in arrays else value for key, value in state.items()}
         group = None if index is None else (index, self._groups.descriptions[index])
         values = [t.detach().cpu() for t in (tensor, *arrays.values())]  # pins no memory
-        self._world.send(values, rank, WHAT, (list(arrays), rest, group, compute_strides(tensor)))
+        strides = [compute_strides(t) for t in (tensor, *arrays.values())]
+        self._world.send(values, rank, WHAT, (list(arrays), rest, group, strides))
 
     def _receive(self, name: str, source: int) -> _Arrival:
-        (value, *arrays), (keys, rest, group, strides) = self._world.recv(source, "cpu", WHAT)
-        value = apply_strides(value, tuple(strides))  # this rank's placeholder has no layout
+        values, (keys, rest, group, strides) = self._world.recv(source, "cpu", WHAT)
+        value, *arrays = map(apply_strides, values, map(tuple, strides))  # each keeps its layout
         index = None if group is None else self._groups.find_group(name, *group)
         return _Arrival(value, rest | dict(zip(keys, arrays, strict=True)), index)
 
@@ -233,11 +232,8 @@ def _list_spans(plan: PipelinePlan) -> Iterator[tuple[int, tuple[int, ...]]]:
 
 
 def _place_state(state: dict[str, Any], parameter: Tensor, group: dict[str, Any]) -> dict[str, Any]:
-    """Move optimizer state to the devices that ``Optimizer.load_state_dict`` would choose.
-
-    It also gets the layout of its parameter.
-    """
+    """Move optimizer state to the devices that ``Optimizer.load_state_dict`` would choose."""
     placed: dict[str, Any] = tree_map_only(Tensor, lambda t: t.to(parameter.device), state)
     if "step" in state and not counts_on_device(group):
         placed["step"] = state["step"]
-    return place_state(match_layout(placed, parameter), parameter, group)  # as the moved weight
+    return placed

@@ -58,7 +58,7 @@ from gradsum.worker.steps.tracker import parameters_of
 from gradsum.worker.tensors.accelerators import has_streams
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.holders import find_holders
-from gradsum.worker.tensors.layouts import follows_layout, match_layout
+from gradsum.worker.tensors.layouts import is_fused, match_layout
 from gradsum.worker.tensors.stream_copies import OverlappedDownload, upload_overlapped
 
 _SCHEDULED: Final = ("lr", "momentum", "betas", "weight_decay")
@@ -336,7 +336,7 @@ class WavePolicy(Component):
             known = torch.where(total.isnan(), 0.0, total)  # NaN does not clip, as on the host
             clip_by_norm(grads.values(), known, self._max_grad_norm)
             self._grad_norm = total.to(torch.get_default_dtype())
-        is_matched = any(map(follows_layout, self.optimizer.param_groups))
+        is_matched = any(map(is_fused, self.optimizer.param_groups))
         for name, grad in grads.items():
             parameter = self._parameters[name]
             parameter.grad = match_layout(grad, parameter) if is_matched else grad
