@@ -40,6 +40,10 @@ def test_ranks_may_choose_their_gpus_in_any_order(job):
     assert job.read("misplaced.reversed_gpus") == [[]] * 4
 
 
+def test_a_script_with_tensors_on_the_first_gpu_keeps_that_one_current(job):
+    assert job.read("misplaced.loss_on_first_gpu") == pytest.approx([1.0] * 4)
+
+
 def test_an_error_from_two_devices_names_set_device(job):
     # A rank may learn of another's error before it meets its own.
     noted = {rank: notes for rank, notes in enumerate(job.read("misplaced.two_devices")) if notes}

@@ -102,6 +102,23 @@ def reversed_gpus():
     return _list_warnings("reversed", _wrap_optimizer, gpu=1 - LOCAL)
 
 
+def loss_on_first_gpu():
+    """Return a pipeline's loss over that of the CPU, if the script never selects a GPU."""
+    torch.cuda.set_device(0)
+    weights = torch.arange(WIDTH).cuda()
+    inputs = torch.ones(4, WIDTH)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH))
+    expected = ((model(inputs) - inputs).square() * weights.cpu()).mean().item()
+
+    def compute_loss(outputs, targets):
+        return ((outputs - targets).square().cuda() * weights).mean()
+
+    options = {"example": (inputs, inputs), "loss_fn": compute_loss, "stages": 2}
+    pipe = gradsum.Pipeline(model, _make_optimizer, **options)
+    return float(pipe.step(inputs, inputs)) / expected
+
+
 class _Shift(nn.Linear):
     is_armed = False
 

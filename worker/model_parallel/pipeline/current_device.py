@@ -21,8 +21,9 @@ class CurrentDevice:
 
     def __init__(self, device: torch.device, is_chosen: bool) -> None:
         self._device = device
-        self._is_chosen = is_chosen
         self._module = get_module(device.type) if has_streams(device) else None
+        # A script that has tensors on the current device expects "cuda" to keep meaning that one.
+        self._is_chosen = is_chosen and not self.has_stray_tensors()
 
     @contextlib.contextmanager
     def select(self) -> Iterator[None]:

@@ -164,7 +164,7 @@ class Pipeline:
         if self.has_waves:
             compression = require_cast(client, compression)
         self.model, self.device = model, choose_device(client, model, device)
-        self._current = CurrentDevice(self.device, leaves_device_open(model, device))
+        self.__current = CurrentDevice(self.device, leaves_device_open(model, device))
         check_gpu(client.session, self.device)
         self._is_tuned = microbatches == "auto"
         self._search: MicrobatchSearch | None = None
@@ -189,7 +189,7 @@ class Pipeline:
             self._loss_fn = functools.partial(_compute_loss, loss_fn)
         self._takes_keywords = not batch.args
 
-        with self._current.select(), self._current.explain_errors():
+        with self.__current.select(), self.__current.explain_errors():
             mark_split(client)
             accept_stage_files()
             self._exchange = open_exchange(client)
@@ -375,7 +375,7 @@ class Pipeline:
         if stages is not None or cut is not None:
             request = parse_request(stages, cut, self._grouping, world.size, blocks)
         self.flush()
-        with self._exchange.report_errors(), self._current.select(), torch.inference_mode(False):
+        with self._exchange.report_errors(), self.__current.select(), torch.inference_mode(False):
             call = f"Pipeline.rebalance({frozen}, {stages=}, {cut=}, {microbatches=})"
             flags = world.all_gather_object((bool(cached), self._has_limit), call)
             caches, has_limit = zip(*flags, strict=True)
@@ -423,7 +423,7 @@ class Pipeline:
 
     def trace_positions(self) -> dict[str, set[int]]:
         """Run the example again, and return the positions that use each tensor."""
-        with self._current.select():
+        with self.__current.select():
             info = analyze(self.model, self._info.example, self._loss_fn, self.blocks, self.device)
         return info.tensors
 
@@ -442,7 +442,7 @@ class Pipeline:
     def _run_batch(self, call: str, batch: Batch) -> Iterator[tuple[list[Batch], Iterable[float]]]:
         """Yield the micro-batches of a call and their counts, and report errors to all ranks."""
         self._exchange.labels.update(self._labels)  # a job may have several models
-        with self._exchange.report_errors(), self._current.select():
+        with self._exchange.report_errors(), self.__current.select():
             is_ready_made = any(
                 isinstance(v, Microbatches) for v in (*batch.args, *batch.kwargs.values())
             )
@@ -475,11 +475,11 @@ class Pipeline:
     def _explain_errors(self, is_split: bool) -> Iterator[None]:
         """Add the remedy to an exception that a second device or a wrong split may have caused."""
         try:
-            with self._current.explain_errors():
+            with self.__current.explain_errors():
                 yield
         except (RuntimeError, ValueError, IndexError, AssertionError) as error:
             is_known = isinstance(error, GradsumError | torch.OutOfMemoryError)
-            if is_split and not is_known and not self._current.has_stray_tensors():
+            if is_split and not is_known and not self.__current.has_stray_tensors():
                 error.add_note(f"Pipeline has split the batch in dimension 0; {READY_MADE_HINT}")
             raise
 
@@ -590,7 +590,7 @@ class Pipeline:
                 self.optimizer,
                 in_flight=self._microbatches,
                 slack=self._slack,
-                current=self._current,
+                current=self.__current,
                 weighting=self._probe.rule,
                 max_grad_norm=self._max_grad_norm,
                 scaler=self._scaler,
