@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 import safetensors.torch
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback
 
+from gradsum.huggingface import elastic
 from gradsum.huggingface.disk import TrainerDisk
 from gradsum.huggingface.integrity import is_whole
 from gradsum.huggingface.resuming import describe_entry
@@ -87,6 +88,24 @@ def test_a_survivor_saves_over_a_half_written_step_and_the_model_is_exported_twi
         (trainer := train("run")).save_model()
     assert len(trainer.steps.rates) == 1
     assert safetensors.torch.load_file("run/model.safetensors")["weight"].item() == weight
+
+
+def test_a_subclass_saves_into_the_directory_that_it_has_named():
+    class Noting(Trainer):
+        def _save(self, output_dir=None, state_dict=None):
+            super()._save(output_dir, state_dict)
+            seen.append(output_dir)
+
+    seen = []
+    usual = build(False, **SHORT)
+    trainer = elastic(Noting, workers=2)(
+        usual.model, usual.args, usual.data_collator, usual.train_dataset
+    )
+    with Bucket("run"):
+        trainer.train()
+        trainer.save_model()
+    assert seen == ["run/checkpoint-2", "run/checkpoint-4", "run"]
+    assert list_whole("run") == ["checkpoint-4"] and Path("run/model.safetensors").exists()
 
 
 def test_checkpoints_and_the_model_of_another_run_are_kept():

@@ -57,7 +57,11 @@ class CheckpointHooks(_Mixin):  # type: ignore[misc]
 
 
 class StockCheckpointHook(_Mixin):  # type: ignore[misc]
-    """A mixin with a hook around the stock Trainer's part of a save, without that of subclasses."""
+    """A mixin with hooks around the stock Trainer's part of a save, without that of subclasses."""
+
+    def _save(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        save = super()._save
+        self._gradsum_around_stock_weights(output_dir, lambda place: save(place, *args, **kwargs))
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         self._gradsum_around_stock_checkpoint(

@@ -7,9 +7,6 @@ coordinator can name that one, or the leader never answers, one node on each dis
 from __future__ import annotations
 
 import logging
-import os
-import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -21,8 +18,7 @@ from gradsum.errors import StallTimeout
 from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.huggingface.checkpoints import list_candidates
 from gradsum.huggingface.hosts import Hosts
-from gradsum.system.buckets import probe_directory
-from gradsum.system.durability import move_file
+from gradsum.huggingface.replacing import write_apart
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import HashStore
@@ -72,12 +68,10 @@ class SavingTrainer(CheckpointHooks):
         save_model = super().save_model
 
         def write(is_apart: bool = False) -> None:
-            is_first = not self.__node.local_rank
-            is_bucket = is_first and not probe_directory(directory).renames
-            if not (is_apart or is_bucket):
+            if not is_apart:
                 save_model(*args, **kwargs)
                 return
-            with _write_apart(directory, is_bucket) as scratch:
+            with write_apart(directory) as scratch:
                 others = {name: value for name, value in kwargs.items() if name != "output_dir"}
                 save_model(scratch, *args[1:], **others)
 
@@ -186,22 +180,3 @@ class SavingTrainer(CheckpointHooks):
                 self.__stands_in = None
         self.__log_place(_SAVED, node.rank, directory)
         return result
-
-
-@contextmanager
-def _write_apart(directory: Path, is_bucket: bool = False) -> Iterator[str]:
-    """Yield a directory whose files then replace those of ``directory``, each at once.
-
-    For a bucket it is on the local disk, since safetensors renames the files that it writes.
-    """
-    directory.mkdir(parents=True, exist_ok=True)
-    scratch = tempfile.mkdtemp(prefix="_saving-", dir=None if is_bucket else directory)
-    try:
-        yield scratch
-        for parent, _, names in os.walk(scratch):
-            target = directory / Path(parent).relative_to(scratch)
-            target.mkdir(exist_ok=True)
-            for name in names:
-                move_file(Path(parent, name), target / name)
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)

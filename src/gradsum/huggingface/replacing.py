@@ -7,10 +7,13 @@ already saved in place.
 from __future__ import annotations
 
 import errno
+import os
 import shutil
-from collections.abc import Callable
-from contextlib import suppress
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from gradsum.huggingface.accumulation import FullSizeLoss, set_temporarily
 from gradsum.huggingface.buckets import copy_checkpoint, remove_checkpoint
@@ -23,6 +26,14 @@ from gradsum.worker.compat.huggingface import StockCheckpointHook, get_run_direc
 
 class LateRotation(StockCheckpointHook, FullSizeLoss):
     """Stands behind the user's subclasses, and holds the rotation until the Saver allows it."""
+
+    def _gradsum_around_stock_weights(self, output_dir: Any, save: Callable[[Any], None]) -> None:
+        directory = Path(self.args.output_dir if output_dir is None else output_dir)
+        if probe_directory(directory).renames:
+            save(output_dir)
+            return
+        with write_apart(directory) as scratch:
+            save(scratch)
 
     def _gradsum_around_stock_checkpoint(self, save: Callable[[], None]) -> None:
         if self.elastic_run is None:
@@ -47,6 +58,26 @@ class LateRotation(StockCheckpointHook, FullSizeLoss):
             if not is_rotated:  # by another node on this disk
                 raise
         saver.mark_written()
+
+
+@contextmanager
+def write_apart(directory: Path) -> Iterator[str]:
+    """Yield a directory whose files then replace those of ``directory``, each at once.
+
+    For a bucket it is on the local disk, since safetensors renames the files that it writes.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    place = directory if probe_directory(directory).renames else None
+    scratch = tempfile.mkdtemp(prefix="_saving-", dir=place)
+    try:
+        yield scratch
+        for parent, _, names in os.walk(scratch):
+            target = directory / Path(parent).relative_to(scratch)
+            target.mkdir(exist_ok=True)
+            for name in names:
+                move_file(Path(parent, name), target / name)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
 
 
 def move_checkpoint(written: Path, target: Path) -> None:
