@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar, cast
 
 import torch
@@ -50,3 +51,10 @@ def _mark_code(function: F, recursive: bool) -> F:
         frames.skip_code(function.__code__)
     vars(function)["_torchdynamo_disable"] = True
     return function
+
+
+def disable_compiled_autograd() -> AbstractContextManager[Any]:
+    """Return a context in which a backward pass runs eagerly, whatever the script has enabled."""
+    module = sys.modules.get("torch._dynamo.compiled_autograd")
+    disable: Any = getattr(module, "_disable", None) or getattr(module, "disable", nullcontext)
+    return cast(AbstractContextManager[Any], disable())

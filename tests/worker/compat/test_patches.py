@@ -36,7 +36,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "c10d": "distributed.distributed_c10d cuda",
     "dcp": "distributed.checkpoint.filesystem serialization",
     "ddp": "nn.parallel.distributed",
-    "dynamo": "_compile _dynamo.eval_frame",
+    "dynamo": "_compile _dynamo.eval_frame _dynamo.compiled_autograd",
     "fsdp": f"{FSDP}._fsdp_state {FSDP}._fsdp_param distributed.fsdp._flat_param "
     "distributed.fsdp.fully_sharded_data_parallel distributed.fsdp._common_utils "
     f"distributed.fsdp._dynamo_utils {FSDP}.{FULLY_SHARD}",
@@ -60,7 +60,7 @@ if torch.__version__ < "2.14":
     EXEMPT |= {"_ensure_backend_registered"}
 if torch.__version__ < "2.13":  # compat has a fallback for each
     EXEMPT |= {"_set_default_backend", "_FrameAction", "_FrameExecStrategy", "_fsdp_param_groups"}
-    EXEMPT |= {"_host_emptyCache"}
+    EXEMPT |= {"_host_emptyCache", "_disable"}
 else:
     EXEMPT |= {"_fsdp_param_group"}
 

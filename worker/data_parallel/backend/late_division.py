@@ -38,7 +38,7 @@ from gradsum.worker.compat.ddp import (
     read_reducer,
     set_reducer_group,
 )
-from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.compat.dynamo import disable_compiled_autograd, untraced
 from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
 from gradsum.worker.steps.parallel_models import ParallelModels
@@ -115,7 +115,7 @@ class _EqualRanks(ProcessGroup):
 def _computes_mean(store: Store, size: int) -> bool:
     """Return whether a reducer with a ``_ReducerGroup`` gives the exact mean of equal integers."""
     try:
-        with torch.inference_mode(False), torch.enable_grad():
+        with torch.inference_mode(False), torch.enable_grad(), disable_compiled_autograd():
             values = torch.arange(1, 65, dtype=torch.float32, device="cpu")
             model = BareModel(torch.zeros_like(values).requires_grad_(), _EqualRanks(store, size))
             group = _ReducerGroup(model, store)
