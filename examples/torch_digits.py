@@ -43,8 +43,10 @@ from gradsum.examples.digits import (
     train_alone,
 )
 
+CPU = torch.device("cpu")
 
-def prepare(style: str, model: nn.Module, device: torch.device) -> nn.Module:
+
+def prepare(style: str, model: nn.Module, device: torch.device = CPU) -> nn.Module:
     """Wrap the model for distributed training."""
     if style == "hook":
         return gradsum.torch.attach(DistributedDataParallel(model))

@@ -1,7 +1,7 @@
 """Tells the coordinator of a separate service from one that a launcher has started.
 
 A launcher uses the former wherever it runs, and leaves it running. The latter ends with its own
-job, so it must serve no other. Each coordinator declares which it is. One that does not, such as
+job, so it should serve no other. Each coordinator declares which it is. One that does not, such as
 that of an earlier release, is not used on the launcher's own machine.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from gradsum.deploy.launch import addresses
-from gradsum.errors import ConfigError, ProtocolError, Unreachable, UsageError
+from gradsum.errors import ProtocolError, Unreachable, UsageError
 from gradsum.proto.address import Address, AddressUnavailable, is_loopback, parse_addresses
 from gradsum.proto.transport.ports import can_listen
 from gradsum.settings.table import Settings
@@ -73,19 +73,12 @@ def find_coordinator(
         time.sleep(_POLL)
 
 
-def refuse_other_launcher(settings: Settings, named: str) -> None:
-    """Raise ConfigError if a launcher has started this coordinator, which is outside the job."""
+def is_of_other_launcher(settings: Settings, named: str) -> bool:
+    """Return whether a launcher has started this coordinator, which is outside the job."""
     try:
-        is_launched = _ask_if_launched(settings, named)
+        return bool(_ask_if_launched(settings, named))
     except Unreachable:  # the workers report its keys
-        return
-    if is_launched:
-        raise ConfigError(
-            f"{named} is the coordinator of another launcher, which ends with its job",
-            peer=named,
-            hint="remove --coordinator and GRADSUM_COORDINATOR, so that this job starts its own, "
-            "or name one that gradsum coordinator has started",
-        )
+        return False
 
 
 def _ask_if_launched(settings: Settings, address: str) -> bool | None:

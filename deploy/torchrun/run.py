@@ -271,7 +271,13 @@ class _LocalMachine:
             if not settings.coordinator or self._coordinator:
                 return self._separate
             if host is None:
-                separate_service.refuse_other_launcher(settings, settings.coordinator)
+                if separate_service.is_of_other_launcher(settings, settings.coordinator):
+                    _note(
+                        f"warning: {settings.coordinator} is the coordinator of another launcher, "
+                        "which ends with its job; remove --coordinator and GRADSUM_COORDINATOR, so "
+                        "that this job starts its own, or name one that gradsum coordinator has "
+                        "started"
+                    )
                 return None
             own = separate_service.list_own_addresses(settings.coordinator, bind)
             candidates = own if self._inner is None else [self._inner]

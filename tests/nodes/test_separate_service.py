@@ -174,9 +174,11 @@ def test_the_service_outlives_launchers_that_fail_or_are_signaled(site):
 def test_no_job_uses_the_coordinator_of_another_launcher(site):
     nodes = site.start_job(f"--coordinator host0:7700 {WAIT}")
     site.wait_for_workers()
-    for machine, command, code in (0, "run", 5), (0, "launch --serve", 5), (2, "run", 2):
-        other = site.start(machine, f"{command} --coordinator host0:7700 --no-python touch started")
-        assert other.wait() == code and "the coordinator of another launcher" in other.err
+    for command in "run", "launch --serve":
+        other = site.start(0, f"{command} --coordinator host0:7700 --no-python touch started")
+        assert other.wait() == 5 and "the coordinator of another launcher" in other.err
+    other = site.start(2, "run --coordinator host0:7700 --no-python true")  # only warns, as in 0.7
+    assert other.wait() == 0 and "the coordinator of another launcher" in other.err
     late = site.start(0, "coordinator --bind host0:7700 --workers 2 --servers 1")
     assert late.wait() == 5 and "start this one first" in late.err, late.tail
     assert all(node.running for node in nodes) and not (site.folder / "started").exists()
