@@ -20,7 +20,7 @@ options = parser.parse_args()
 
 gradsum.torch.init_node_group()  # 1: before the arguments
 use_cpu = not torch.cuda.is_available()
-args = TrainingArguments(options.output, max_steps=options.steps, use_cpu=use_cpu)
+args = TrainingArguments(options.output, max_steps=options.steps, save_steps=100, use_cpu=use_cpu)
 model = GPT2LMHeadModel(GPT2Config(n_embd=12, n_layer=1))
 data = [{"input_ids": row, "labels": row} for row in torch.arange(512).view(-1, 8)]
 trainer = gradsum.huggingface.elastic(Trainer)(model, args, train_dataset=data)  # 2
