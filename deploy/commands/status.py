@@ -174,13 +174,16 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
     if status.get("servers_waiting") and "service" not in status:
         yield f"idle     {status['servers_waiting']} servers wait for a job"
     if status["missing"] and not status.get("failover"):  # a restart needs only the survivors
-        yield f"waiting  {status['missing']}"
+        yield f"waiting  {status['missing'].replace(' and for ', ' and ')}"
     if status.get("failure"):
         yield f"failed   {status['failure']}"
     if status.get("unkept"):
         yield f"journal  cannot be written: {status['unkept']}; new tensors are refused"
     if status.get("turned_away"):
-        yield f"refused  {status['turned_away']} connections without the right keys: see the log"
+        yield (
+            f"refused  {status['turned_away']} connections without the right keys, or that ended "
+            "before showing a key: see the log"
+        )
     if status.get("tensors"):
         yield (
             f"plan     version {status['epoch']}, {status['tensors']} tensors, "

@@ -100,6 +100,17 @@ def test_missing_members_are_listed() -> None:
     assert "waiting  worker ranks 0-1" in text
 
 
+def test_missing_servers_and_workers_are_listed_together() -> None:
+    missing = "1 of 2 servers and for worker rank 1; here: server 0"
+    lines = list(status.describe(PICTURE | {"missing": missing}))
+    assert "waiting  1 of 2 servers and worker rank 1; here: server 0" in lines
+
+
+def test_refused_connections_are_not_all_blamed_on_keys() -> None:
+    text = "\n".join(status.describe(PICTURE | {"turned_away": 2}))
+    assert "refused  2 connections without the right keys, or that ended before showing" in text
+
+
 def test_waits_between_ranks_are_listed() -> None:
     waits = [
         {"missing": [1], "ranks": [0, 2, 3], "seconds": 5.25, "tensor": "layer.weight"},

@@ -25,6 +25,9 @@ ALLOWED_BEFORE_WELCOME: Final = (control.Welcome, control.Refusal, control.Waiti
 """The only message types that are processed before Welcome arrives."""
 
 _FAILOVER_HINT: Final = "unless it returns, --failover moves the job to another machine"
+_HOST_OUTPUT: Final = (
+    "the output of gradsum run on that machine, or of gradsum coordinator if it runs separately"
+)
 
 
 class WorkerProtocol(MemberProtocol):
@@ -149,7 +152,7 @@ class WorkerProtocol(MemberProtocol):
             if self.has_failover:
                 advice = _FAILOVER_HINT
             elif self._is_drop_in:
-                advice = "check the network, and the output of gradsum run on that machine"
+                advice = f"check the network, and {_HOST_OUTPUT}"
             self._log_silence(advice, now)
         self.unreachable = now - self.last_heard > self._find_request_timeout()
         if self.unreachable and not self.epoch:  # training cannot start without a plan
@@ -165,8 +168,8 @@ class WorkerProtocol(MemberProtocol):
         if not self._is_drop_in:
             return super()._explain_silence()
         return (
-            "see the output of gradsum run on that machine. If it still runs, check the network, "
-            "and that firewalls open this port"
+            f"see {_HOST_OUTPUT}. If it still runs, check the network, and that firewalls open "
+            "this port"
         )
 
     def _accept_replacement(self, description: str) -> bool:

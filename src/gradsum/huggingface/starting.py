@@ -240,11 +240,13 @@ class Start:
             for number, offer in self._offers.items()
             if offer.regular and offer.family == best.family
         ]
+        fallback = "there is no regular checkpoint on the remaining nodes"
+        if regular:
+            fallback = f"the last regular checkpoint is {max(regular)[1]}"
         _LOG.info(
-            "%s is a survivor's save, which GRADSUM_SURVIVOR_SAVES=0 turns off; the last regular "
-            "checkpoint is %s",
+            "%s is a survivor's save, which GRADSUM_SURVIVOR_SAVES=0 turns off; %s",
             self._name_best(),
-            max(regular)[1] if regular else "on no remaining node",
+            fallback,
         )
 
     def _warn_of_setback(self, best: Offer) -> None:
