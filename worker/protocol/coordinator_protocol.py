@@ -25,9 +25,7 @@ ALLOWED_BEFORE_WELCOME: Final = (control.Welcome, control.Refusal, control.Waiti
 """The only message types that are processed before Welcome arrives."""
 
 _FAILOVER_HINT: Final = "unless it returns, --failover moves the job to another machine"
-_HOST_OUTPUT: Final = (
-    "the output of gradsum run on that machine, or of gradsum coordinator if it runs separately"
-)
+_HOST_OUTPUT: Final = "the output of gradsum run on that machine, or that of a separate coordinator"
 
 
 class WorkerProtocol(MemberProtocol):
