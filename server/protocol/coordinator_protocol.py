@@ -4,7 +4,7 @@ Received messages become entries of ``events`` for the engine; messages to send 
 
 - A job continues without its coordinator: while workers are connected, its silence is only logged.
 - Without workers a server of one job (``once``) exits. Any other server resends Hello and waits
-  for the next coordinator, indefinitely.
+  for the next coordinator, indefinitely. It has dropped the job, so it returns as a new member.
 - A draining server says so in its heartbeats, and serves until the coordinator releases it.
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
@@ -36,6 +36,7 @@ IDLE_SHARD: Final = (
 STANDS_BY: Final = "this relay stands by: the workers of job {!r} push straight to the servers"
 RELEASED: Final = "the coordinator has released this server"
 NOT_DRAINED: Final = "not drained: the job cannot move its slices; see the coordinator's log"
+GAVE_UP: Final = "it had given up the job while neither the coordinator nor a worker was heard"
 WAITS: Final = "waits for a job"
 SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
@@ -73,6 +74,7 @@ class ServerProtocol(MemberProtocol):
         self._start_timeout = start
         self._served = float("-inf")
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
+        self._given_up: bytes | None = None  # the token with which it served a job that it dropped
         self._noted = ""  # topic of the last ``_log_once``
         self._reminder = Reminder()
         self._drain_until = math.inf
@@ -163,6 +165,8 @@ class ServerProtocol(MemberProtocol):
 
     def _await_next_coordinator(self, now: float) -> None:
         self.notes.append(f"{self._timeout_error(now).message}; waiting for it to come back")
+        if self.has_job:
+            self._given_up = self.hello.token
         self._forget_coordinator()
 
     def _log_once(self, topic: str, text: str) -> None:
@@ -186,8 +190,12 @@ class ServerProtocol(MemberProtocol):
         if not self._accept_message(message, now):
             return
         match message:
+            case control.Welcome() if message.token == self._given_up:
+                self._decline_old_place()
             case control.Welcome():
                 self._handle_welcome(message)
+            case control.TableMessage() if self.welcome is None and self._given_up is not None:
+                pass  # it may be of the dropped job; after a Welcome, the table is fetched again
             case control.Refusal() if self.welcome is None:
                 if not message.coordinator:  # else it asks for the Hello that is in flight
                     raise Refused(message.message, hint=message.hint)
@@ -226,6 +234,16 @@ class ServerProtocol(MemberProtocol):
             case control.Waiting():
                 if self._reminder.due(0.0, now):
                     self.notes.append(message.text)
+
+    def _decline_old_place(self) -> None:
+        """Leave the job whose state this server has dropped, so that it registers as a new one.
+
+        Heartbeats that were queued during the outage reach a restarted coordinator before the new
+        Hello. Their token makes it take this server for the member in its journal, whose slices
+        would then never be summed again.
+        """
+        if self.welcome is None:
+            self.outbox.append(control.Leave(GAVE_UP))
 
     def _handle_welcome(self, message: control.Welcome) -> None:
         if self.welcome is None:

@@ -92,6 +92,22 @@ def test_a_killed_relay_and_a_killed_coordinator_are_replaced_while_sums_stay_ex
         assert {"server 0", "server 1"} <= set(names)
 
 
+def test_servers_that_gave_up_the_job_in_an_outage_serve_it_again(tmp_path, unused_address):
+    journal = ("--journal", str(tmp_path / "journal"))
+    with serving(tmp_path, 2, "--bind", unused_address, *journal) as daemons:
+        relay = add_relay(daemons)
+        with members([daemons.settings(rank, 2, local="relay") for rank in (0, 1)]) as job:
+            require_sums(job, 1, 4)
+            for process in daemons.coordinator, relay:
+                os.kill(process.pid, signal.SIGKILL)
+            for server in daemons.servers:
+                server.wait_for_log("waiting for it to come back", START)
+            words = ("coordinator", "--bind", daemons.address, "--workers", "2", "--servers", "2")
+            daemons.coordinator = daemons.gradsum(*words, *journal)
+            add_relay(daemons)
+            require_sums(job, 4, 6)
+
+
 def test_mistakes_are_named_with_machine_and_remedy(tmp_path: Path) -> None:
     with serving(tmp_path, 2, "--start-timeout", "2") as daemons:
         settings = [daemons.settings(rank, 2, local="relay") for rank in (0, 1)]

@@ -47,6 +47,36 @@ def test_hello_is_repeated_until_welcome_and_then_beats_carry_the_token() -> Non
     assert sent.token == b"token"
 
 
+def outlast_coordinator(found: ServerProtocol) -> None:
+    for second in range(1, 13):
+        beat(found, float(second))
+    assert found.welcome is None
+    found.events.clear()
+    found.outbox.clear()
+
+
+def test_a_server_that_has_dropped_its_job_does_not_take_its_old_place() -> None:
+    found = member()
+    found.receive(plan(), 0, 0, 0.0)
+    outlast_coordinator(found)
+    for message in WELCOME, plan(), control.TableMessage(0, ()):
+        found.receive(message, 0, 0, 13.0)
+    assert [type(sent) for sent in found.outbox] == [control.Leave]
+    assert not found.events and beat(found, 20.0) == [HELLO]
+    found.outbox.clear()
+    found.receive(WELCOME._replace(incarnation=9, token=b"new"), 0, 0, 20.0)
+    found.receive(WELCOME, 0, 0, 20.0)  # a late repetition
+    found.receive(plan(incarnation=9), 0, 0, 20.0)
+    assert found.outbox == [plans.PlanAck(1)] and found.hello.token == b"new"
+
+
+def test_a_server_that_had_no_job_may_take_its_old_place() -> None:
+    found = member()
+    outlast_coordinator(found)
+    found.receive(WELCOME, 0, 0, 13.0)
+    assert found.welcome == WELCOME and not found.outbox
+
+
 def test_i4_a_plan_is_served_only_if_it_names_this_incarnation() -> None:
     found = member()
     found.receive(plan(incarnation=6), 0, 0, 1.0)
