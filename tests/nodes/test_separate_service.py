@@ -15,7 +15,6 @@ import pytest
 from benchmarks.harness.errors import Unavailable
 from gradsum.config import load
 from gradsum.deploy.launch import addresses, network, separate_service
-from gradsum.errors import ConfigError
 from gradsum.proto.address import Address, AddressUnavailable, parse_address
 from gradsum.proto.transport.keys import generate
 from tests.nodes import torchrun_worker
@@ -202,7 +201,7 @@ def test_a_coordinator_declares_to_a_workers_key_that_it_is_separate(processes, 
     candidates = [parse_address(processes.address)]
     settings = load({"keys": str(tmp_path / "keys"), "suspect": 9.0}, {})
     assert separate_service.find_coordinator(settings, candidates) == processes.address
-    separate_service.refuse_other_launcher(settings, processes.address)
+    assert not separate_service.is_of_other_launcher(settings, processes.address)
     generate(tmp_path / "other")
     settings = load({"keys": str(tmp_path / "other"), "suspect": 9.0}, {})
     with pytest.raises(AddressUnavailable, match=r"the port is in use; .*key"):
@@ -214,8 +213,7 @@ def test_a_coordinator_declares_that_a_launcher_has_started_it(processes):
     settings = load({"suspect": 9.0}, {})
     with pytest.raises(AddressUnavailable, match="coordinator of another launcher"):
         separate_service.find_coordinator(settings, [parse_address(processes.address)])
-    with pytest.raises(ConfigError, match=f"{processes.address} is the coordinator of another"):
-        separate_service.refuse_other_launcher(settings, processes.address)
+    assert separate_service.is_of_other_launcher(settings, processes.address)
 
 
 def test_a_name_that_means_loopback_also_stands_for_the_machines_address(monkeypatch):
