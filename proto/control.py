@@ -343,6 +343,10 @@ class Joined(NamedTuple):
     req: int
 
 
+DROPPED_JOB: Final = "it dropped the job when it lost the coordinator"
+"""Why a server or relay is removed from a job, although its process lives and registers again."""
+
+
 class Leave(NamedTuple):
     """Member to coordinator: this member exits cleanly, and nothing depends on it (E6)."""
 

@@ -419,6 +419,7 @@ class CoordinatorCore:
 
     def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
+        self._departures.evict_dropped(peer, hello, self._now)
         if self._detector.spares.is_delayed(hello, self._now):
             self._outbox.peer(peer, Waiting(explain_eviction(hello)))
             return

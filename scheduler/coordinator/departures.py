@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from gradsum.errors import Evicted, PeerLost, StrictError
-from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
+from gradsum.proto.control import DROPPED_JOB, Abort, Hello, Leave, Left, Waiting
 from gradsum.scheduler.changes.lost_relays import REPLACED
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
@@ -86,6 +86,16 @@ class Departures:
         lost = self._members.relays.replaced(hello)
         if lost is not None:
             self.lose(lost, REPLACED, now)
+
+    def evict_dropped(self, peer: bytes, hello: Hello, now: float) -> None:
+        """Evict a server or relay immediately if its process registers as a new one.
+
+        That process still answers the probes of the old member, which would therefore count as
+        busy, and keep its slices until ``stall_timeout``.
+        """
+        dropped = self._members.find_dropped(peer, hello)
+        if dropped is not None:
+            self.lose(dropped, DROPPED_JOB, now)
 
     def abort(self, member: Member, message: Abort, now: float) -> None:
         """Acknowledge a member's fatal error and remove the member as failed.
@@ -179,7 +189,8 @@ class Departures:
         if not (stood_by or unused):
             phases.losses.record_loss(member, job.plans.current, now)
         if member.is_relay:
-            awaited = cause != REPLACED and self._has_live_workers(job, member, now)
+            has_successor = cause in (REPLACED, DROPPED_JOB)
+            awaited = not has_successor and self._has_live_workers(job, member, now)
             self._lose_relay(job, text, now, awaited=awaited)
             return
         hint = "see its output for the cause; start the job again"

@@ -214,6 +214,18 @@ class Membership:
                 return member
         return None
 
+    def find_dropped(self, peer: bytes, hello: Hello) -> Member | None:
+        """Return the server or relay whose process has dropped the job, and now sends ``hello``.
+
+        That process has forgotten its token, but keeps the random name of its liveness connection.
+        """
+        if hello.role == WORKER or not hello.pulse or self.known(peer, hello) is not None:
+            return None
+        for member in self._group(hello.role).values():
+            if (member.hello.pulse, member.hello.data) == (hello.pulse, hello.data):
+                return member
+        return None
+
     def enter(self, place: int, peer: bytes, hello: Hello, now: float) -> Member:
         """Register and return a new member with the rank or index ``place``."""
         self._incarnation += 1

@@ -36,7 +36,6 @@ IDLE_SHARD: Final = (
 STANDS_BY: Final = "this relay stands by: the workers of job {!r} push straight to the servers"
 RELEASED: Final = "the coordinator has released this server"
 NOT_DRAINED: Final = "not drained: the job cannot move its slices; see the coordinator's log"
-GAVE_UP: Final = "it had given up the job while neither the coordinator nor a worker was heard"
 WAITS: Final = "waits for a job"
 SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
@@ -165,8 +164,6 @@ class ServerProtocol(MemberProtocol):
 
     def _await_next_coordinator(self, now: float) -> None:
         self.notes.append(f"{self._timeout_error(now).message}; waiting for it to come back")
-        if self.has_job:
-            self._given_up = self.hello.token
         self._forget_coordinator()
 
     def _log_once(self, topic: str, text: str) -> None:
@@ -176,6 +173,8 @@ class ServerProtocol(MemberProtocol):
             self.notes.append(text)
 
     def _forget_coordinator(self) -> None:
+        if self.has_job:
+            self._given_up = self.hello.token
         self.welcome, self.patience = None, 0.0
         self.hello = self.hello._replace(token=b"")
         self.last_heard = float("inf")
@@ -243,7 +242,7 @@ class ServerProtocol(MemberProtocol):
         would then never be summed again.
         """
         if self.welcome is None:
-            self.outbox.append(control.Leave(GAVE_UP))
+            self.outbox.append(control.Leave(control.DROPPED_JOB))
 
     def _handle_welcome(self, message: control.Welcome) -> None:
         if self.welcome is None:

@@ -21,7 +21,7 @@ import pytest
 
 from gradsum.errors import PeerLost, Unreachable
 from gradsum.proto.transport import sockets
-from tests.e2e.plain_worker import Plain, expected, members, mine, outcomes, spec
+from tests.e2e.plain_worker import Plain, addition, expected, members, mine, outcomes, spec
 from tests.e2e.restarts import Service, serving
 from tests.support.daemons import QUICK, START
 from tests.support.polling import until
@@ -324,3 +324,25 @@ def test_e4_a_server_that_died_meanwhile_is_replaced(tmp_path: Path) -> None:
             before = rounds.done
             until(lambda: rounds.done > before + 50 or rounds.errors, START, "fifty more")
             rounds.end()
+
+
+def test_e9_a_running_value_outlives_servers_that_have_dropped_the_job(tmp_path):
+    """With a list of addresses, servers queue no heartbeats, so their Hello comes first."""
+    with serving(tmp_path) as service, members([service.settings(r, 2) for r in (0, 1)]) as job:
+
+        def add(turn):
+            for rank, plain in enumerate(job):
+                value = plain.push("v", addition(rank, turn), op="state", root=0).wait()
+            return value
+
+        for turn in (1, 2, 3):
+            add(turn)
+        has_dropped = threading.Event()
+        for plain in job:
+            plain.session.io_thread.post(lambda now: has_dropped.wait(START))
+        service.kill_coordinator()
+        for server in service.servers:
+            server.wait_for_log("waiting for it to come back", START)
+        has_dropped.set()
+        service.coordinate()
+        assert np.array_equal(add(4), np.tile([4, 10, 4, 10, 0, 0, 0, 0], 512))

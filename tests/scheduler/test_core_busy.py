@@ -66,6 +66,23 @@ def test_a_member_busy_for_minutes_is_awaited_and_logged_once(driver: PulseDrive
     assert not driver.core.status()["members"][1]["busy"]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_e9_a_server_that_has_dropped_the_job_is_not_awaited_as_busy(driver, restarts):
+    if restarts:
+        driver.restart()
+        driver.back(b"s0", b"w0", b"w1")
+    for _ in range(2):  # until its Welcome arrives it says hello again
+        driver.send(b"again", hello("server", 1, pulse=b"pulse of s1"))
+    assert sorted(driver.core.members.servers) == [0, 2]
+    assert driver.logs("warning")[0].endswith("it dropped the job when it lost the coordinator")
+    assert [number for number, *_ in driver.last(b"s0", PlanMessage).lost] == [1]
+
+
+def test_another_process_at_the_address_of_a_server_does_not_evict_it(driver):
+    driver.send(b"other", hello("server", 1, pulse=b"pulse of another"))
+    assert sorted(driver.core.members.servers) == [0, 1, 2]
+
+
 def test_a_member_busy_beyond_the_stall_timeout_is_lost_with_cause_and_setting() -> None:
     driver = PulseDriver(stall_timeout=60.0)
     driver.start()

@@ -49,6 +49,21 @@ def test_l4_the_next_relay_of_a_machine_takes_over_as_soon_as_it_comes() -> None
     assert not driver.got(b"w0", Failed)
 
 
+def test_e9_a_relay_that_has_dropped_the_job_replaces_itself() -> None:
+    driver = CoreDriver(workers=2, servers=1)
+    driver.send(b"r0", relay(1, pulse=b"pulse"))
+    driver.send(b"s0", hello("server", 0, machine="three"))
+    for rank in (0, 1):
+        driver.send(b"w%d" % rank, hello("worker", rank, machine="one"))
+    agree(driver, b"r0")
+    driver.clear()
+    driver.send(b"r1", relay(1, pulse=b"pulse"))
+    driver.wait(1.0, beat=(b"r1", b"s0", b"w0", b"w1"))
+    assert not driver.got(b"w0", Waiting)
+    agree(driver, b"r1")
+    assert machines(driver.last(b"w0", Go).plan) == [((0, 1), [1, 5], 1)]
+
+
 def test_l4_a_relay_that_is_not_replaced_in_time_ends_a_fixed_job() -> None:
     driver = started()
     driver.close(b"r0")

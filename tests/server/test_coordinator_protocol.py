@@ -70,6 +70,19 @@ def test_a_server_that_has_dropped_its_job_does_not_take_its_old_place() -> None
     assert found.outbox == [plans.PlanAck(1)] and found.hello.token == b"new"
 
 
+def test_a_server_that_has_dropped_its_job_after_a_refusal_does_not_take_its_old_place() -> None:
+    found = member()
+    found.receive(plan(), 0, 0, 0.0)
+    found.receive(control.Refusal("say hello", "", "c2"), 0, 0, 5.0)
+    assert found.events[-1] == Reset()
+    found.events.clear()
+    found.outbox.clear()
+    for message in WELCOME, plan():
+        found.receive(message, 0, 0, 6.0)
+    assert [type(sent) for sent in found.outbox] == [control.Leave]
+    assert not found.events
+
+
 def test_a_server_that_had_no_job_may_take_its_old_place() -> None:
     found = member()
     outlast_coordinator(found)

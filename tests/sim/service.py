@@ -50,6 +50,7 @@ class CoordinatorPort:
         self.config, self.clock = config, clock
         self.links = {}
         self.log, self.outcomes = [], []
+        self.gets_backlog = False  # members queue their messages during an outage, as ZeroMQ does
         self._journal = HEAD
         self._tokens = itertools.count()
         self._alarm = None
@@ -101,10 +102,16 @@ class Link:
     def __init__(self, coordinator, network, receive):
         self._coordinator, self._network, self._receive = coordinator, network, receive
         self._peer = self._up = None
+        self._backlog = []
 
     def send(self, outbox):
-        messages, outbox[:] = list(outbox), []
-        if messages and self._coordinator.core is not None:
+        messages = [*self._backlog, *outbox]
+        outbox.clear()
+        self._backlog = []
+        if self._coordinator.core is None:
+            if self._coordinator.gets_backlog:
+                self._backlog = messages
+        elif messages:
             if self._peer not in self._coordinator.links:
                 self._connect()
             for message in messages:
@@ -152,15 +159,19 @@ class Server(ServerPort):
         if self.killed:
             return
         self._protocol.receive(message, self.engine.epoch, len(self.table), self.clock.now)
+        self._apply_events()
+        self.soon()
+
+    def _apply_events(self):
         while self._protocol.events:
             if isinstance(event := self._protocol.events.pop(0), Reset):
                 self.workers.disconnect_all(self.clock.now)
             self.step(event)
-        self.soon()
 
     def flush(self):
         protocol, table = self._protocol, self.table
         protocol.tick(self.clock.now, self.engine.epoch, len(table), table.digest, {})
+        self._apply_events()
         self._link.send(protocol.outbox)
         return min(super().flush(), protocol.next_deadline())
 
@@ -210,6 +221,11 @@ class IOPort(Port):
         if not self.killed:
             work(self.clock.now)
             self.soon()
+
+    def resume(self, seconds):
+        self._protocol.discount_pause(seconds)
+        self.server_io.servers.discount_pause(seconds)
+        super().resume(seconds)
 
     def start(self):
         self.post(self._protocol.start)

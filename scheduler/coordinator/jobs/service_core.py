@@ -218,6 +218,10 @@ class ServiceCore:
         if refusal is not None:
             yield from self._refuse(peer, hello, refusal)
             return
+        for former in self.active:
+            if hello.role == SERVER and former.core.members.find_dropped(peer, hello):
+                yield from self._hand_over(former, peer, hello, now)  # it must learn of the loss
+                return
         hello = identify_run(hello)
         name = resolve_name(hello, self._jobs)
         if name is None and hello.role == WORKER:
