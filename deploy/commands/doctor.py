@@ -90,15 +90,23 @@ def run(settings: Settings, timeout: float, *, as_json: bool) -> int:
         table = [dict(zip(keys, row, strict=True)) for row in settings.table()]
         print(json.dumps({"checks": [f._asdict() for f in found], "settings": table}, indent=2))
     else:
-        color = use_color(sys.stdout)
-        for finding in found:
-            level = paint(f"{finding.level:4}", STYLE[finding.level], color=color)
-            print(f"{level}  {printable(finding.name)}: {printable(finding.text)}")
-            if finding.hint and finding.level != OK:
-                print(f"      hint: {printable(finding.hint)}")
+        _print_findings(found)
         print()
         print("\n".join(columns(("setting", "value", "from", "meaning"), rows)))
+        problems = [finding for finding in found if finding.level != OK]
+        if problems and sys.stdout.isatty():  # the settings have pushed them off the screen
+            print()
+            _print_findings(problems)
     return int(any(finding.level == FAIL for finding in found))
+
+
+def _print_findings(findings: list[Finding]) -> None:
+    color = use_color(sys.stdout)
+    for finding in findings:
+        level = paint(f"{finding.level:4}", STYLE[finding.level], color=color)
+        print(f"{level}  {printable(finding.name)}: {printable(finding.text)}")
+        if finding.hint and finding.level != OK:
+            print(f"      hint: {printable(finding.hint)}")
 
 
 def examine(context: CheckContext) -> list[Finding]:

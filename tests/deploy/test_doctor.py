@@ -65,6 +65,17 @@ def test_text_names_settings_and_findings(capsys: pytest.CaptureFixture[str]) ->
     assert "stall_timeout" in text
 
 
+@pytest.mark.parametrize(("is_terminal", "times"), [(True, 2), (False, 1)])
+def test_a_terminal_shows_problems_again_below_the_settings(
+    is_terminal, times, capsys, monkeypatch
+):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    doctor.run(load({}, {"GRADSUM_LEASES": "3"}), 1.0, as_json=False)
+    text = capsys.readouterr().out
+    assert text.count("hint: did you mean GRADSUM_LEASE?") == times
+    assert text.count(" python: ") == 1
+
+
 def test_the_kernels_in_use_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     if kernels.native is not None:
         found = by_name(doctor.examine(look()))["kernels"]
