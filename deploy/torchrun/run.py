@@ -380,8 +380,8 @@ class _LocalMachine:
             _note(f"warning: {self._obstacle}")
         elif is_host and inner != self._coordinator and not is_loopback(bind):
             public = reached[host - 1]  # as another machine has reached it
-            protection = "--keys DIR" if self._settings.keys else "--insecure"
-            command = f"gradsum server --coordinator {public} --bind ADDRESS {protection}"
+            options = "--keys DIR" if self._settings.keys else "--bind ADDRESS --insecure"
+            command = f"gradsum server --coordinator {public} {options}"
             _note(f"spare machines can join with {command}")
         return host, found or (self._coordinator if self._coordinator in offered else inner)
 
