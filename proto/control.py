@@ -53,6 +53,7 @@ class Hello(NamedTuple):
     host: str
     pid: int
     restart: int  # the launcher's restart count; 0 for a process that was a member before
+    # A server or relay adds one to ``restart`` for each job that it drops (E9).
     data: str  # server: tcp://host:port of its data socket, else ""
     control: str  # server: the same for its control socket, else ""
     token: bytes  # b"" at first
@@ -341,10 +342,6 @@ class Joined(NamedTuple):
     """
 
     req: int
-
-
-DROPPED_JOB: Final = "it dropped the job when it lost the coordinator"
-"""Why a server or relay is removed from a job, although its process lives and registers again."""
 
 
 class Leave(NamedTuple):

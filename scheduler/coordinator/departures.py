@@ -3,7 +3,8 @@
 - If a running job loses a server, a forced epoch reassigns its slices. If it loses a worker, an
   elastic job continues and any other job fails.
 - Once a worker has left a non-elastic job, losing a server is fatal, unless the job has a running
-  value, which does not need all ranks.
+  value, which does not need all ranks. Nor is it fatal if a server drops the job in an outage: its
+  workers were silent, so they may have no sums left to do.
 - A draining server is released once no plan gives it slices, which is not an eviction. If no fence
   can relieve it, it counts as lost at once, unless the service is about to assign a successor.
 - If a relay is lost, its workers wait for a replacement until a timeout (L4), unless it stood by.
@@ -17,7 +18,7 @@ from __future__ import annotations
 from typing import Final
 
 from gradsum.errors import Evicted, PeerLost, StrictError
-from gradsum.proto.control import DROPPED_JOB, Abort, Hello, Leave, Left, Waiting
+from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
 from gradsum.scheduler.changes.lost_relays import REPLACED
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
@@ -34,6 +35,7 @@ ACK_TIMEOUT_LEASES: Final = 2
 Within one lease, it may just have been paused.
 """
 
+_DROPPED_JOB: Final = "it dropped the job when it lost the coordinator"
 _EVICTION_HINT: Final = "see the coordinator's log; start it again to rejoin a job that still runs"
 
 
@@ -88,14 +90,13 @@ class Departures:
             self.lose(lost, REPLACED, now)
 
     def evict_dropped(self, peer: bytes, hello: Hello, now: float) -> None:
-        """Evict a server or relay immediately if its process registers as a new one.
+        """Evict a server or relay immediately if ``hello`` says that it has dropped the job.
 
-        That process still answers the probes of the old member, which would therefore count as
-        busy, and keep its slices until ``stall_timeout``.
+        No timeout would do so, since its process lives and answers the old member's probes.
         """
-        dropped = self._members.find_dropped(peer, hello)
-        if dropped is not None:
-            self.lose(dropped, DROPPED_JOB, now)
+        member = self._members.find_process(peer, hello)
+        if member is not None and hello.restart > member.hello.restart:
+            self.lose(member, _DROPPED_JOB, now)
 
     def abort(self, member: Member, message: Abort, now: float) -> None:
         """Acknowledge a member's fatal error and remove the member as failed.
@@ -189,7 +190,7 @@ class Departures:
         if not (stood_by or unused):
             phases.losses.record_loss(member, job.plans.current, now)
         if member.is_relay:
-            has_successor = cause in (REPLACED, DROPPED_JOB)
+            has_successor = cause in (REPLACED, _DROPPED_JOB)
             awaited = not has_successor and self._has_live_workers(job, member, now)
             self._lose_relay(job, text, now, awaited=awaited)
             return
@@ -206,9 +207,10 @@ class Departures:
             first = min(job.left, key=lambda rank: self._members.workers[rank].heard)
             text += f"; rank {first} had exited before"
         error = PeerLost(text, peer=member.name, hint=hint)
+        may_recover = not job.left or job.registry.table.running or cause == _DROPPED_JOB
         if member.is_worker and (job.survives or job.plans.can_wait()):
             self._evict(job, lost, now)
-        elif not member.is_worker and (not job.left or job.registry.table.running):
+        elif not member.is_worker and may_recover:
             self._recover_from_server_loss(job, member, error, now)
         elif not self._done_without(member) and not unused:
             phases.fail(failed(0, error), now)

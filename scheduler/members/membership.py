@@ -195,7 +195,8 @@ class Membership:
         member known to have its token must send it, since after a reboot another process may have
         the same host, pid and rank.
         """
-        member = self._peers.get(peer) or self._tokens.get(hello.token)
+        member = self.find_process(peer, hello)
+        member = member or self._peers.get(peer) or self._tokens.get(hello.token)
         if member is not None:
             return member if member.present and member.hello.role == hello.role else None
         for member in self._closed():
@@ -214,15 +215,16 @@ class Membership:
                 return member
         return None
 
-    def find_dropped(self, peer: bytes, hello: Hello) -> Member | None:
-        """Return the server or relay whose process has dropped the job, and now sends ``hello``.
+    def find_process(self, peer: bytes, hello: Hello) -> Member | None:
+        """Return the server or relay that the sender of ``hello`` has registered before, or None.
 
-        That process has forgotten its token, but keeps the random name of its liveness connection.
+        A process is recognized by its connection, or by the random name of its liveness connection.
         """
-        if hello.role == WORKER or not hello.pulse or self.known(peer, hello) is not None:
+        if hello.role == WORKER:
             return None
         for member in self._group(hello.role).values():
-            if (member.hello.pulse, member.hello.data) == (hello.pulse, hello.data):
+            has_same_pulse = (member.hello.pulse, member.hello.data) == (hello.pulse, hello.data)
+            if member.peer == peer or (hello.pulse and has_same_pulse):
                 return member
         return None
 

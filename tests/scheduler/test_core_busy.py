@@ -6,7 +6,15 @@ from typing import Any
 
 import pytest
 
-from gradsum.proto.control import Failed, Heartbeat, MemberReport, Pulse
+from gradsum.proto.control import (
+    Failed,
+    Heartbeat,
+    HeartbeatReply,
+    Leave,
+    MemberReport,
+    Pulse,
+    Refusal,
+)
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Action, Event, Received, Send
@@ -15,6 +23,7 @@ from .driver import hello
 from .journal_driver import JournalDriver
 
 OTHERS = (b"w0", b"s0", b"s1")
+DROPPED = hello("server", 1, pulse=b"pulse of s1", restart=1)
 
 
 class PulseDriver(JournalDriver):
@@ -71,15 +80,30 @@ def test_e9_a_server_that_has_dropped_the_job_is_not_awaited_as_busy(driver, res
     if restarts:
         driver.restart()
         driver.back(b"s0", b"w0", b"w1")
-    for _ in range(2):  # until its Welcome arrives it says hello again
-        driver.send(b"again", hello("server", 1, pulse=b"pulse of s1"))
+    for peer in b"again", b"by another address", b"again":  # until its Welcome arrives
+        driver.send(peer, DROPPED)
     assert sorted(driver.core.members.servers) == [0, 2]
     assert driver.logs("warning")[0].endswith("it dropped the job when it lost the coordinator")
     assert [number for number, *_ in driver.last(b"s0", PlanMessage).lost] == [1]
 
 
+def test_e9_a_server_may_use_the_connection_of_its_former_membership(driver):
+    driver.send(b"again", DROPPED)
+    driver.clear()
+    driver.send(b"s1", Heartbeat(driver.tokens[b"again"], 0, 0, 0, b"", 0.0, {}))
+    assert driver.got(b"s1", HeartbeatReply) and not driver.got(b"s1", Refusal)
+
+
+def test_e9_a_job_that_a_rank_has_left_ends_well_although_a_server_drops_it(driver):
+    driver.send(b"w1", Leave("shutdown"))
+    driver.send(b"s1", DROPPED)
+    assert driver.tokens[b"s1"] == driver.core.members.servers[2].token
+    driver.send(b"w0", Leave("shutdown"))
+    assert driver.over() == [False]
+
+
 def test_another_process_at_the_address_of_a_server_does_not_evict_it(driver):
-    driver.send(b"other", hello("server", 1, pulse=b"pulse of another"))
+    driver.send(b"other", hello("server", 1, pulse=b"pulse of another", restart=1))
     assert sorted(driver.core.members.servers) == [0, 1, 2]
 
 

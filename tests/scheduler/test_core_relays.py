@@ -57,7 +57,7 @@ def test_e9_a_relay_that_has_dropped_the_job_replaces_itself() -> None:
         driver.send(b"w%d" % rank, hello("worker", rank, machine="one"))
     agree(driver, b"r0")
     driver.clear()
-    driver.send(b"r1", relay(1, pulse=b"pulse"))
+    driver.send(b"r1", relay(1, pulse=b"pulse", restart=1))
     driver.wait(1.0, beat=(b"r1", b"s0", b"w0", b"w1"))
     assert not driver.got(b"w0", Waiting)
     agree(driver, b"r1")

@@ -245,7 +245,7 @@ def test_a_member_that_reconnects_comes_back_to_its_own_job() -> None:
 
 def test_a_server_that_has_dropped_its_job_returns_to_it_as_a_new_member() -> None:
     service = busy()
-    service.send(b"again", hello("server", 1, pulse=pulse(b"s1")))
+    service.send(b"again", hello("server", 1, pulse=pulse(b"s1"), restart=1))
     assert service.last(b"again", Welcome).token != service.tokens[b"s1"]
     plan = service.last(b"again", PlanMessage)
     assert (plan.job, [number for number, *_ in plan.lost]) == ("b", [0])

@@ -61,8 +61,8 @@ def test_a_server_that_has_dropped_its_job_does_not_take_its_old_place() -> None
     outlast_coordinator(found)
     for message in WELCOME, plan(), control.TableMessage(0, ()):
         found.receive(message, 0, 0, 13.0)
-    assert [type(sent) for sent in found.outbox] == [control.Leave]
-    assert not found.events and beat(found, 20.0) == [HELLO]
+    assert not found.outbox and not found.events
+    assert beat(found, 20.0) == [HELLO._replace(restart=1)]
     found.outbox.clear()
     found.receive(WELCOME._replace(incarnation=9, token=b"new"), 0, 0, 20.0)
     found.receive(WELCOME, 0, 0, 20.0)  # a late repetition
@@ -79,8 +79,19 @@ def test_a_server_that_has_dropped_its_job_after_a_refusal_does_not_take_its_old
     found.outbox.clear()
     for message in WELCOME, plan():
         found.receive(message, 0, 0, 6.0)
+    assert not found.outbox and not found.events
+    assert beat(found, 20.0) == [HELLO._replace(restart=1)]
+
+
+def test_a_server_leaves_its_old_place_if_that_is_offered_for_a_whole_lease() -> None:
+    found = member()
+    found.receive(plan(), 0, 0, 0.0)
+    outlast_coordinator(found)
+    for now in 100.0, 109.0:
+        found.receive(WELCOME, 0, 0, now)
+    assert not found.outbox
+    found.receive(WELCOME, 0, 0, 110.0)
     assert [type(sent) for sent in found.outbox] == [control.Leave]
-    assert not found.events
 
 
 def test_a_server_that_had_no_job_may_take_its_old_place() -> None:

@@ -31,10 +31,11 @@ def test_e9_servers_that_have_dropped_the_job_return_as_new_members(seeds):
 def test_seeds_find_a_server_that_takes_its_old_place(monkeypatch):
     forget = ServerProtocol._forget_coordinator
 
-    def forget_the_token_too(self):
+    def forget_the_drop_too(self):
         forget(self)
         self._given_up = None
+        self.hello = self.hello._replace(restart=0)
 
-    monkeypatch.setattr(ServerProtocol, "_forget_coordinator", forget_the_token_too)
+    monkeypatch.setattr(ServerProtocol, "_forget_coordinator", forget_the_drop_too)
     with pytest.raises(AssertionError, match="a version was skipped"):
         list(map(outlast_the_servers, range(3)))

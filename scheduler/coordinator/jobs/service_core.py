@@ -219,8 +219,8 @@ class ServiceCore:
             yield from self._refuse(peer, hello, refusal)
             return
         for former in self.active:
-            if hello.role == SERVER and former.core.members.find_dropped(peer, hello):
-                yield from self._hand_over(former, peer, hello, now)  # it must learn of the loss
+            if hello.role == SERVER and former.core.members.find_process(peer, hello):
+                yield from self._hand_over(former, peer, hello, now)  # it may have dropped that job
                 return
         hello = identify_run(hello)
         name = resolve_name(hello, self._jobs)
