@@ -163,6 +163,7 @@ def test_the_namespaces_of_a_killed_run_are_removed(tmp_path, left_over) -> None
             assert not has_exited(fork)
         finally:
             fork.kill()
+            until(lambda: has_exited(fork), LIMIT, "the end of the fork")
     assert left_over() == []
 
 
