@@ -340,10 +340,7 @@ class CoordinatorCore:
 
         The sender has reconnected, has left, or never registered.
         """
-        # A server that has registered again may still use a connection of its former membership,
-        # if several of its addresses lead to this coordinator.
-        has_token = isinstance(message, Heartbeat) and self.members.holds(message.token)
-        if not has_token and self._resync.dismiss(peer, gone, message):
+        if self._resync.dismiss(peer, gone, message):
             return
         if isinstance(message, Leave):  # of a relay that stood by, or overtaken by its disconnect
             self._rendezvous.forget(peer)

@@ -223,8 +223,7 @@ class Membership:
         if hello.role == WORKER:
             return None
         for member in self._group(hello.role).values():
-            has_same_pulse = (member.hello.pulse, member.hello.data) == (hello.pulse, hello.data)
-            if member.peer == peer or (hello.pulse and has_same_pulse):
+            if member.peer == peer or _is_same_process(member.hello, hello):
                 return member
         return None
 
@@ -245,10 +244,22 @@ class Membership:
         else:
             self._next_server = max(self._next_server, place + 1)
             self.servers[place] = member
+        if not member.is_worker:
+            self._forget_former_connections(hello)
         self._peers[peer] = self._tokens[member.token] = member
         self._record_change(member)
         self.peak = max(self.peak, len(self._tokens))
         return member
+
+    def _forget_former_connections(self, hello: Hello) -> None:
+        """Forget the connections of earlier members that were the same process.
+
+        A server keeps using them if several of its addresses lead to this coordinator. A message
+        on a lost member's connection is refused, which would make the server drop the job again.
+        """
+        for peer, former in list(self._peers.items()):
+            if not former.present and _is_same_process(former.hello, hello):
+                del self._peers[peer]
 
     @property
     def next_server_index(self) -> int:
@@ -417,3 +428,8 @@ class Membership:
         noun = "servers" if len(self.servers) > 1 else "server"
         servers = f"{noun} {format_ranges(self.servers)}" if self.servers else ""
         return ", ".join(filter(None, (workers, servers))) or "none"
+
+
+def _is_same_process(first: Hello, second: Hello) -> bool:
+    """Return whether one server or relay has sent both registration requests."""
+    return bool(first.pulse) and (first.pulse, first.data) == (second.pulse, second.data)
