@@ -19,6 +19,7 @@ from typing import Final
 
 from gradsum.errors import Evicted, PeerLost, StrictError
 from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.lost_relays import REPLACED
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
@@ -211,6 +212,8 @@ class Departures:
         if member.is_worker and (job.survives or job.plans.can_wait()):
             self._evict(job, lost, now)
         elif not member.is_worker and may_recover:
+            if not unused:
+                self._warn_of_lost_pushes(job, member)
             self._recover_from_server_loss(job, member, error, now)
         elif not self._done_without(member) and not unused:
             phases.fail(failed(0, error), now)
@@ -272,6 +275,20 @@ class Departures:
             self._outbox.log("warning", text)
             self._outbox.workers(Waiting(text))
         self._phases.propose(job, now)
+
+    def _warn_of_lost_pushes(self, job: RunningJob, server: Member) -> None:
+        """Warn if a lost server may have had the only copy of a departed rank's pushes (R3)."""
+        name = job.registry.table.running
+        gone = [rank for rank, worker in self._members.workers.items() if not worker.present]
+        if not (name and gone):
+            return
+        ranks = f"rank{'s' if len(gone) > 1 else ''} {format_ranges(gone)}"
+        text = (
+            f"{server.name} was lost after the departure of {ranks}; running values such as "
+            f"{name!r} lack the last pushes of {ranks}, unless another rank had fetched a backup "
+            "in between. If every push counts, resume from a checkpoint"
+        )
+        self._outbox.log("warning", text)
 
     def _evict(self, job: RunningJob, workers: list[Member], now: float) -> None:
         """Propose a plan without these workers, superseding any unacknowledged plan."""

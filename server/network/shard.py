@@ -341,6 +341,8 @@ class Shard:
         report = above.report(now) if above else control.EMPTY_REPORT
         info = self._monitoring.report(self._protocol.welcome, engine, info, report)
         self._protocol.record_activity(self._workers.heard)
+        has_running_value = above is None and bool(engine.table.running)
+        self._protocol.keeps_job = has_running_value and not self._stops_after_job
         self._workers.expire_probe(now)
         self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info, report)
         self._coordinator.follow(now)

@@ -5,6 +5,7 @@ Received messages become entries of ``events`` for the engine; messages to send 
 - A job continues without its coordinator: while workers are connected, its silence is only logged.
 - Without workers a server of one job (``once``) exits. Any other server resends Hello and waits
   for the next coordinator, indefinitely. It has dropped the job, so it returns as a new member.
+- It keeps a job with a running value instead, since no worker may have a copy of the newest pushes.
 - A draining server says so in its heartbeats, and serves until the coordinator releases it.
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
@@ -69,6 +70,7 @@ class ServerProtocol(MemberProtocol):
         self.dump = ""  # why a flight record was requested
         self.state = ""  # reported to the agent
         self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
+        self.keeps_job = False  # the caller sets this if an outage must not end the job (R3)
         self._once = once
         self._start_timeout = start
         self._served = float("-inf")
@@ -157,6 +159,9 @@ class ServerProtocol(MemberProtocol):
             self._log_silence(f"the job waits for it, up to {self.patience:g} s", now)
         elif self._once:
             raise self._timeout_error(now)
+        elif self.keeps_job:
+            text = f"{self._describe_silence(now)}; keeping the job's running values for it"
+            self._log_once(f"silent since {self.last_heard}", text)
         else:
             self._await_next_coordinator(now)
 

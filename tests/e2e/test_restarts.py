@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import statistics
 import sys
@@ -326,14 +327,14 @@ def test_e4_a_server_that_died_meanwhile_is_replaced(tmp_path: Path) -> None:
             rounds.end()
 
 
-def test_e9_a_running_value_outlives_servers_that_have_dropped_the_job(tmp_path):
+def test_e9_a_job_outlives_servers_that_have_dropped_it(tmp_path):
     """With a list of addresses, servers queue no heartbeats, so their Hello comes first."""
     with serving(tmp_path) as service, members([service.settings(r, 2) for r in (0, 1)]) as job:
 
         def add(turn):
-            for rank, plain in enumerate(job):
-                value = plain.push("v", addition(rank, turn), op="state", root=0).wait()
-            return value
+            pushes = [plain.push("g", mine(rank, turn)) for rank, plain in enumerate(job)]
+            for push in pushes:
+                assert np.array_equal(push.wait(), expected(2, turn))
 
         for turn in (1, 2, 3):
             add(turn)
@@ -345,4 +346,25 @@ def test_e9_a_running_value_outlives_servers_that_have_dropped_the_job(tmp_path)
             server.wait_for_log("waiting for it to come back", START)
         has_dropped.set()
         service.coordinate()
-        assert np.array_equal(add(4), np.tile([4, 10, 4, 10, 0, 0, 0, 0], 512))
+        add(4)
+
+
+def test_r3_the_last_push_of_a_rank_that_has_left_outlives_an_outage(tmp_path):
+    """Rank 0 is paused from before that push, so only the servers have it."""
+    with serving(tmp_path) as service, members([service.settings(r, 2) for r in (0, 1)]) as job:
+
+        def add(rank, turn):
+            return job[rank].push("v", addition(rank, turn), op="state", root=0).wait()
+
+        for rank, turn in (0, 1), (1, 1), (0, 2):
+            add(rank, turn)
+        has_timed_out = threading.Event()
+        job[0].session.io_thread.post(lambda now: has_timed_out.wait(START))
+        add(1, 2)
+        job[1].close()
+        service.kill_coordinator()
+        for server in service.servers:
+            until(lambda s=server: re.search("running values|to come back", s.err), START)
+        has_timed_out.set()
+        service.coordinate()
+        assert np.array_equal(add(0, 3), np.tile([3, 6, 2, 3, 0, 0, 0, 0], 512))

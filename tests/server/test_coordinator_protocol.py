@@ -94,6 +94,18 @@ def test_a_server_leaves_its_old_place_if_that_is_offered_for_a_whole_lease() ->
     assert [type(sent) for sent in found.outbox] == [control.Leave]
 
 
+def test_r3_a_server_keeps_running_values_until_another_coordinator_answers() -> None:
+    found = member()
+    found.receive(plan(), 0, 0, 0.0)
+    found.keeps_job = True
+    for second in range(1, 1000):
+        assert [type(sent) for sent in beat(found, float(second))] == [control.Heartbeat]
+    assert found.has_job and Reset() not in found.events
+    assert sum("keeping the job's running values" in note for note in found.notes) == 1
+    found.receive(control.Refusal("say hello", "", "c2"), 0, 0, 1000.0)
+    assert not found.has_job and found.events[-1] == Reset()
+
+
 def test_a_server_that_had_no_job_may_take_its_old_place() -> None:
     found = member()
     outlast_coordinator(found)
