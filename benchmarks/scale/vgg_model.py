@@ -40,11 +40,19 @@ def compute_gradients(machine: int) -> list[tuple[Tensor, Tensor]]:
             if x.dim() == 4:
                 tiles = torch.randint(images, (images, vgg.POSITIONS))
                 x = x.flatten(1)[tiles].transpose(1, 2).flatten(1)
-            x = functional.linear(x, weights[index], biases[index])
+            x = _apply_linear(x, weights[index], biases[index])
             if layer is not layers[-1]:
                 x = functional.dropout(_activate(x))
         functional.cross_entropy(x, torch.randint(x.shape[1], (images,))).backward()
     return [(_get_gradient(w), _get_gradient(b)) for w, b in zip(weights, biases, strict=True)]
+
+
+def _apply_linear(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+    """Apply a linear layer in float64, so that its gradients are rounded to float32 only once.
+
+    The float32 kernels of some processors leave the last bit clear in two of three results.
+    """
+    return functional.linear(x.double(), weight.double(), bias.double()).float()
 
 
 def _activate(x: Tensor) -> Tensor:
