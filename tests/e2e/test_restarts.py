@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -368,3 +369,21 @@ def test_r3_the_last_push_of_a_rank_that_has_left_outlives_an_outage(tmp_path):
         has_timed_out.set()
         service.coordinate()
         assert np.array_equal(add(0, 3), np.tile([3, 6, 2, 3, 0, 0, 0, 0], 512))
+
+
+def test_r3_a_server_that_is_to_exit_after_its_job_keeps_no_running_value(tmp_path):
+    with closing(Service(tmp_path, 2)) as service:
+        service.coordinate()
+        servers = [service.add_server("--outlive-job") for _ in range(2)]
+        with members([service.settings(r, 2) for r in (0, 1)]) as job:
+            job[0].push("v", addition(0, 1), op="state", root=0).wait()
+            has_exited = threading.Event()
+            for plain in job:
+                plain.session.io_thread.post(lambda now: has_exited.wait(START))
+            service.kill_coordinator()
+            for server in servers:
+                os.kill(server.pid, signal.SIGTERM)
+            codes = [server.wait(START) for server in servers]
+            has_exited.set()
+            service.coordinate()
+        assert codes == [0, 0]
