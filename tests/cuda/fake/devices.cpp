@@ -38,15 +38,15 @@ static const std::vector<int>& get_visible() {
 }
 
 static int get_first_gpu() {
-  return read_number("FAKE_MACHINE", 0) * MAX_GPUS;
+  return int(read_number("FAKE_MACHINE", 0)) * MAX_GPUS;
 }
 
-int fake::read_number(const char* variable, int otherwise) {
-  return getenv(variable) ? atoi(getenv(variable)) : otherwise;
+double fake::read_number(const char* variable, double otherwise) {
+  return getenv(variable) ? atof(getenv(variable)) : otherwise;
 }
 
 int fake::count_gpus() {
-  return read_number("FAKE_GPUS", 2);
+  return int(read_number("FAKE_GPUS", 2));
 }
 
 int fake::use_device() {

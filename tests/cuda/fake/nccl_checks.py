@@ -6,6 +6,8 @@ import functools
 import importlib.metadata
 import itertools
 import os
+import time
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -83,6 +85,18 @@ def check_split(rank):
     assert (count_outside_bytes() - before) >> 20 == (0 if rank == 1 else 400)
 
 
+def check_fractional_rate(rank):
+    """Check that a link below 1 Mbit/s takes time. A whole number would be 0, or unlimited."""
+    x = torch.zeros(20_000, dtype=torch.uint8, device="cuda")
+    torch.cuda.synchronize()
+    with mock.patch.dict(os.environ, MBIT="0.5"):
+        start = time.monotonic()
+        dist.broadcast(x, 0)
+        torch.cuda.synchronize()
+        seconds = time.monotonic() - start
+    assert seconds >= 8 * x.nbytes / 0.5e6, f"rank {rank} took only {seconds} s"
+
+
 def check_sync_batch_norm(rank, shape, is_affine):
     torch.manual_seed(0)
     whole = nn.BatchNorm1d(shape[1], affine=is_affine)
@@ -116,6 +130,7 @@ def main(rank):
         dist.init_process_group(backend, store=store, rank=rank, world_size=SIZE, device_id=device)
         for check in (check_reductions, check_collectives, check_ring, check_split):
             check(rank)
+        check_fractional_rate(rank)
         check_sync_batch_norm(rank, (7, 4, 5), is_affine=True)
         check_sync_batch_norm(rank, (8, 4), is_affine=False)
         assert fake.fake_communicators() > 0

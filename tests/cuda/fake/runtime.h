@@ -27,7 +27,7 @@ inline char* to_host(const void* pointer) {
   return (char*)(uintptr_t(pointer) % (uintptr_t(1) << ADDRESS_BITS));
 }
 
-int read_number(const char* variable, int otherwise);
+double read_number(const char* variable, double otherwise);
 int count_gpus();                     // of this machine, visible or not
 int use_device();                     // the current one, which gets a context
 int identify_gpu(int device);         // unique among all emulated machines

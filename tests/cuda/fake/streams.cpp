@@ -64,7 +64,7 @@ bool CUstream_st::is_idle() {
 
 void CUstream_st::run() {
   // The delay lets the host run ahead, which exposes missing waits.
-  std::chrono::microseconds delay(read_number("FAKE_DELAY_US", 200));
+  std::chrono::duration<double, std::micro> delay(read_number("FAKE_DELAY_US", 200));
   std::unique_lock lock(mutex);
   while (true) {
     changed.wait(lock, [&] { return !tasks.empty(); });
