@@ -11,7 +11,7 @@ from collections import Counter
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
-from benchmarks.scale.machines import CORE_SECONDS, THREADED_SHARE, Machine
+from benchmarks.scale.machines import CORE_SECONDS, Machine
 from gradsum.deploy.launch.service import count_servers
 from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.settings.table import Settings
@@ -59,9 +59,9 @@ def scale_link(machine: Machine) -> float:
     return machine.link * 1e3 / SCALE
 
 
-def compute_gain(threads: int) -> float:
+def compute_gain(machine: Machine, threads: int) -> float:
     """Return the speedup of the host's work if so many threads divide what can be divided."""
-    return round(1 / (1 - THREADED_SHARE + THREADED_SHARE / max(threads, 1)), 1)
+    return round(1 / (1 - machine.threaded + machine.threaded / max(threads, 1)), 1)
 
 
 def count_shard_threads(machine: Machine) -> int:
@@ -89,7 +89,7 @@ def list_costs(machine: Machine, kind: str) -> dict[str, Cost]:
     tree = 1 / link
     if kind != "hsdp":  # whose all-reduces have one GPU on each machine
         tree = max(tree, 2 * local)
-    cores = gpus * compute_gain(count_shard_threads(machine) + 1)  # the caller works too
+    cores = gpus * compute_gain(machine, count_shard_threads(machine) + 1)  # the caller works too
     return {
         "forward": Cost("gpu", machine.compute / 3 / MODEL_GB),
         "backward": Cost("gpu", machine.compute * 2 / 3 / MODEL_GB),
@@ -111,7 +111,7 @@ def _list_sum_costs(machine: Machine, kind: str) -> dict[str, Cost]:
     gpus = machine.gpus
     # gradsum run divides the cores before it knows the script, and expects the GPUs to sum first.
     servers = count_servers(machine.vcpus - gpus, has_busy_relay=gpus == 1)
-    gain = compute_gain(payload_threads.share_cores(machine.vcpus, gpus, servers))
+    gain = compute_gain(machine, payload_threads.share_cores(machine.vcpus, gpus, servers))
     costs = {"serve": Cost("servers", CORE_SECONDS["serve"] / servers / gain)}
     if not uses_relay(machine, kind):
         return costs | {"send": Cost("host", CORE_SECONDS["send"] / gpus / gain)}

@@ -21,6 +21,9 @@ class Assumed(float):
     """A rate for which there is neither a measurement nor a report."""
 
 
+THREADED_SHARE: Final = Assumed(rates.THREADED_SHARE)
+
+
 @dataclass(frozen=True, slots=True)
 class Machine:
     """One of two equal machines that train a model of 8B weights.
@@ -32,6 +35,8 @@ class Machine:
         compute: Seconds for which a step computes on the GPUs.
         nccl: Gbit/s, NCCL's bus bandwidth between the machines, if it does not fill the link.
         threads: Payload threads for a rank's gathers and scatters. None leaves them to gradsum.
+        threaded: The share of the host's work that payload threads divide, in all kinds of calls.
+            With 0, they gain nothing.
     """
 
     gpus: int
@@ -42,6 +47,7 @@ class Machine:
     compute: float = Assumed(5)
     nccl: float | None = None
     threads: int | None = None
+    threaded: float = THREADED_SHARE
 
 
 MACHINES: Final = {
@@ -60,7 +66,6 @@ MACHINES: Final = {
 CORE_SECONDS: Final = {work: Measured(seconds) for work, seconds in rates.CORE_SECONDS.items()}
 """The seconds of one core for each GB of a call's whole tensor, on all machines."""
 
-THREADED_SHARE: Final = Assumed(rates.THREADED_SHARE)
 LAUNCH_SHARE: Final = Assumed(rates.LAUNCH_SHARE)
 
 # Beyond these limits, a step would miss its deadline, or only the emulation would be measured.
@@ -73,6 +78,7 @@ _FIELDS: Final[dict[str, tuple[type, float, float, str]]] = {
     "compute": (float, 0.1, 100, "a number of seconds"),
     "nccl": (float, 1, 800, "a number of Gbit/s"),
     "threads": (int, 0, 16, "a whole number"),
+    "threaded": (float, 0, 1, "a share"),
 }
 _REQUIRED: Final = ("gpus", "vcpus", "link", "bus")
 

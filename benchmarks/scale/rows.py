@@ -33,6 +33,9 @@ _GROUPS: Final[dict[str, dict[str, float | None]]] = {
     "other links, DDP": dict.fromkeys(("1x10-ddp", "8x100-ddp")),
     "other links, ZeRO": dict.fromkeys(("1x10-zero2", "8x100-zero2", "1x10-zero3", "8x100-zero3")),
 }
+# The README's table, whose figures are also measured without any gain from payload threads.
+_README_MACHINES: Final = ("1x10", "4x40", "8x25", "8x100")
+_README_KINDS: Final = ("ddp", "fsdp", "zero2", "zero3")
 _VGG_TARGETS: Final = {"vgg-4+4": 1.4, "vgg-4+4-sums": 1.4}
 
 # Slices and shares are fixed, since they would adapt to the fast link of the warm-up.
@@ -65,6 +68,16 @@ def create_comparison(name: str, kind: str) -> Row:
     job = replace(ours, workload="scaled_steps.ComparedSteps").with_settings(COMPARE_ALL="1")
     title = f"{row.case}: seconds of a step after --compare-all"
     return Row(f"compare-{name}-{kind}", title, {"gradsum": job}, SECONDS, turns=1)
+
+
+def _list_serial_rows() -> Iterator[Row]:
+    """Yield the rows of the README's table again, on machines whose threads gain nothing."""
+    for name in _README_MACHINES:
+        machine = replace(MACHINES[name], threaded=0.0)
+        for kind in _README_KINDS:
+            row = create_row(name, machine, kind)
+            title = f"{row.case}, no gain from threads: speedup"
+            yield replace(row, name=f"serial-{name}-{kind}", title=title, group=f"serial-{name}")
 
 
 def _list_vgg_rows() -> Iterator[Row]:
@@ -105,4 +118,5 @@ def list_scale_rows() -> Iterator[Row]:
         for case, target in targets.items():
             name, kind = case.split("-")
             yield replace(create_row(name, MACHINES[name], kind), target=target, group=group)
+    yield from _list_serial_rows()
     yield from _list_vgg_rows()

@@ -93,7 +93,7 @@ def list_costs(
     copies = 2 * (MACHINE_COUNT - 1) / MACHINE_COUNT
     charges["ring"] = Cost("link", copies / (MACHINE.link * GOODPUT / 8))
     if has_cpu_servers:
-        gain = costs.compute_gain(share_cores(SERVER_VCPUS, 0, SERVER_SHARDS))
+        gain = costs.compute_gain(MACHINE, share_cores(SERVER_VCPUS, 0, SERVER_SHARDS))
         charges["serve"] = Cost("servers", CORE_SECONDS["serve"] / SERVER_SHARDS / gain)
     return charges
 

@@ -112,7 +112,7 @@ def test_a_charge_that_misses_bytes_or_sees_too_many_is_a_fault(kind, system):
 
 
 def test_the_rows_belong_to_the_suite_cuda():
-    assert select_rows(parse_arguments(["cuda", "scale-*"])) == list(SCALE_ROWS)
+    assert select_rows(parse_arguments(["cuda", "scale-*", "serial-*"])) == list(SCALE_ROWS)
     assert not any(row in SCALE_ROWS for row in SUITES["paper"][1])
 
 
@@ -122,6 +122,7 @@ def test_the_rows_belong_to_the_suite_cuda():
         ("azure", MACHINES["azure"]),
         ("4x40,link=100, compute=2.5", replace(MACHINES["4x40"], link=100, compute=2.5)),
         ("4x40,vcpus=8", replace(MACHINES["4x40"], vcpus=8, threads=None)),
+        ("8x25,threaded=0", replace(MACHINES["8x25"], threaded=0)),
         ("gpus=1,vcpus=8,link=16,bus=12,threads=0", Machine(1, 8, 16, 12, threads=0)),
     ],
 )
@@ -141,6 +142,7 @@ def test_the_command_line_gives_another_machine(text, machine):
         ("--machine=4x40,speed=1", "no field 'speed'; choose from gpus, "),
         ("--machine=4x40,link=0", "link must be a number of Gbit/s from 1 to 800, not '0'"),
         ("--machine=4x40,bus=nan", "bus must be a number of GB/s"),
+        ("--machine=4x40,threaded=1.6", "threaded must be a share from 0 to 1, not '1.6'"),
         ("--machine=4x40,link", "link must be"),
         ("--machine=4x40,gpus=2.5", "gpus must be a whole number"),
         ("--machine=4x40,link=1,link=2", "link is given twice"),

@@ -38,7 +38,7 @@ def test_tiny_rows_are_measured_at_their_ratios():
 
 
 def test_a_step_of_the_scale_model_takes_no_less_than_its_busiest_resource():
-    rows = [replace(row, group="all") for row in SCALE_ROWS if "-4x40-" in row.name]
+    rows = [replace(row, group="all") for row in SCALE_ROWS if "scale-4x40-" in row.name]
     (results,) = measure_rows([shrink_row(row, blocks=4) for row in rows], Options(turns=1))
     for result in results:
         if "skipped" in result:
