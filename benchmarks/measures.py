@@ -27,16 +27,6 @@ def _divide_by_peer(quantity: Callable[[Timing], float]) -> Measure:
     return Measure(lambda jobs: Figure(quantity(jobs.ours) / quantity(jobs.peer)))
 
 
-def _compare_per_gb(seconds: Callable[[Timing], float]) -> Measure:
-    """Return the measure that divides CPU seconds per GB of a rank's tensors by the peer's."""
-
-    def compute(jobs: Comparison) -> Figure:
-        ours, peer = (1e9 * seconds(job) / job.nbytes for job in (jobs.ours, jobs.peer))
-        return Figure(ours / peer, values={"s_per_gb": ours, "peer_s_per_gb": peer})
-
-    return Measure(compute)
-
-
 def reduce_samples(reduce: Callable[[Sequence[float]], float], first: str, *more: str) -> Measure:
     """Return the measure that reduces our samples of a quantity, and reports ``more`` beside it."""
 
@@ -87,6 +77,14 @@ def ask_planner(spec: Spec, model: str, compute: float) -> Measure:
         return Figure(step / best, {"gradsum": step, "best": best, **before})
 
     return Measure(plan, noise=UNTIMED)
+
+
+def _compare_cpu_per_rank(jobs: Comparison) -> Figure:
+    """Return our CPU seconds for each GB of one rank's tensors, divided by the peer's."""
+    ours, peer = (
+        1e9 * job.cpu_seconds / job.spec.workers / job.nbytes for job in (jobs.ours, jobs.peer)
+    )
+    return Figure(ours / peer, values={"s_per_gb": ours, "peer_s_per_gb": peer})
 
 
 def _compare_with_prediction(jobs: Comparison) -> Figure:
@@ -173,8 +171,7 @@ SPEEDUP: Final = Measure(lambda jobs: Figure(jobs.peer.seconds / jobs.ours.secon
 TIME: Final = _divide_by_peer(lambda job: job.seconds)
 CPU_PER_GB: Final = _divide_by_peer(lambda job: job.cpu_seconds / job.wire_gb)
 WORKER_CPU: Final = _divide_by_peer(lambda job: job.compute_median("workers_cpu"))
-CPU_PER_RANK: Final = _compare_per_gb(lambda job: job.cpu_seconds / job.spec.workers)
-BUSIEST_THREAD: Final = _compare_per_gb(lambda job: job.summary["busiest_thread"])
+CPU_PER_RANK: Final = Measure(_compare_cpu_per_rank)
 PUSH_BITS: Final = _divide_by_peer(lambda job: job.summary["push"])._replace(
     relation="1 +-", noise=UNTIMED
 )

@@ -67,7 +67,6 @@ def _gloo(
         measures.CPU_PER_GB: "CPU time per GB / Gloo's",
         measures.WORKER_CPU: "a worker's CPU time / a Gloo rank's",
         measures.CPU_PER_RANK: "CPU time per GB / Gloo's",
-        measures.BUSIEST_THREAD: "busiest thread / Gloo's busiest",
         SPEEDUP: "speedup",
         measures.PLANNED_SPEEDUP: "speedup",
         measures.LONGEST_STEP: "longest step / Gloo's mean",
@@ -357,14 +356,12 @@ def _list_condensing_rows() -> Iterator[Row]:
         ours = replace(amp, mbit=mbit)
         yield compare(f"4+0-{name}", f"4 + 0, {rate}, rounded gradients", ours, target, 8)
     fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
-    fast = replace(fast, busiest_thread=True).with_options(precision="amp")
+    fast = fast.with_options(precision="amp")
     threaded, title_3 = fast.with_settings(PAYLOAD_THREADS="3"), f"{title}, 3 threads"
     yield from _group(
         10,
         _gloo("amp-cpu", title, fast, 1.3, measures.CPU_PER_RANK),
-        _gloo("amp-thread", title, fast, 0.7, measures.BUSIEST_THREAD),
         _gloo("amp-cpu-3", title_3, threaded, None, measures.CPU_PER_RANK),
-        _gloo("amp-thread-3", title_3, threaded, 0.55, measures.BUSIEST_THREAD),
     )
     rounded = in_one_process("bits.GradientBits", needs=TRANSFORMERS)
     jobs = {"rounded": rounded, "autocast": rounded.with_options(autocast=True)}

@@ -8,9 +8,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -46,15 +45,6 @@ def read_cpu_time(pids: Iterable[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
-def read_thread_times(pids: Iterable[int]) -> dict[str, float]:
-    """Return the CPU seconds of each thread of these processes, by its id."""
-    seconds = {}
-    for task in (task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir()):
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-            seconds[task.name] = int((task / "schedstat").read_text().split()[0]) / 1e9
-    return seconds
-
-
 class Job:
     """A running job. Its processes and files are removed when ``stack`` closes."""
 
@@ -69,9 +59,6 @@ class Job:
         self._env = self._create_environment()
         self._pids: dict[str, list[int]] = {"workers": [], "servers": [], "coordinator": []}
         self._io_threads: dict[str, list[Path]] = {}
-        self._thread_times: defaultdict[str, float] = defaultdict(float)
-        self._watched_pids: list[int] = []
-        self._watched_rounds = 0
         self._ranks: list[Connection] = []
         self._launchers: list[subprocess.Popen[bytes]] = []
         if spec.launched:
@@ -122,10 +109,6 @@ class Job:
                 if (task / "comm").read_text().startswith("ZMQbg/IO")
             ]
 
-    def watch_all_threads(self) -> None:
-        """Add up the CPU time that each thread uses in the rounds from now on."""
-        self._watched_pids = [pid for pids in self._pids.values() for pid in pids]
-
     def run_round(self) -> dict[str, float]:
         """Run one round and return its measurements. Raise Failed if its result is wrong.
 
@@ -133,13 +116,9 @@ class Job:
         role, such as ``workers_cpu``. Relays count as workers, whose machines they run on.
         """
         self._call_ranks("begin_round")
-        threads = read_thread_times(self._watched_pids)
         before = self._read_clocks()
         seconds = max(self._call_ranks("time_round"))
         used = {name: now - before[name] for name, now in self._read_clocks().items()}
-        for thread, now in read_thread_times(self._watched_pids).items():
-            self._thread_times[thread] += now - threads.get(thread, 0.0)
-        self._watched_rounds += bool(threads)
         if wrong := sum(self._call_ranks("check_round")):
             raise self._create_error(f"{wrong} wrong elements")
         return {"seconds": seconds, **used, **self._call_first_rank("read_details")}
@@ -154,8 +133,6 @@ class Job:
         for summary in self._call_ranks("read_summary"):
             for name, value in summary.items():
                 merged[name] = max(merged[name], value) if name in merged else value
-        if self._watched_rounds:
-            merged["busiest_thread"] = max(self._thread_times.values()) / self._watched_rounds
         return merged
 
     def read_slice_bytes(self) -> int:

@@ -77,7 +77,6 @@ class Spec:
 
     reserves_core: bool = False  # whether one core is kept free for rank 0's training thread
     io_threads: bool = False  # whether ZeroMQ's threads are also measured separately
-    busiest_thread: bool = False  # whether the summary has that thread's CPU seconds in a round
     forked: bool = True  # ranks start faster, but their memory depends on what was preloaded
 
     def with_options(self, **options: Any) -> Spec:

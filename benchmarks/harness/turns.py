@@ -72,8 +72,6 @@ def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
             _warm_up(job)
             if job.spec.io_threads:
                 job.watch_io_threads()
-            if job.spec.busiest_thread:
-                job.watch_all_threads()
         rounds: dict[Job, list[dict[str, float]]] = {job: [] for job in jobs}
         for turn in range(turns):
             for job in jobs[:: -1 if turn % 2 else 1]:

@@ -59,18 +59,10 @@ def test_the_gain_is_a_share_of_the_predicted_one(monkeypatch, predicted, expect
     assert format_verdict("gpt2-gain", [1.0, 1.2]).endswith(expected)
 
 
-@pytest.mark.parametrize(
-    ("name", "figure", "values"),
-    [("amp-cpu", 1.0, [2.5, 2.5]), ("amp-thread", 0.5, [0.5, 1.0])],
-)
-def test_processor_time_counts_per_gb_of_one_rank(name, figure, values):
-    row = find_row(name)  # 4 ranks of 0.2 GB
-    timings = {
-        spec: timing._replace(summary={"busiest_thread": 0.1 * timing.seconds})
-        for spec, timing in make_timings(row, [1.0, 2.0]).items()
-    }
-    result = compute_result(row, timings, Options())
-    assert [result["figure"], *result["values"].values()] == pytest.approx([figure, *values])
+def test_processor_time_counts_per_gb_of_one_rank():
+    row = find_row("amp-cpu")  # 4 ranks of 0.2 GB
+    result = compute_result(row, make_timings(row, [1.0, 2.0]), Options())
+    assert [result["figure"], *result["values"].values()] == pytest.approx([1.0, 2.5, 2.5])
 
 
 def test_the_rows_of_mixed_precision_share_their_jobs():

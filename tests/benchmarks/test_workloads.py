@@ -60,7 +60,7 @@ NAMES = """
     experts-256 pipeline-small pipeline-slow pipeline-mixed waves-2 stale-slack freeze-emulated
     parallax table-dense table-load share-weighted nodes-samples nodes-join gpt2-lora
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
-    trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
+    trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-cpu python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
     lost-machine shards-host machines-growth machines-16-keys
 """.split()
