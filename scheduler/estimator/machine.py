@@ -7,13 +7,12 @@ the gradients, and the one that needs most sets the rate.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from gradsum.scheduler.estimator.cluster import ADDS
 from gradsum.scheduler.estimator.costs import Cost, Processors
 from gradsum.scheduler.estimator.link_bytes import Ratios
-from gradsum.scheduler.transfer.savings import COST
 from gradsum.scheduler.transfer.slice_size import (
     BUSY,
     SATURATED,
@@ -73,7 +72,7 @@ class MachineModel:
         nbytes: The size of the gradients.
         network: The CPU costs between machines, and the cores for gradsum.
         local: The CPU costs in shared memory, where nothing is encrypted.
-        ratios: How pushes and sums shrink if they are condensed.
+        ratios: How pushes and sums shrink.
         relayed: Whether a relay sums the workers. Otherwise each sends its part of the GPUs' sum.
         payload_threads: Of each process. They share its work for each byte, while it waits.
     """
@@ -95,14 +94,7 @@ class MachineModel:
         return self.servers if self.relayed else self.workers
 
     def sustain(self) -> Sustained:
-        """Return the steady state. As in a job, a process stops condensing if that does not pay."""
-        gradients = self._settle().gradient_rate
-        push = _choose_ratio(self.ratios.push, gradients / self.senders)
-        sum_ = _choose_ratio(self.ratios.sum, gradients / self.servers)
-        return replace(self, ratios=Ratios(push, sum_))._settle()
-
-    def _settle(self) -> Sustained:
-        """Change the slice size by the coordinator's rules until it stays."""
+        """Return the steady state, in which the coordinator's rules keep the slice size."""
         found, busy, busy_thread = self.evaluate(START), False, False
         for _ in range(_MAX_CHANGES):
             use = {name: found.rate / ceiling for name, ceiling in found.ceilings.items()}
@@ -175,8 +167,3 @@ class MachineModel:
         sockets = over_link(network.worker.io) + over_link(network.server.io)
         threads = {name: total / counts[name] for name, total in totals.items()}
         return threads, sum(totals.values()) + sockets
-
-
-def _choose_ratio(ratio: float, gradient_rate: float) -> float:
-    """Return ``ratio``, or 1 if a process at this rate sends the saved bytes faster (Savings)."""
-    return 1.0 if 1 - ratio < gradient_rate * ratio * COST else ratio

@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
-from gradsum.proto.condensing import NOTHING, condense
+from gradsum.proto.condensing import NOTHING
 from gradsum.proto.data import GIVEN, Frame, Grant
 from gradsum.scheduler.transfer.bandwidth import MAX_TIMEOUT, Uplink
 from gradsum.scheduler.transfer.batching import (
@@ -100,8 +100,7 @@ class Links(Generic[T]):
         """When ``transmit`` and ``drain`` are due, as of the last ``drain``."""
         self.batch = NO_BATCH
         """For how long the next messages may wait to be handled together, likewise."""
-        self.expected = 0
-        """The frames that must follow the last one before anything completes. The core sets it."""
+        self._expected = 0  # frames that must follow the last one before anything completes
         self._has_received = False  # since the last ``drain``
         self.batcher = Batcher()
         self._priority = 0  # of the last frame that has arrived
@@ -294,14 +293,22 @@ class Links(Generic[T]):
         header = frame.header
         inflow.seen += header.length + FRAME_COST
         inflow.last, self._priority = now, header.priority
-        self._has_received, self.expected = True, 0
+        self._has_received = True
+        self._expected = 0
         if link.lane.unanswered.nbytes:
-            link.lane.unanswered.remove(header[2:4], now)
+            link.lane.unanswered.remove((header.key, header.slice), now)
         elif header.kind == GIVEN:  # no answer will carry the grant
             link.grant_due = now
         if frame.grant != link.last_grant:
             link.last_grant = frame.grant
             self._take_grant(link, frame.grant)
+
+    def expect_frames(self, count: int) -> None:
+        """Note that ``count`` frames must follow the last received one before anything completes.
+
+        The next turn of the loop may then wait for several of them, and feedback for a data frame.
+        """
+        self._expected = count
 
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply send credit that a peer has granted on the control connection."""
@@ -346,79 +353,107 @@ class Links(Generic[T]):
 
     def transmit(self, now: float, paused: bool = False) -> list[Frame]:
         """Return the frames that credit allows to send, in priority order; none if ``paused``."""
-        queue, uplink, savings = self.queue, self.uplink, self.savings
+        queue = self.queue
         if self._estimated:
             self._settle_estimates()
-        if abs(savings.ratio - self._fitted_ratio) > REFIT * self._fitted_ratio:
+        if abs(self.savings.ratio - self._fitted_ratio) > REFIT * self._fitted_ratio:
             self._fit_windows()
         if queue.arrived != self._measured:
-            uplink.arrived(
-                queue.arrived - self._measured, queue.in_flight, now, has_queue=not queue.idle
-            )
-            self._measured = queue.arrived
-            for number, (offset, sent_at) in list(self._probes.items()) if self._probes else ():
-                if queue.lanes[number].seen >= offset:
-                    self.record_latency(number, now - sent_at)
-                    del self._probes[number]
-            if self.is_clocked and (uplink.rate or self._choose_rate()) != self._fitted_rate:
-                self._fit_windows()
+            self._measure_link(now)
         if self._skewed:
             self._skew.update(self._inflows.values(), now)
         if paused or queue.idle:
             return []
         frames: list[Frame] = []
         sized: list[Frame] = []  # those whose size on the link is known
-        served: dict[int, Link[T]] = {}
         for lane, priority, item in queue.departures(now):
             frame = self._build(lane.number, item)
             if frame is None:
                 continue
-            link, length = self.by_peer[lane.number], frame.header.length
-            if (level := min(link.condensing, savings.level)) and frame.payload is not None:
-                if self._is_server:
-                    kept = savings.sums.get((id(frame.payload), level))
-                    frame.condensed = (kept or savings.condense_sum(frame, level))[1]
-                else:
-                    encoding = frame.header.encoding
-                    frame.condensed = condense(frame.payload, encoding, frame.ranks, level)
-            size = length if frame.condensed is None else frame.condensed.size
-            if length and not size:  # the pump condenses it after this turn
-                self._estimated[lane.number, len(lane.frames)] = frame
-            else:
-                sized.append(frame)
-            if link.local or not size:  # a local lane must keep the pace of the others
-                size = round(savings.ratio * length)
-            queue.charge(lane, priority, length + FRAME_COST, length - size)
+            header = frame.header
+            size = self._condense_frame(frame, sized)
+            queue.charge(lane, priority, header.length + FRAME_COST, header.length - size)
             if frame.awaits_sum and self.is_clocked:
-                lane.unanswered.add(frame.header[2:4], priority, size + FRAME_COST, now)
-            if lane.number not in served:
-                served[lane.number] = link
+                lane.unanswered.add((header.key, header.slice), priority, size + FRAME_COST, now)
+            if lane.number not in self._probes:
+                latency = self.by_peer[lane.number].latency
+                if GRANT_DELAY < latency < math.inf:  # a busy peer may have prolonged it
+                    self._probes[lane.number] = lane.sent, now
+            frames.append(frame)
+        if queue.idle:
+            self.savings.sums.clear()
+        if frames:
+            self._attach_feedback(frames, now)
+            self.uplink.departed(now)
+        if sized and self.savings.count_frames(sized, self._local):
+            self.uplink.interrupt()  # scanning zeros limits their rate, not the link
+        return frames
+
+    def _measure_link(self, now: float) -> None:
+        """Derive the link's rate and round trips from new acknowledgments, and refit the window."""
+        queue = self.queue
+        uplink = self.uplink
+        arrived = queue.arrived - self._measured
+        uplink.arrived(arrived, queue.in_flight, now, has_queue=not queue.idle)
+        self._measured = queue.arrived
+        if self._probes:
+            for number, (offset, sent_at) in list(self._probes.items()):
+                if queue.lanes[number].seen >= offset:
+                    self.record_latency(number, now - sent_at)
+                    del self._probes[number]
+        if self.is_clocked and (uplink.rate or self._choose_rate()) != self._fitted_rate:
+            self._fit_windows()
+
+    def _condense_frame(self, frame: Frame, sized: list[Frame]) -> int:
+        """Give a frame its condensed body, and return the bytes for which the windows count it.
+
+        The pump condenses most bodies only after this turn. Their size is estimated until
+        ``_settle_estimates`` corrects it, and all other frames are appended to ``sized``.
+        """
+        link = self.by_peer[frame.peer]
+        savings = self.savings
+        length = frame.header.length
+        if link.condensing and frame.payload is not None:
+            if self._is_server:
+                kept = savings.sums.get((id(frame.payload), link.condensing))
+                frame.condensed = (kept or savings.condense_sum(frame, link.condensing))[1]
+            else:
+                encoding = frame.header.encoding
+                body = savings.condense(frame.payload, encoding, frame.ranks, link.condensing)
+                frame.condensed = body
+        size = length if frame.condensed is None else frame.condensed.size
+        if length and not size:
+            self._estimated[frame.peer, len(link.lane.frames)] = frame
+        else:
+            sized.append(frame)
+        if link.local or not size:  # a local lane must keep the pace of the others
+            return round(savings.ratio * length)
+        return size
+
+    def _attach_feedback(self, frames: list[Frame], now: float) -> None:
+        """Let the frames of this turn carry the grants and releases for their peers (F4)."""
+        served: dict[int, Link[T]] = {}
+        for frame in frames:
+            link = self.by_peer[frame.peer]
+            if frame.peer not in served:
+                served[frame.peer] = link
                 link.inflow.told = link.inflow.grant(link.window, self._skew)
                 link.grant_due = math.inf
-                if GRANT_DELAY < link.latency < math.inf:  # a busy peer may have prolonged it
-                    self._probes.setdefault(lane.number, (lane.sent, now))
             frame.grant = link.inflow.told
             if link.releases:
                 frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
                 del link.releases[:RELEASES_PER_FRAME]
-            frames.append(frame)
-        if self.queue.idle:
-            savings.sums.clear()
-        if frames:
-            self._pending |= served
-            uplink.departed(now)
-        if sized and savings.count_frames(sized, self._local, uplink.rate):
-            uplink.interrupt()  # scanning zeros limits their rate, not the link
-        return frames
+        self._pending |= served
 
     def _settle_estimates(self) -> None:
         """Replace the estimated sizes of the last turn's frames, before any is acknowledged."""
         estimated, self._estimated = self._estimated, {}
-        if self.savings.count_frames(estimated.values(), self._local, self.uplink.rate):
+        if self.savings.count_frames(estimated.values(), self._local):
             self.uplink.interrupt()
         for (number, index), frame in estimated.items():
             nbytes = frame.header.length - frame.saved + FRAME_COST
-            self.queue.correct_charge(number, index, frame.header[2:4], nbytes)
+            name = frame.header.key, frame.header.slice
+            self.queue.correct_charge(number, index, name, nbytes)
 
     def _forget_estimates(self, number: int) -> None:
         self._estimated = {key: frame for key, frame in self._estimated.items() if key[0] != number}
@@ -429,7 +464,7 @@ class Links(Generic[T]):
         Set ``due`` to the next send time, and ``batch``.
         """
         if self._has_received:
-            may_wait = self.expected > 1 and self._schedule.slices is None
+            may_wait = self._expected > 1 and self._schedule.slices is None
             self.batch = self._plan_batch(now) if may_wait else NO_BATCH
             self._has_received = False
         envelopes: dict[int, list[Any]] = {}
@@ -478,14 +513,14 @@ class Links(Generic[T]):
         The more peers share the link, the rarer are the frames to each. With a fixed delay, every
         frame would then cause a control message, which costs as much CPU time as the frame.
         """
-        is_streaming = self.expected > 0 if self._is_server else bool(link.lane.heap)
+        is_streaming = self._expected > 0 if self._is_server else bool(link.lane.heap)
         if not is_streaming or link.local or not self.uplink.rate:
             return RELEASE_DELAY
         return min(max(self.uplink.cycle / self.uplink.rate, RELEASE_DELAY), STREAM_DELAY)
 
     def _plan_batch(self, now: float) -> Batch:
         """Return a wait for the expected frames, but for at most half of the sums that can come."""
-        frames = self.expected
+        frames = self._expected
         if not self._is_server:
             ahead = self._credit if self.batcher.contended_for else 0
             if self.is_clocked:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, Final
 
-from gradsum.proto.condensing import EVERYTHING, ZERO_ROWS, condense
+from gradsum.proto.condensing import Body, condense
 from gradsum.proto.data import Frame
 
 SPARSE: Final = 0.25
 """A payload that shrinks below this fraction has rows of zeros, and says nothing about the next."""
 MEMORY: Final = 8  # slices over which the ratio is averaged
-COST: Final = (
-    0.5e-9  # seconds that both ends together need to convert a byte to bit planes and back
-)
-PAUSE: Final = 32  # times the bytes that did not repay this cost are then sent without planes
 KEPT_SUMS: Final = 16  # condensed sums that wait for readers without credit
 
 
@@ -38,7 +34,7 @@ class Savings:
 
     Attributes:
         ratio: The recent bytes on the link, divided by those of their payloads.
-        level: The highest level that is worth its time on this link.
+        condense: Returns the body for a payload. The estimator replaces it.
         slice_bytes: The slice size of the plan.
         sums: A server's latest payloads and their bodies, by id and level.
         defers: Whether payload threads condense those bodies, when they are sent.
@@ -46,8 +42,7 @@ class Savings:
 
     def __init__(self, counters: dict[str, int], name: str) -> None:
         self.ratio = 1.0
-        self.level = EVERYTHING
-        self._paused = 0  # bytes until bit planes are tried again
+        self.condense: Callable[..., Body | None] = condense
         self.slice_bytes = 0
         self.defers = False
         self.sums: dict[tuple[int, int], tuple[Any, Any]] = {}
@@ -64,18 +59,18 @@ class Savings:
         """Condense a sum once, for all readers of this level. Return its entry in ``sums``."""
         if len(self.sums) == KEPT_SUMS:
             del self.sums[next(iter(self.sums))]
-        body: Any = condense(frame.payload, frame.header.encoding, 1, level, is_shared=True)
+        body: Any = self.condense(frame.payload, frame.header.encoding, 1, level, is_shared=True)
         if body is not None and not self.defers and len(body) == frame.header.length:
             body = None
         entry = self.sums[id(frame.payload), level] = frame.payload, body
         return entry
 
-    def count_frames(self, frames: Iterable[Frame], local: Container[int], rate: float) -> bool:
+    def count_frames(self, frames: Iterable[Frame], local: Container[int]) -> bool:
         """Count sent frames and set their ``saved``. Return whether they were mostly zeros.
 
-        ``local`` has the peers that share memory with this process. ``rate`` is that of the link.
+        ``local`` has the peers that share memory with this process.
         """
-        plain = saved = shared = tried = 0
+        plain = saved = shared = 0
         for frame in frames:
             length = frame.header.length
             plain += length
@@ -85,15 +80,8 @@ class Savings:
             size = length if frame.condensed is None else frame.condensed.size or length
             frame.saved = length - size
             saved += frame.saved
-            if frame.condensed is not None and (frame.saved or not self.defers):  # as if at once
-                tried += length
             if size >= SPARSE * length > 0:
                 self.ratio += (size - self.ratio * length) / (length + MEMORY * self.slice_bytes)
         for name, nbytes in zip(self._names, (plain - saved, plain, shared), strict=True):
             self._counters[name] += nbytes
-        if self._paused:
-            self._paused = max(self._paused - (plain - shared), 0)
-        elif saved < rate * COST * tried:  # the link carries these bytes faster
-            self._paused = PAUSE * tried
-        self.level = ZERO_ROWS if self._paused else EVERYTHING
         return plain - saved < SPARSE * plain

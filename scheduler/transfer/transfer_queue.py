@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
+from enum import Enum, auto
 from heapq import heapify, heappop, heappush
 from typing import Final, Generic, TypeVar
 
@@ -31,6 +32,24 @@ from gradsum.scheduler.transfer.window import Unanswered
 T = TypeVar("T")
 
 LANE_FACTOR: Final = 2  # times its share of the window that one lane may take
+
+
+class Blocked(Enum):
+    """The reasons for which the next item of a lane must wait, in the order of their checks."""
+
+    NO_CREDIT = auto()
+    """The receiver has no room for another frame (F1). Nothing passes, until its next grant."""
+
+    SHARE_IN_FLIGHT = auto()
+    """Frames that get no answer, such as sums, fill the lane's share of the window. More of them
+    would only queue in the socket, where an urgent slice cannot overtake them."""
+
+    WINDOW_FULL = auto()
+    """Too many pushes are unanswered (F7), in all lanes together or in this one. The next sum
+    makes room. This is ByteScheduler's credit, which keeps the order open to change."""
+
+    AHEAD_OF_OTHERS = auto()
+    """The receiver holds this sender back until slower ones have caught up (F2)."""
 
 
 class Lane(Generic[T]):
@@ -59,6 +78,34 @@ class Lane(Generic[T]):
             if priority <= first:
                 return False
         return True
+
+    def find_block(
+        self, priority: int, part: float, room: float, is_overdue: bool
+    ) -> Blocked | None:
+        """Return why an item of this priority must wait, or None if it may be sent.
+
+        Args:
+            priority: That of the lane's next item.
+            part: The bytes of the window that are this lane's share.
+            room: The bytes of the window that no lane has taken.
+            is_overdue: Whether the oldest unanswered push has waited too long.
+        """
+        if self.sent >= self.limit or len(self.frames) >= MAX_IN_FLIGHT:
+            return Blocked.NO_CREDIT
+        unanswered = self.unanswered
+        # Other ranks wait for a requested item, and perhaps also for an overdue push's successors.
+        # The sums that would make room can depend on these, so the window does not hold them back.
+        if not self.requested:
+            if not unanswered.nbytes:
+                if self.frames and self.in_flight >= part:
+                    return Blocked.SHARE_IN_FLIGHT
+            elif not is_overdue:
+                is_full = room <= 0 or unanswered.exceeds(LANE_FACTOR * part)
+                if is_full and not unanswered.yields_to(priority):
+                    return Blocked.WINDOW_FULL
+        if self.sent >= self.hold and not self.overtakes(priority):
+            return Blocked.AHEAD_OF_OTHERS
+        return None
 
 
 class TransferQueue(Generic[T]):
@@ -130,48 +177,49 @@ class TransferQueue(Generic[T]):
     def departures(self, now: float = 0.0) -> Iterator[tuple[Lane[T], int, T]]:
         """Pop and yield (lane, priority, item) in priority order while credit and windows allow.
 
+        The first items of all lanes compete by priority. A lane whose item is ``Blocked`` leaves
+        the competition for this call, so that it does not hold up the other lanes.
+
         The caller must call ``charge`` for each item that it sends before taking the next.
         """
-        room = bound = math.inf if self.bound is None else self.bound
-        heads, busy, patience = [], 1e-9, self.patience
+        bound = math.inf if self.bound is None else self.bound
+        room = bound
+        busy_shares = 1e-9  # of the lanes that have work, which divide the window among them
+        heads = []
         for lane in self.lanes.values():
             if lane.heap:
                 heads.append((lane.heap[0], lane))
             if lane.heap or lane.frames:
-                busy += lane.share
-            if now < lane.unanswered.since + patience:
+                busy_shares += lane.share
+            if now < lane.unanswered.since + self.patience:  # overdue pushes take no room
                 room -= lane.unanswered.nbytes
         heapify(heads)
-        blocked, self.due = False, math.inf
+        is_drained = True
+        self.due = math.inf
         while heads:
             lane = heappop(heads)[1]
-            source, unanswered, part = lane.heap, lane.unanswered, bound / busy * lane.share
-            nbytes, deadline = unanswered.nbytes, unanswered.since + patience
-            if lane.sent >= lane.limit or len(lane.frames) >= MAX_IN_FLIGHT:
-                blocked = True
-                continue
-            if lane.requested:
-                if not unanswered.yields_to(source[0][0]):
-                    source = lane.requested
-            elif not nbytes:
-                if lane.frames and lane.in_flight >= part:
-                    blocked = True
-                    continue
-            elif now < deadline and (room <= 0 or unanswered.exceeds(LANE_FACTOR * part)):
-                if not unanswered.yields_to(source[0][0]):
-                    blocked, self.due = True, min(self.due, deadline)
-                    continue
-            if lane.sent >= lane.hold and not lane.overtakes(source[0][0]):
-                blocked = True
+            unanswered = lane.unanswered
+            source = lane.heap
+            # A requested item comes first, unless another is more urgent than all unanswered ones.
+            if lane.requested and not unanswered.yields_to(source[0][0]):
+                source = lane.requested
+            deadline = unanswered.since + self.patience
+            part = bound / busy_shares * lane.share
+            block = lane.find_block(source[0][0], part, room, now >= deadline)
+            if block is not None:
+                is_drained = False
+                if block is Blocked.WINDOW_FULL:  # a message ends each of the other waits
+                    self.due = min(self.due, deadline)
                 continue
             priority, _, item = heappop(source)
             if lane.heap:
                 heappush(heads, (lane.heap[0], lane))
             else:
                 lane.requested.clear()
+            before = unanswered.nbytes
             yield lane, priority, item
-            room -= unanswered.nbytes - nbytes
-        self.idle = not blocked
+            room -= unanswered.nbytes - before  # the caller has added it, if it awaits a sum
+        self.idle = is_drained
 
     def charge(self, lane: Lane[T], priority: int, nbytes: int, saved: int = 0) -> None:
         """Deduct a sent frame of ``nbytes`` from its destination's flow control credit.

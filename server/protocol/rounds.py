@@ -127,7 +127,7 @@ class Rounds:
             header.present if ranks > 1 else 1,
             wide,
         )
-        push = tuple.__new__(Push, fields)
+        push = tuple.__new__(Push, fields)  # for speed: Push(...) would cost a Python call
         slot.wants_sum |= header.members <= 0
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return
@@ -156,7 +156,7 @@ class Rounds:
             self._progress(slot)
         oldest = reminders.oldest  # within a tensor, the next turn can wait for all of its pushes
         if slot.index and oldest and oldest.key == slot.key and oldest.open:
-            self._links.expected = len(roster.required) - len(oldest.open.arrived)
+            self._links.expect_frames(len(roster.required) - len(oldest.open.arrived))
 
     def _remind_missing(self, slot: Slot) -> None:
         """Tell each rank that has not pushed to a round that the others wait for it (F3)."""

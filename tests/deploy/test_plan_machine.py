@@ -69,10 +69,10 @@ def test_the_figures_of_the_manual():
         return round(found.rate / GBIT), found.limit, found.slice_bytes // MIB, round(found.cores)
 
     gpus, relay = estimate()
-    assert summarize(gpus) == (126, "servers' threads", 4, 23)
+    assert summarize(gpus) == (79, "workers' threads", 4, 20)
     assert summarize(relay) == (25, "workers' threads", 2, 19)
-    assert summarize(estimate(gbit=100)[0]) == (96, "link", 4, 18)
-    assert summarize(estimate(cores=24)[0]) == (94, "servers' threads", 4, 17)
+    assert summarize(estimate(gbit=50)[0])[:2] == (48, "link")
+    assert summarize(estimate(cores=24)[0]) == (64, "servers' threads", 4, 16)
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,9 @@ def test_a_machine_has_the_servers_that_its_launcher_starts(cores, servers):
     assert [found.servers for found in estimate(cores=cores)] == servers
 
 
-def test_condensing_stops_where_the_link_carries_the_saved_bytes_faster():
-    assert estimate(gbit=25)[0].ratios == Ratios(11.3 / 16, 11.3 / 16)
-    assert estimate(gbit=100)[0].ratios == PLAIN
+@pytest.mark.parametrize("gbit", [25, 100, 400])
+def test_condensing_does_not_depend_on_the_link(gbit):
+    assert estimate(gbit=gbit)[0].ratios == Ratios(11.3 / 16, 11.3 / 16)
 
 
 @pytest.mark.parametrize("gbit", [10, 25, 100, 400])
@@ -106,8 +106,8 @@ def test_the_table_has_a_column_for_each_path():
     rows = [" ".join(line.split()) for line in describe_machine(estimate(cores=64))]
     assert rows[1:4] == [
         "within the machine GPUs sum first relay",
-        "sustains, Gbit/s each way 191.3 25.2",
-        "limited by link workers' threads",
+        "sustains, Gbit/s each way 154.9 25.2",
+        "limited by workers' threads workers' threads",
     ]
     assert "Gbit/s of the relay's threads - 27.3" in rows
 

@@ -8,12 +8,10 @@ import torch
 import torch.distributed as dist
 
 from gradsum.examples import digits
-from gradsum.scheduler.transfer import savings
 from tests.support.polling import until
 
 
 def main(folder, autocast):
-    savings.COST = 0  # as on a slow link, where condensing always pays
     torch.set_num_threads(1)
     rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     dist.init_process_group("gradsum", f"file://{folder}/store", rank=rank, world_size=size)

@@ -20,13 +20,6 @@ from tests.support.unmodified import PATH
 MODEL_BYTES = 4 * ((1 * 9 + 1) * 16 + (16 * 9 + 1) * 32 + (512 + 1) * 64 + (64 + 1) * 10)
 MLP_BYTES = 2 * ((64 + 1) * 256 + 2 * (256 + 1) * 256 + (256 + 1) * 10)
 SLICE = link_bytes.SLICE_BYTES // 4  # elements
-SLOW_LINK_SERVER = """
-import sys
-from gradsum.cli.entry_point import main
-from gradsum.scheduler.transfer import savings
-savings.COST = 0  # as on a slow link, where condensing always pays
-sys.exit(main(["server"]))
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -145,7 +138,7 @@ def run_job(folder, size, autocast):
         daemons.start(size, 0, size)
         job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": str(size), "PYTHONPATH": PATH}
         for _ in range(size):
-            daemons.spawn([sys.executable, "-c", SLOW_LINK_SERVER], name="server", **job)
+            daemons.spawn([sys.executable, "-m", "gradsum", "server"], name="server", **job)
         script = ROOT / "tests/e2e/link_bytes_worker.py"
         words = [sys.executable, str(script), str(folder), str(autocast)]
         ranks = [daemons.spawn(words, RANK=str(rank), **job) for rank in range(size)]

@@ -200,8 +200,10 @@ def test_a_sum_that_does_not_shrink_leaves_the_next_ones_condensed(defers):
     frame = Frame(0, header, noise)
     frame.condensed = savings.condense_sum(frame, EVERYTHING)[1]
     assert len(frame.condensed or noise) == len(noise)
-    savings.count_frames([frame], (), 25e6)
-    assert (savings.level, savings.totals) == (EVERYTHING, [100_000, 100_000, 0])
+    savings.count_frames([frame], ())
+    assert savings.totals == [100_000, 100_000, 0]
+    ones = Frame(0, header, memoryview(b"\0\0\x80\x3f" * 25_000))
+    assert len(savings.condense_sum(ones, EVERYTHING)[1]) < 30_000
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)

@@ -166,7 +166,7 @@ def test_f4_feedback_waits_for_the_rarer_frames_of_many_peers(
     if is_server or is_streaming:
         links.receive(build(0, PAYLOAD), 1.0)
     if is_server:
-        links.expected = int(is_streaming)
+        links.expect_frames(int(is_streaming))
     elif is_streaming:
         links.queue.push(0, 0, PAYLOAD)
     links.release((0,), ENTRY, False)
@@ -269,15 +269,15 @@ def test_the_rate_and_the_ratio_count_the_bytes_on_the_link():
 
 
 @needs_kernels
-@pytest.mark.parametrize(("rate", "condensed"), [(1e9, 66), (2e9, 2)])
-def test_a_link_that_is_faster_than_the_conversion_gets_bit_planes_only_as_a_probe(rate, condensed):
-    links, payload, count = make_links(window=1 << 30), draw_gradient(8192), 0
+@pytest.mark.parametrize("is_server", [False, True])
+@pytest.mark.parametrize("rate", [25e6, 1e9, 2e9, 12.5e9])
+def test_condensing_depends_neither_on_the_rate_nor_on_earlier_payloads(rate, is_server):
+    links = make_links(window=1 << 30, skew=1 << 30 if is_server else None)
     links.uplink.rate = rate
-    for _ in range(66):
-        (frame,) = send(links, payload)
-        count += bool(frame.condensed)
-    assert count == condensed
-    assert len(send(links, payload)[0].condensed) < 3000
+    full = memoryview(np.random.default_rng(0).standard_normal(2048, "f4").tobytes())
+    for _ in range(33):
+        assert 6900 < len(send(links, full)[0].condensed) < 7100
+        assert len(send(links, draw_gradient(8192))[0].condensed) < 3000
     assert len(send(links, memoryview(bytes(8192)))[0].condensed) == 4
 
 

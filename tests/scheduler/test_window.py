@@ -51,7 +51,7 @@ class Worker:
     def answer(self, key, index, expected=0):
         self.acknowledge()
         self.links.receive(build(index % 4, (key, index)), self.now)
-        self.links.expected = expected
+        self.links.expect_frames(expected)
         return self.flush()
 
 

@@ -38,10 +38,11 @@ def s4_all_readers_get_the_level_of_the_first(patch: Patch) -> None:
 
 
 def s1_a_push_has_bit_planes_at_every_level(patch: Patch) -> None:
-    def condense(payload, encoding, ranks, level):
-        return condensing.condense(payload, encoding, ranks, condensing.EVERYTHING)
+    def condense(payload, encoding, ranks, level, is_shared=False):
+        level = level if is_shared else condensing.EVERYTHING  # only sums are shared
+        return condensing.condense(payload, encoding, ranks, level, is_shared=is_shared)
 
-    patch.setattr("gradsum.scheduler.transfer.links.condense", condense)
+    patch.setattr("gradsum.scheduler.transfer.savings.condense", condense)
 
 
 def s2_rows_of_zeros_are_not_written_to_the_accumulator(patch: Patch) -> None:

@@ -139,7 +139,7 @@ class Receiver:
         if self._delivery.immediate and not stream.running and flight.advance(Trigger.USE):
             self._sender.acknowledge(flight)
         round_.left -= 1
-        self._sender.links.expected = round_.left
+        self._sender.links.expect_frames(round_.left)
         if not round_.left:
             self.finish(round_, now)
 
@@ -160,7 +160,7 @@ class Receiver:
         self.unknown.discard(key)
         for _, frame in sorted(self.parked.pop(key, {}).items()):
             if lane := self._sender.links.queue.lanes.get(frame.peer):  # a push may have followed
-                lane.unanswered.remove(frame.header[2:4], now)
+                lane.unanswered.remove((frame.header.key, frame.header.slice), now)
             try:
                 self.receive_sum(frame, now)
             except ProtocolError as error:
