@@ -18,6 +18,7 @@ from benchmarks.planner import (
     predict_step,
 )
 from benchmarks.row import Comparison, Figure, Measure
+from gradsum.scheduler.estimator.rates import GOODPUT
 
 LEAST_GAIN: Final = 1.02  # a share of a smaller predicted speedup would be noise
 UNTIMED: Final = 0.03  # the noise of bytes, losses and other figures that are not times
@@ -25,6 +26,18 @@ UNTIMED: Final = 0.03  # the noise of bytes, losses and other figures that are n
 
 def _divide_by_peer(quantity: Callable[[Timing], float]) -> Measure:
     return Measure(lambda jobs: Figure(quantity(jobs.ours) / quantity(jobs.peer)))
+
+
+def _rate_job(quantity: Callable[[Timing], float]) -> Measure:
+    """Return the measure of a quantity of our job. That of ``--before`` is reported beside it."""
+
+    def compute(jobs: Comparison) -> Figure:
+        values = {}
+        if "before" in jobs.timings:
+            values["figure_before"] = quantity(jobs.timings["before"])
+        return Figure(quantity(jobs.ours), values=values)
+
+    return Measure(compute)
 
 
 def reduce_samples(reduce: Callable[[Sequence[float]], float], first: str, *more: str) -> Measure:
@@ -153,6 +166,25 @@ def _compare_link_bytes(jobs: Comparison) -> Figure:
     return Figure(peer / ours, values={"kb": ours / 1e3, "peer_kb": peer / 1e3})
 
 
+def _compute_link_share(job: Timing) -> float:
+    """Return the bytes on rank 0's link, divided by one plain copy in each direction.
+
+    With two machines, or with only CPU servers, neither depends on the servers' shares.
+    """
+    return job.compute_median("two_way_bytes") / (2 * job.nbytes)
+
+
+def _compare_with_plain_transfer(job: Timing) -> float:
+    """Return the speedup over the time that all plain pushes take on the only server's link."""
+    seconds = job.spec.workers * job.nbytes / (job.spec.mbit * 1e6 / 8 * GOODPUT)
+    return seconds / job.seconds
+
+
+def _compute_server_rate(job: Timing) -> float:
+    """Return the Gbit of plain pushes for each CPU second of the servers."""
+    return 8e-9 * job.spec.workers * job.nbytes / job.compute_median("servers_cpu")
+
+
 def _compare_sharded_steps(jobs: Comparison) -> Figure:
     """Return the speedup, and the time of a ring's bytes at the link's full rate beside it."""
     ours, peer, hybrid = jobs.ours.seconds, jobs.peer.seconds, jobs.timings["gradsum, HSDP"].seconds
@@ -179,6 +211,9 @@ STEPS: Final = _divide_by_peer(lambda job: job.compute_median("steps_per_s"))._r
     relation=">="
 )
 LINK_BYTES: Final = Measure(_compare_link_bytes, ">=", noise=UNTIMED)
+LINK_SHARE: Final = _rate_job(_compute_link_share)._replace(noise=UNTIMED)
+PLAIN_SPEEDUP: Final = _rate_job(_compare_with_plain_transfer)._replace(relation=">=")
+SERVER_RATE: Final = _rate_job(_compute_server_rate)._replace(relation=">=")
 SHARDED_SPEEDUP: Final = Measure(_compare_sharded_steps, ">=")
 JOIN_PAUSE: Final = Measure(_compare_join_pause)
 LONGEST_STEP: Final = Measure(_compare_longest_step)

@@ -369,6 +369,56 @@ def _list_condensing_rows() -> Iterator[Row]:
     yield Row("amp-bits", title, jobs, measures.PUSH_BITS, 0.05, turns=1)
 
 
+def _list_real_rate_rows() -> Iterator[Row]:
+    """Yield the rows whose rates and sizes are not scaled down."""
+    # The usual token bucket would pass 10 MB at once, and so hide the link from short transfers.
+    network = Network(burst=256 * KIB, switch_burst=256 * KIB)
+    job = Spec(200 * MB, workload="sums.Buckets", front_end="backend", keys=True)
+    job = replace(job, mbit=10_000, tcp=SHORT_QUEUES, network=network)
+    # Probes would measure the shared cores, and move the shares differently in each run.
+    job = job.with_settings(TRANSPORT="auto", PROBE_LINKS="0")
+    pair, turns = replace(job, servers=0, colocated=True), 15
+
+    def rate(name: str, title: str, ours: Spec, measure: Measure, target: float | None) -> Row:
+        return Row(f"real-{name}", title, {"gradsum": ours}, measure, target)
+
+    def compare(
+        name: str, title: str, ours: Spec, speedup: float | None, share: float | None
+    ) -> Iterator[Row]:
+        yield _gloo(f"real-{name}", title, ours, speedup)
+        yield rate(f"bytes-{name}", f"{title}: bytes / plain", ours, measures.LINK_SHARE, share)
+
+    def compare_with_link(name: str, title: str, ours: Spec, target: float | None) -> Row:
+        title += ": speedup over plain bytes"
+        return rate(f"link-{name}", title, ours, measures.PLAIN_SPEEDUP, target)
+
+    amp = pair.with_options(precision="amp")
+    ours, title = replace(amp, mbit=5000), "2 + 0, autocast, 200 MB, 5 Gbit/s"
+    yield from _group(turns, *compare("2+0-5g", title, ours, None, None))
+    title = "2 + 0, autocast, 200 MB, 10 Gbit/s"
+    yield from _group(turns, *compare("2+0-10g", title, amp, None, None))
+    ours = replace(job, nbytes=100 * MB, workers=4).with_options(precision="amp")
+    title = "4 + 1, autocast, 100 MB, 10 Gbit/s"
+    yield from _group(
+        turns,
+        *compare("4+1-10g", title, ours, None, None),
+        compare_with_link("4+1", title, ours, None),
+        rate("server", f"{title}: a core's speed, Gbit/s", ours, measures.SERVER_RATE, None),
+    )
+    ours, title = job.with_options(precision="bf16"), "2 + 1, bfloat16, 200 MB, 10 Gbit/s"
+    yield from _group(
+        turns,
+        *compare("2+1-bf16", title, ours, None, None),
+        compare_with_link("2+1", title, ours, None),
+    )
+    title, plain = "2 + 0, float32, 200 MB, 10 Gbit/s", pair.with_settings(CONDENSE="0")
+    yield from _group(
+        turns,
+        *compare("2+0-fp32", title, pair, None, None),
+        *compare("2+0-plain", f"{title}, uncondensed", plain, None, None),
+    )
+
+
 def _list_ring_rows() -> Iterator[Row]:
     def compare(name: str, title: str, ours: Spec, prefix: str = "") -> Row:
         title += ": most encoded bytes / a ring's"
@@ -870,6 +920,7 @@ def _list_slice_rows() -> Iterator[Row]:
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Bytes on a link": _list_ring_rows(),
     "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
+    "Real rates": _list_real_rate_rows(),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
     "Emulated GPUs": _list_cuda_rows(),
     "A scale model of real machines": list_scale_rows(),
@@ -898,6 +949,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
 
 ROWS: Final = tuple(replace(row, section=name) for name, rows in _SECTIONS.items() for row in rows)
 SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and not row.claim)
+REAL_RATE_ROWS: Final = tuple(row for row in ROWS if row.section == "Real rates")
 CUDA_ROWS: Final = tuple(row for row in ROWS if row.section == "Emulated GPUs")
 SCALE_ROWS: Final = tuple(row for row in ROWS if row.section == "A scale model of real machines")
 HEADLINES: Final = (

@@ -161,7 +161,7 @@ class Lab:
             space.run_script(shlex.join(["sysctl", "-qw", *words]))
         mbit = dict(self._network.rates).get(node, self.mbit)
         limit_rate(space, "eth0", mbit, self._tcp.send_queue_ms, self._network.burst)
-        limit_rate(self.switch, port, mbit)
+        limit_rate(self.switch, port, mbit, size=self._network.switch_burst)
         if self._network.loss:
             _drop_packets(space, self._network.loss)
 

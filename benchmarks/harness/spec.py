@@ -32,6 +32,7 @@ class Network(NamedTuple):
     site_mbit: float = 0.0  # rate of each site's link to the others
     site_round_trip: float = 0.0  # milliseconds between two sites
     burst: int = 0  # bytes that a node's idle link passes at once; 0 follows from the rate
+    switch_burst: int = 0  # the same for the switch's end of that link
 
 
 EQUAL_LINKS: Final = Network()

@@ -15,6 +15,7 @@ import torch
 
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import floor
+from benchmarks.workloads.sent_bytes import count_link_bytes
 from gradsum.deploy.bench.contenders import WIRES, Contender, Gradients, gloo
 from gradsum.deploy.bench.payload import Payload, shapes
 from gradsum.worker.public import api
@@ -86,6 +87,7 @@ class Buckets(Workload):
 
     def prepare_round(self) -> None:
         self._payload.fill(self._buckets, self.round)
+        self._bytes_before = count_link_bytes()  # no rank has begun to send
 
     def time_round(self) -> float:
         start = time.perf_counter()
@@ -93,5 +95,9 @@ class Buckets(Workload):
         return time.perf_counter() - start
 
     def check_round(self) -> int:
+        self._bytes_after = count_link_bytes()  # all ranks have their sums
         self._optimizer.step()  # the backend counts steps by it
         return self._payload.check(self._buckets, self.round).elements
+
+    def read_details(self) -> dict[str, float]:
+        return {"two_way_bytes": self._bytes_after - self._bytes_before}

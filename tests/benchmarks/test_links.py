@@ -94,6 +94,19 @@ def test_links_are_shaped_in_both_directions_and_a_lab_leaves_nothing(left_over)
     assert left_over() == []
 
 
+def test_the_token_buckets_of_both_ends_can_be_small() -> None:
+    size = 256 << 10
+    cases = {
+        Network(burst=size): [size, burst(10_000)],
+        Network(burst=size, switch_burst=size): [size, size],
+    }
+    for network, expected in cases.items():
+        with Lab(["a"], 10_000.0, network=network) as lab:
+            buckets = read_bucket(lab.space("a"), "eth0"), read_bucket(lab.switch, "n0")
+            sizes = [bucket["options"]["burst"] for bucket in buckets]
+            assert sizes == pytest.approx(expected, rel=0.02)
+
+
 def test_a_changed_rate_also_limits_what_one_of_several_nodes_receives() -> None:
     with Lab(["a", "b", "c"], 200.0) as lab:
         lab.change_rate(16)

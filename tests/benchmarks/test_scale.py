@@ -1,5 +1,6 @@
 """The table, formulas and command line of the scale model. tests/cuda runs its rows."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -11,6 +12,7 @@ from benchmarks.rows import SCALE_ROWS
 from benchmarks.scale import costs
 from benchmarks.scale.ledger import Ledger
 from benchmarks.scale.machines import CORE_SECONDS, MACHINES, Assumed, Machine, Reported
+from tests.benchmarks.timings import find_row
 
 
 def charge_step(name, kind, system):
@@ -109,6 +111,26 @@ def test_a_charge_that_misses_bytes_or_sees_too_many_is_a_fault(kind, system):
             (fault,) = ledger.list_faults()
             assert fault.startswith(f"the charge {charge!r} {text}")
         ledger.seen[charge] = nbytes
+
+
+def test_each_figure_of_the_readme_has_a_row_without_a_gain_from_threads():
+    readme = manual.PAGES[0].read_text("utf-8")
+    names = re.findall(r"\bscale-(\d\S+)", readme)
+    serial = [row for row in SCALE_ROWS if row.name.startswith("serial-")]
+    assert [row.name.removeprefix("serial-") for row in serial] == names
+    for name, row in zip(names, serial, strict=True):
+        for label, usual in find_row(f"scale-{name}").contenders.items():
+            machine = replace(dict(usual.options)["machine"], threaded=0)
+            assert row.contenders[label] == usual.with_options(machine=machine)
+
+
+@pytest.mark.parametrize("kind", costs.KINDS)
+@pytest.mark.parametrize("name", MACHINES)
+def test_threads_that_divide_nothing_cost_what_no_threads_do(monkeypatch, name, kind):
+    serial = costs.list_costs(replace(MACHINES[name], threaded=0), kind)
+    assert serial != costs.list_costs(replace(MACHINES[name], threads=3), kind)
+    monkeypatch.setattr(costs.payload_threads, "share_cores", lambda *_: 0)
+    assert serial == costs.list_costs(replace(MACHINES[name], threads=0), kind)
 
 
 def test_the_rows_belong_to_the_suite_cuda():

@@ -62,7 +62,7 @@ NAMES = """
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-cpu python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
-    lost-machine shards-host machines-growth machines-16-keys
+    lost-machine shards-host machines-growth machines-16-keys real-bytes-2+0-10g real-server
 """.split()
 DOWNLOADING = "finetune-384 freeze-cache amp-bits ring-ddp-last ring-lora ring-zero2".split()
 
