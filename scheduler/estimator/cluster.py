@@ -50,6 +50,8 @@ class Cluster:
         relays: Whether a relay sums each machine's workers before pushing to the servers.
         processors: Detailed CPU costs, which override ``frame``.
         encoding: How payloads shrink between machines.
+        sums_first: Whether a machine's GPUs sum first, in place of a relay. Each worker then pushes
+            its part of that sum, and the model's profile must have the size of one part.
     """
 
     workers: tuple[float, ...]
@@ -60,6 +62,7 @@ class Cluster:
     relays: bool = True
     processors: Processors | None = None
     encoding: Encoding = UNCONDENSED
+    sums_first: bool = False
 
     @classmethod
     def equal(
@@ -96,7 +99,8 @@ class Cluster:
         if len(self.workers) + len(self.servers) == 1:  # everything is in shared memory
             return PLAIN
         ranks = len(self.workers) * self.per_machine
-        return self.encoding.compute_ratios(ranks, ranks // self.senders)
+        pushed = self.per_machine if self.sums_first or self.relayed else 1
+        return self.encoding.compute_ratios(ranks, pushed)
 
     @property
     def alone(self) -> bool:
@@ -106,7 +110,7 @@ class Cluster:
     @property
     def relayed(self) -> bool:
         """Whether each simulated machine sums its workers' gradients locally, in a relay."""
-        return self.relays and self.per_machine > 1 and not self.alone
+        return self.relays and self.per_machine > 1 and not (self.alone or self.sums_first)
 
     def slice_bytes(self, nbytes: int) -> int:
         """Return the slice size in bytes that gradsum would choose on this simulated cluster.

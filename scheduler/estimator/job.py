@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
@@ -33,6 +33,7 @@ class SimulatedJob:
         weights: Each server's share of the bytes.
         trip: The round trip of a small message, in seconds.
         ratios: How pushes and sums shrink between machines.
+        layer_ratios: The same for the layers that differ, by their number.
     """
 
     profile: Profile
@@ -46,6 +47,11 @@ class SimulatedJob:
     weights: tuple[float, ...]
     trip: float = 0.0
     ratios: Ratios = PLAIN
+    layer_ratios: Mapping[int, Ratios] = field(default_factory=dict)
+
+    def find_ratios(self, unit: int) -> Ratios:
+        """Return how a tensor or buffer shrinks. A buffer counts as its earliest layer."""
+        return self.layer_ratios.get(self.layers_of[unit][0], self.ratios)
 
     def priority(self, unit: int) -> int:
         """Return a simulated tensor's or buffer's send priority: the index of its earliest
@@ -74,6 +80,7 @@ def build_job(
     weights: tuple[float, ...],
     trip: float = 0.0,
     ratios: Ratios = PLAIN,
+    layer_ratios: Mapping[int, Ratios] | None = None,
 ) -> SimulatedJob:
     """Build the simulated job for a model, packing its tensors in backward order."""
     table, layer_of = Table(), []
@@ -112,4 +119,5 @@ def build_job(
         weights,
         trip,
         ratios,
+        layer_ratios or {},
     )

@@ -66,7 +66,7 @@ class SimulatedServer:
         share: float = 1.0,
     ) -> None:
         port = Port(number, clock, network, machine, job, thread, self._receive, is_server=True)
-        self._port = port
+        self.port = port
         self._ranks = {client.port.number for client in clients}
         self._pushed: dict[SliceVersion, set[int]] = {}
         self._reminders = Reminders[SliceVersion]()
@@ -82,7 +82,7 @@ class SimulatedServer:
         for waiting in self._reminders.record_push(piece, pushed, rank):
             name = waiting.unit, waiting.slice.number, waiting.version
             for missing in self._ranks - self._pushed[waiting]:
-                self._port.links.tell(missing, peer.Open(*name, (missing,)))
+                self.port.links.tell(missing, peer.Open(*name, (missing,)))
         if pushed == self._ranks:
             del self._pushed[piece]
             self._reminders.remove_round(piece)
@@ -95,7 +95,7 @@ class SimulatedServer:
     def _answer(self, piece: SliceVersion) -> None:
         """Queue a summed slice for sending to all simulated clients."""
         for rank in self._ranks:
-            self._port.push(rank, piece)
+            self.port.push(rank, piece)
 
 
 class SimulatedRelay(SimulatedServer):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, cast
 
 from gradsum.proto import data, peer
+from gradsum.proto.condensing import EVERYTHING, NOTHING, Body
 from gradsum.proto.data import Frame, new_header
 from gradsum.scheduler.estimator.clock import VirtualClock
 from gradsum.scheduler.estimator.job import SimulatedJob, SliceVersion
@@ -31,10 +33,19 @@ class Route(NamedTuple):
     added: float = 0
 
 
-class _Condensed(NamedTuple):
-    """Stands for a condensed payload, of which ``Links`` reads only the size."""
+@dataclass(frozen=True, slots=True)
+class _Payload:
+    """Stands for a payload, which has ``size`` bytes once it is condensed."""
 
     size: int
+
+    def __len__(self) -> int:
+        return self.size
+
+
+def _condense(payload: _Payload, encoding: int, ranks: int, level: int, **_: bool) -> Body | None:
+    """Return the body of a simulated payload. It has no rows of zeros, which any level omits."""
+    return payload if level == EVERYTHING else None
 
 
 def _count_link_bytes(frame: Frame) -> int:
@@ -62,12 +73,12 @@ class Port:
         self.number = number
         self.machine = machine
         self.links = Links(self._build_frame, Bounds(), job.schedule, is_server=is_server)
+        self.links.savings.condense = _condense
         self._kind = data.SUM if is_server else data.PUSH
-        self._ratio = job.ratios.sum if is_server else job.ratios.push
         self._clock = clock
         self._network = network
         self._job = job
-        self._thread = thread
+        self.thread = thread
         self._received = received
         self._routes: dict[int, Route] = {}
         self._queued: set[tuple[int, SliceVersion]] = set()
@@ -79,7 +90,8 @@ class Port:
         number, links = route.other.number, self.links
         is_local = route.other.machine is self.machine and self.machine.count == 1
         self._routes[number] = route
-        links.restart(number, connected=True, local=is_local)
+        level = NOTHING if is_local else EVERYTHING
+        links.restart(number, connected=True, local=is_local, condensing=level)
         links.by_peer[number].lane.share = share
         links.record_latency(number, 0.0 if is_local else self._job.trip)
         links.resize(self._job.slice_bytes)
@@ -101,8 +113,10 @@ class Port:
         name = piece.unit, piece.slice.number, piece.version
         header = new_header((self._kind, 0, *name, 0, 0, 0, piece.slice.length, 0, 0, b""))
         frame = Frame(number, header, None, origin=piece, awaits_sum=self._kind == data.PUSH)
-        if self._ratio < 1 and not self.links.by_peer[number].local:
-            frame.condensed = cast("Any", _Condensed(math.ceil(header.length * self._ratio)))
+        ratios = self._job.find_ratios(piece.unit)
+        ratio = ratios.push if frame.awaits_sum else ratios.sum
+        if ratio < 1:
+            frame.payload = cast("memoryview", _Payload(math.ceil(header.length * ratio)))
         return frame
 
     def _wake_at(self, when: float) -> None:
@@ -117,7 +131,7 @@ class Port:
         for frame in self.links.transmit(now):
             route, nbytes = self._routes[frame.peer], _count_link_bytes(frame) + FRAME_COST
             other, frame.peer = route.other, self.number
-            sent = self._thread.charge(self._count_traffic(route, frame))
+            sent = self.thread.charge(self._count_traffic(route, frame))
             loads = nbytes * route.out, nbytes * route.into
             arrive = partial(other._arrive, frame, sent)
             self._network.send(self.machine, other.machine, *loads, arrive)
@@ -137,7 +151,7 @@ class Port:
         """Receive a frame, but not before its sender has done the work for it at ``sent``."""
         route = self._routes[frame.peer]
         traffic, added = self._count_traffic(route, frame), route.added * frame.header.length
-        received = max(self._thread.charge(traffic, added), sent)
+        received = max(self.thread.charge(traffic, added), sent)
         self._clock.at(received, partial(self._receive_frame, frame))
 
     def _receive_frame(self, frame: Frame) -> None:

@@ -7,6 +7,7 @@ the difference from the fluid model is the cost of slicing.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -15,6 +16,7 @@ from gradsum.scheduler.estimator.clock import VirtualClock
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster
 from gradsum.scheduler.estimator.costs import Cost
 from gradsum.scheduler.estimator.job import SimulatedJob, build_job
+from gradsum.scheduler.estimator.link_bytes import Ratios
 from gradsum.scheduler.estimator.members import (
     SimulatedClient,
     SimulatedRelay,
@@ -22,6 +24,7 @@ from gradsum.scheduler.estimator.members import (
     SimulatedWorker,
 )
 from gradsum.scheduler.estimator.network import Network, SimulatedMachine
+from gradsum.scheduler.estimator.port import Port
 from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.estimator.threads import Cores, SimulatedThread
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
@@ -40,12 +43,18 @@ class Simulated:
         waited: Seconds per step spent waiting for sums.
         carried: Bytes on the link of each machine per step, out and in, worker machines first.
         slice_bytes: The slice size used.
+        ratios: How far the workers' pushes and the servers' sums have shrunk between machines.
+        heartbeat: What the first worker would report of its links at the end.
+        busy: Seconds per step for which the most loaded thread of a worker or server works.
     """
 
     seconds: float
     waited: float
     carried: tuple[tuple[float, float], ...]
     slice_bytes: int
+    ratios: Ratios
+    heartbeat: Mapping[str, float]
+    busy: float
 
 
 def simulate(
@@ -58,10 +67,12 @@ def simulate(
     pack_bytes: int = PACK,
     warmup: int = WARMUP,
     steps: int = TIMED,
+    layer_ratios: Mapping[int, Ratios] | None = None,
 ) -> Simulated:
     """Simulate training and return the steady-state step time and traffic.
 
     ``slice_bytes`` defaults to the preset's size, or else to the best size for the cluster.
+    ``layer_ratios`` has the layers whose gradients shrink otherwise than the cluster's, by number.
     """
     size = slice_bytes or schedule.slice_bytes or cluster.slice_bytes(profile.nbytes)
     workers, extras = cluster.groups()
@@ -75,15 +86,19 @@ def simulate(
         weights=tuple(group.part * group.count for group in (*workers, *extras)),
         trip=2 * cluster.latency,
         ratios=cluster.ratios,
+        layer_ratios=layer_ratios,
     )
     clock = VirtualClock()
     machines = [SimulatedMachine(group.rate, group.count) for group in (*workers, *extras)]
-    replicas = _members(job, clock, cluster, machines, len(workers))
+    replicas, servers = _members(job, clock, cluster, machines, len(workers))
+    senders = [replica.client.port for replica in replicas]
+    threads = [port.thread for port in (*senders, *servers)]
     for replica in replicas:
         replica.begin()
     clock.run(lambda: all(len(replica.begins) > warmup for replica in replicas))
     before = [(machine.up.carried, machine.down.carried) for machine in machines]
     waited = [replica.waited for replica in replicas]
+    worked = [thread.worked for thread in threads]
     clock.run(lambda: all(len(replica.begins) > warmup + steps for replica in replicas))
     spans = [each.begins[warmup + steps] - each.begins[warmup] for each in replicas]
     return Simulated(
@@ -94,7 +109,19 @@ def simulate(
             for machine, (up, down) in zip(machines, before, strict=True)
         ),
         size,
+        Ratios(_measure_ratio(senders), _measure_ratio(servers)),
+        senders[0].links.describe(),
+        max(each.worked - past for each, past in zip(threads, worked, strict=True)) / steps,
     )
+
+
+def _measure_ratio(ports: Sequence[Port]) -> float:
+    """Return the bytes that these processes have put on their links, for each plain byte."""
+    totals = zip(*(port.links.savings.totals for port in ports), strict=True)
+    sent, plain, shared = map(sum, totals)
+    if plain == shared:
+        return 1.0
+    return float((sent - shared) / (plain - shared))
 
 
 def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> SimulatedThread:
@@ -120,7 +147,8 @@ def _members(
     cluster: Cluster,
     machines: list[SimulatedMachine],
     workers: int,
-) -> list[SimulatedWorker]:
+) -> tuple[list[SimulatedWorker], list[Port]]:
+    """Connect the job's processes, and return its workers and the ports of its servers."""
     network = Network(clock, cluster.latency)
     cpu = cluster.cpu
     cores = [Cores(cpu.cores or inf) for _ in machines]
@@ -142,6 +170,8 @@ def _members(
             replica = SimulatedWorker(rank, clock, network, machine, job, thread, count)
             clients.append(replica.client)
         replicas.append(replica)
-    for number, (machine, share) in enumerate(zip(machines, job.weights, strict=True)):
-        SimulatedServer(number, clock, network, machine, job, servers[number], clients, share)
-    return replicas
+    ports = [
+        SimulatedServer(number, clock, network, machine, job, servers[number], clients, share).port
+        for number, (machine, share) in enumerate(zip(machines, job.weights, strict=True))
+    ]
+    return replicas, ports

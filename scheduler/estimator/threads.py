@@ -28,7 +28,11 @@ class Cores:
 
 
 class SimulatedThread:
-    """A simulated thread that sends and receives frames."""
+    """A simulated thread that sends and receives frames.
+
+    Attributes:
+        worked: The seconds of its own work so far.
+    """
 
     def __init__(
         self,
@@ -46,6 +50,7 @@ class SimulatedThread:
             pools: The I/O threads and cores that frames also occupy, each with its ``cost`` and
                 ``adds``.
         """
+        self.worked = 0.0
         self._pools = pools
         self._clock = clock
         self._cost = cost
@@ -55,7 +60,10 @@ class SimulatedThread:
     def charge(self, traffic: Traffic, added: float = 0.0) -> float:
         """Queue the work for ``traffic`` and for summing ``added`` bytes; return when it ends."""
         now = self._clock.now
-        self._free = max(self._free, now) + self._cost.seconds(*traffic) + added / self._adds
+        moving = self._cost.seconds(*traffic)
+        adding = added / self._adds
+        self.worked += moving + adding
+        self._free = max(self._free, now) + moving + adding
         for pool, cost, adds in self._pools:
             self._free = max(self._free, pool.reserve(now, cost.seconds(*traffic) + added / adds))
         return self._free

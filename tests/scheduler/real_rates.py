@@ -1,0 +1,190 @@
+"""Jobs at the rates and sizes of real machines, on the estimator's virtual time."""
+
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from types import SimpleNamespace
+
+from gradsum.deploy.plan.costs import read_costs
+from gradsum.scheduler.changes.slice_controller import SliceController
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.costs import Cost, ProcessCosts, Processors
+from gradsum.scheduler.estimator.job import build_job
+from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
+from gradsum.scheduler.estimator.profiles import Layer, Profile
+from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.scheduler.estimator.run import simulate
+from gradsum.scheduler.transfer import link_rate
+from gradsum.scheduler.transfer.probe_meter import BUSY
+from gradsum.scheduler.transfer.queue_presets import SCHEDULES
+from gradsum.scheduler.transfer.slice_size import START, choose_first_size
+
+BUCKET = 25 << 20  # of DDP
+BUCKETS = 16
+LATENCY = 150e-6
+BEAT = 0.5  # seconds between heartbeats
+SETTLING = 240  # heartbeats, which exceed the slice controller's memory
+
+# With keys on an AMD EPYC (Zen 3), a slice costs 50 µs on the protocol's thread and 35 µs on
+# ZeroMQ's, and a worker of four takes 0.45 s in all for each GB of autocast gradients.
+EPYC = ProcessCosts(protocol=Cost(25e-6, 0.17e-9), io=Cost(17.5e-6, 0.22e-9))
+CORES = {
+    "fast": Processors(EPYC, EPYC, condensing=0.09e-9),
+    "slow": read_costs(encrypted=True),  # the planner's, from a Xeon with 2 GHz
+}
+
+UNUSUAL = {"float32": Ratios(27.3 / 32, 27.3 / 32), "zeros": Ratios(0.01, 0.01)}
+
+
+@dataclass(frozen=True)
+class Case:
+    """Machines that train with DDP. With several senders, the GPUs of a machine sum first.
+
+    ``unusual`` is a key of UNUSUAL, and describes the last bucket of each step.
+    """
+
+    gbit: float
+    machines: int
+    senders: int
+    precision: str
+    cores: str
+    unusual: str = ""
+    condense: bool = True
+
+    def __str__(self):
+        shape = f"{self.gbit}g-{self.machines}x{self.senders}-{self.precision}-{self.cores}"
+        return f"{shape}-{self.unusual or 'usual'}"
+
+    @property
+    def rate(self):
+        return self.gbit * 1e9 / 8 * GOODPUT
+
+    @property
+    def cluster(self):
+        processors = replace(CORES[self.cores], shards=max(self.senders, 2))
+        cluster = Cluster.equal(
+            self.machines,
+            0,
+            self.rate,
+            latency=LATENCY,
+            per_machine=self.senders,
+            processors=processors,
+            encoding=Encoding(self.precision, condense=self.condense),
+        )
+        return replace(cluster, sums_first=True)
+
+    @property
+    def profile(self):
+        """The buckets of one sender. They are computed in a quarter of their time on the link."""
+        bucket = Layer("bucket", (BUCKET // 4 // self.senders,), 1, 2)
+        return Profile("ddp", (bucket,) * BUCKETS).paced(BUCKETS * BUCKET / self.rate / 4)
+
+    @property
+    def layer_ratios(self):
+        if self.unusual and self.condense:
+            return {0: UNUSUAL[self.unusual]}
+        return {}
+
+    @property
+    def ratios(self):
+        """How the pushes and the sums of a whole step shrink, if all of them are condensed."""
+        buckets = [self.layer_ratios.get(layer, self.cluster.ratios) for layer in range(BUCKETS)]
+        return Ratios(*(sum(each) / BUCKETS for each in zip(*buckets, strict=True)))
+
+
+@cache
+def run_steps(case, slice_bytes, window=None):
+    """Simulate steps with this slice size, and a fixed ``window`` of slices if there is one."""
+    schedule = SCHEDULES["fifo"]._replace(slices=window)  # DDP's buckets have one priority
+    return simulate(
+        case.profile,
+        case.cluster,
+        schedule,
+        barrier=True,
+        slice_bytes=slice_bytes,
+        pack_bytes=0,
+        warmup=2,
+        steps=1,
+        layer_ratios=case.layer_ratios,
+    )
+
+
+def settle_slices(case):
+    """Let the coordinator's controller follow the job, and return its last slice size."""
+    controller = SliceController()
+    size = choose_first_size(case.rate, case.machines)
+    nbytes = case.profile.nbytes
+    count = case.machines * case.senders
+    machines = [str(rank // case.senders) for rank in range(count)]
+    pushed = 0
+    busy = 0.0
+    for beat in range(1, SETTLING):
+        found = run_steps(case, size)
+        pushed += round(nbytes * BEAT / found.seconds)
+        busy += found.busy * BEAT / found.seconds
+        info = {**found.heartbeat, "pushed_plain": pushed, "busy_seconds": busy}
+        send_rate = info["uplink"] or info["burst"]
+        member = SimpleNamespace(
+            uplink=info["uplink"], send_rate=send_rate, load=0.3, pushed_plain=pushed, info=info
+        )
+        senders = [member] * count
+        servers = [member] * (case.machines * case.cluster.cpu.shards)
+        proposed = controller.propose_size(
+            senders, servers, size, BUCKET * BUCKETS, beat * BEAT, machines, probed=case.rate
+        )
+        size = proposed or size
+    return size
+
+
+def find_best(seconds, start, least, most):
+    """Halve and double a setting from ``start`` while that gains, and return the best time."""
+    best = seconds(start)
+    for factor in 2, 0.5:
+        value = int(start * factor)
+        while least <= value <= most and seconds(value) < best:
+            best = seconds(value)
+            value = int(value * factor)
+    return best
+
+
+def measure_losses(case):
+    """Return by rule how many times longer a step takes than with its best fixed setting."""
+    size = settle_slices(case)
+
+    def time_slices(nbytes):
+        return run_steps(case, nbytes).seconds
+
+    def time_window(slices):
+        return run_steps(case, size, slices).seconds
+
+    best = {
+        "slice size": find_best(time_slices, size, 64 << 10, 32 << 20),
+        "window": find_best(time_window, 4 * case.machines, case.machines, 512),
+    }
+    return {rule: time_slices(size) / seconds for rule, seconds in best.items()}
+
+
+@cache
+def time_sum(case, slice_bytes, nbytes):
+    """Time one sum of integers, as ``compression="auto"`` does. Relays sum a machine's ranks."""
+    cluster = replace(case.cluster, sums_first=False, encoding=Encoding(condense=False))
+    profile = Profile("sum", (Layer("sum", (nbytes // 4,), 0, 0),))
+    sizes = {"barrier": True, "slice_bytes": slice_bytes, "pack_bytes": 0}
+    found = simulate(profile, cluster, warmup=1, steps=1, **sizes)
+    weights = (1 / case.machines,) * case.machines
+    job = build_job(
+        profile, SCHEDULES["gradsum"], frame_bytes=slice_bytes, weights=weights, **sizes
+    )
+    slices = [(str(each.server), each.length) for each in job.units[0].slices]
+    senders = {str(machine): 1 for machine in range(case.machines)}
+    load = link_rate.count_load(senders, slices, case.machines)
+    return link_rate.Timing(found.seconds, load, found.busy > BUSY * found.seconds)
+
+
+def chooses_int8(case, probed):
+    """Return whether ``auto`` compresses, if probes have reached ``probed`` bytes/s, or none ran.
+
+    A rate below the link's comes from a busy processor.
+    """
+    size = choose_first_size(probed, case.machines) if probed else START
+    survey = link_rate.SurveyRate(probed, is_certain=probed == case.rate)
+    return link_rate.judge_links(partial(time_sum, case, size), survey).is_slow
