@@ -380,7 +380,7 @@ class Links(Generic[T]):
                 if GRANT_DELAY < latency < math.inf:  # a busy peer may have prolonged it
                     self._probes[lane.number] = lane.sent, now
             frames.append(frame)
-        if queue.idle:
+        if self.queue.idle:
             self.savings.sums.clear()
         if frames:
             self._attach_feedback(frames, now)
