@@ -118,6 +118,7 @@ class ShareController:
         self._repaid_at += 2 * elapsed / BUDGET  # so that the next pause is paid in advance
         limits = {name: 0.0 for survey in self._surveys for name in survey.rates}
         limits |= {name: survey.rates[name] for survey in self._surveys for name in survey.slow}
+        limits |= {name: -1.0 for survey in self._surveys for name in survey.failed}
         if limits != self._limits:  # the pause has paid for itself
             rest = 0.0 if self._limits is None else CHECK_INTERVAL
             self._repaid_at = min(self._repaid_at, now + rest)

@@ -117,6 +117,6 @@ def _rate_processors(
     counts = Counter(server.machine for server in servers)
     usual = median_high(rate / counts[machine] for machine, rate in rates.items())
     overloaded = {name for name in saturated if SLOW_PROCESSOR * rates[name] < usual * counts[name]}
-    if homes & rates.keys():
+    if homes & counts.keys():  # their servers can take over, even if they sum nothing yet
         overloaded |= (saturated & idle) - homes  # spares that carry too much for their processes
     return rates, usual, overloaded
