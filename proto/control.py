@@ -439,7 +439,8 @@ class Pulse(NamedTuple):
 class Probe(NamedTuple):
     """Asks a worker to measure its path to a server for ``seconds``, and that server to let it.
 
-    ``token`` admits the probe's connection (F8). Not retried.
+    ``token`` admits the probe's connections (F8). The ``weight`` of ``server`` is their number, as
+    a fraction of ``MAX_CONNECTIONS``; there is at least one. Not retried.
     """
 
     token: bytes

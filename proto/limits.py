@@ -29,6 +29,7 @@ MAX_WAIT_NAME: Final = 80  # characters of the tensor's name in a heartbeat's lo
 MAX_WAIT_RANKS: Final = 16  # missing ranks that it lists
 MAX_IN_FLIGHT: Final = 1024  # unacknowledged data frames from one process to another
 MAX_CONNECTIONS: Final = 16  # data connections between a worker and a server
+WORKER_FLOWS: Final = 4  # data connections that a worker can fill if each is limited to 5 Gbit/s
 MAX_LISTED: Final = 16  # machines of --failover
 MAX_LISTED_TEXT: Final = 300  # characters of one of their addresses
 NO_PLACE: Final = MAX_LISTED + 1  # in their election, for a machine that cannot host

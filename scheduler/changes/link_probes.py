@@ -2,6 +2,9 @@
 
 One survey compares the sites and the machines that are in none. Each named site of three or more
 machines has another, which runs first. Servers on loopback addresses have no link to measure.
+
+Clouds limit each TCP flow. All probes of a job therefore have the same number of connections,
+however few processes their two machines have, so that such a limit makes no machine look slow.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from itertools import chain, zip_longest
 from typing import Final
 
 from gradsum.proto.control import Probe, Probed
+from gradsum.proto.limits import MAX_CONNECTIONS, WORKER_FLOWS
 from gradsum.scheduler.changes.next_plan import list_participants, locate, server_info
 from gradsum.scheduler.changes.survey import Rounds, Sample, Survey
 from gradsum.scheduler.members.member import Member
@@ -25,7 +29,7 @@ from gradsum.scheduler.transfer.probe_meter import PROBE_TIMEOUT, fit_probe
 
 SECONDS: Final = 0.12  # of a probe
 SHARED_SECONDS: Final = 0.4  # of several between two machines, which must mostly overlap
-MAX_FLOWS: Final = 8  # between two machines, each from another worker to another server
+MAX_FLOWS: Final = 8  # pairs of a worker and a server that probe between two machines
 TOP: Final = ""  # the name of the survey between sites
 
 
@@ -81,13 +85,17 @@ class LinkProbes:
         self._flows: dict[bytes, tuple[Member, Member]] = {}  # worker and server, by token
         self._results: dict[bytes, Probed] = {}
         self._count = 0
+        self._connections = WORKER_FLOWS  # between the two machines of a probe
 
     def update_places(self) -> None:
         """Tell the surveys which machines the job has now. It ends any running rounds."""
         self._rounds, self._round, self._flows, self.deadline = iter(()), [], {}, -math.inf
         self._hosts.clear()
+        most_workers = 1
         for host in list_hosts(self._members):
             self._hosts[host.site].append(host)
+            most_workers = max(most_workers, len(host.workers))
+        self._connections = min(WORKER_FLOWS * most_workers, MAX_CONNECTIONS)
         groups = {TOP: list(self._hosts)}
         for site, hosts in list(self._hosts.items()):
             if len(hosts) > 2:  # one pair cannot tell which end is slow
@@ -149,10 +157,12 @@ class LinkProbes:
         flows = list(zip(source.workers, target.servers, strict=False))[:MAX_FLOWS]
         seconds = fit_probe(SECONDS if len(flows) == 1 else SHARED_SECONDS, self.job_timeout)
         tokens = [secrets.token_bytes(16) for _ in flows]
-        for token, (worker, server) in zip(tokens, flows, strict=True):
+        for index, (token, (worker, server)) in enumerate(zip(tokens, flows, strict=True)):
             self._flows[token] = worker, server
+            connections = len(range(index, self._connections, len(flows)))
+            info = server_info(server, connections / MAX_CONNECTIONS)
             for member in (server, worker):
-                self._outbox.peer(member.peer, Probe(token, server_info(server), seconds))
+                self._outbox.peer(member.peer, Probe(token, info, seconds))
         self._round.append((sample, tokens))
 
     def _choose_host(self, hosts: list[Host]) -> Host:

@@ -242,12 +242,16 @@ class Workers:
         )
         pid = self._memory.accept(rank, attach.home, attach.probe)
         plan = self._engine.plan
-        most = open_files.data_connections(len(plan.peers)) if plan and pid is None else 1
+        is_probe = rank == peer.PROBER
+        most = 1
+        if is_probe:  # there is only one, and it may precede the first plan
+            most = open_files.data_connections(1)
+        elif plan and pid is None:
+            most = open_files.data_connections(len(plan.peers))
         permit = issue_permit(own, attach.terms, min(attach.connections, most))
         endpoints = create_endpoints(permit, accepts=True, sealers=self._sealers)
         read = None if pid is None else partial(self._memory.read, rank, pid=pid)
         channel = Channel(rank, endpoints, read, permit.condensing)
-        is_probe = rank == peer.PROBER
         step = self._echo_frame if is_probe else self._step
         generation = _Generation(rank, attach.generation, channel, len(endpoints), route, step)
         generation.attached = is_probe  # the engine never hears of it

@@ -210,6 +210,27 @@ def test_a_spare_on_slow_links_is_probed_within_a_short_timeout(owner, is_late):
         job.finish()
 
 
+def test_a_probe_before_the_first_plan_measures_its_link_with_four_connections():
+    counts = set()
+    close = Prober._close
+
+    def count(prober):
+        if prober._probe is not None:
+            counts.add(prober._probe.connection.count)
+        close(prober)
+
+    with run_unequal(1) as job, patch.object(Prober, "_close", count):
+        job.network.rates.update(dict.fromkeys(job.network.rates, Faults(delay=0.0001)))
+        for index in range(len(HOMES)):
+            Server(index, job.coordinator, **job.common)
+        job.start(*range(len(HOMES)))
+        job.train()
+        rates = [each["rate"] for each in job.coordinator.core.status()["shares"]["machines"]]
+        job.finish()
+    assert counts == {4}
+    assert rates == pytest.approx([FAST] * len(HOMES), rel=0.1)
+
+
 def test_a_probe_needs_its_token_and_keeps_its_limits():
     with run_unequal(0) as job:
         workers = Server(0, job.coordinator, **job.common).workers

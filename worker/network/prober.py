@@ -1,6 +1,6 @@
 """Prober: measures the path to a server when the coordinator asks for it (F8).
 
-A probe has a connection of its own, with the usual handshake and protection. It therefore needs no
+A probe has connections of its own, with the usual handshake and protection. It therefore needs no
 plan, and cannot disturb a sum. Used by the I/O thread only.
 """
 
@@ -15,6 +15,7 @@ from gradsum.errors import GradsumError
 from gradsum.proto import control, data, peer
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.handshake import read_terms
+from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.dialer import Dialer
 from gradsum.scheduler.transfer.probe_meter import BUSY, CONNECT_TIMEOUT, LARGEST_FRAME, ProbeMeter
@@ -24,6 +25,13 @@ from gradsum.worker.network.connection import Connection
 from gradsum.worker.protocol.events import Connected, Disconnected
 
 log = logging.getLogger("gradsum.worker")
+
+
+def count_connections(order: control.Probe) -> int:
+    """Return the number of data connections that the coordinator has chosen for a probe."""
+    if not 0 < order.server.weight <= 1:
+        return 1
+    return math.ceil(order.server.weight * MAX_CONNECTIONS)
 
 
 class Prober:
@@ -87,7 +95,8 @@ class _Probe:
     ) -> None:
         self.order = order
         terms, server = read_terms(settings), order.server
-        attach = peer.Attach("", peer.PROBER, 0, order.token, 0, 0, 1, terms, "", b"")
+        connections = count_connections(order)
+        attach = peer.Attach("", peer.PROBER, 0, order.token, 0, 0, connections, terms, "", b"")
         self.connection = Connection(
             server, "server", attach, settings, dialer, SharedMemory(False), self._feed, now
         )

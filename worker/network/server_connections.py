@@ -21,7 +21,7 @@ from gradsum.scheduler.transfer.batching import Batch
 from gradsum.settings.table import Settings
 from gradsum.system import busy_time, open_files, tcp_limits
 from gradsum.worker.network.connection import Connection
-from gradsum.worker.network.flows import choose_connections, count_nccl_sockets
+from gradsum.worker.network.flows import choose_connections, count_nccl_sockets, list_parts
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Reconnect
@@ -126,17 +126,22 @@ class ServerConnections:
         plan = self._core.plan
         if plan is None:
             return
+        places = sorted(self._core.links.by_peer.keys() - self.by_server.keys())
+        if not places:
+            return
         role, servers = RELAY if plan.relayed else "server", len(plan.alive)
-        for place in sorted(self._core.links.by_peer.keys() - self.by_server.keys()):
+        parts = list_parts(plan, self._settings.local_size)
+        for place in places:
             info = plan.servers[place]
-            attach = self._make_attach(plan, info.incarnation, servers)
+            chosen = choose_connections(servers, self._nccl_sockets, parts[place])
+            attach = self._make_attach(plan, info.incarnation, self._settings.connections or chosen)
             open_files.reserve(servers * (1 + attach.connections))
             self.by_server[place] = Connection(
                 info, role, attach, self._settings, self._dialer, self._memory, self._feed, now
             )
 
-    def _make_attach(self, plan: Plan, server_incarnation: int, servers: int) -> peer.Attach:
-        settings, (home, probe) = self._settings, self._memory.offer()
+    def _make_attach(self, plan: Plan, server_incarnation: int, connections: int) -> peer.Attach:
+        home, probe = self._memory.offer()
         return peer.Attach(
             job=plan.job,
             rank=self._core.rank,
@@ -144,7 +149,7 @@ class ServerConnections:
             token=self._welcome.token,
             server_incarnation=server_incarnation,
             generation=0,
-            connections=settings.connections or choose_connections(servers, self._nccl_sockets),
+            connections=connections,
             terms=self._terms,
             home=home,
             probe=probe,

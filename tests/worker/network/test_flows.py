@@ -1,8 +1,11 @@
 """The number of data connections with ``connections=auto``."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from gradsum.cli import arguments
+from gradsum.proto.plans import ServerInfo
 from gradsum.worker.network import flows
 
 
@@ -26,6 +29,26 @@ def test_auto_follows_the_sockets_of_nccl(monkeypatch, threads, each, servers, f
     monkeypatch.setattr(flows.open_files, "allowed", lambda: files)
     env = {"NCCL_SOCKET_NTHREADS": threads, "NCCL_NSOCKS_PERTHREAD": each}
     assert flows.choose_connections(servers, flows.count_nccl_sockets(env)) == expected
+
+
+@pytest.mark.parametrize(
+    "weights, is_wide, expected",
+    [
+        ([0.2, 0.2, 0.2, 0.4], False, [1, 1, 1, 2]),
+        ([0, 0, 0, 0, 0.5, 0.5], False, [1, 1, 1, 1, 2, 2]),
+        ([0.25 + 1e-12] * 4, False, [1] * 4),
+        ([0.05] * 8 + [0.3, 0.3], True, [1] * 8 + [4, 4]),
+    ],
+)
+def test_connections_follow_the_shares(monkeypatch, weights, is_wide, expected):
+    monkeypatch.setattr(flows.machine_limits, "cores", lambda: 64)
+    servers = [ServerInfo(n, n + 1, "", "", weight) for n, weight in enumerate(weights)]
+    message = SimpleNamespace(machines=())
+    plan = SimpleNamespace(
+        servers=servers, alive=range(len(servers)), is_wide=is_wide, message=message
+    )
+    parts = flows.list_parts(plan, local_size=4)
+    assert [flows.choose_connections(len(servers), 1, part) for part in parts] == expected
 
 
 def test_the_file_of_nccl_counts_after_its_variables(tmp_path):
