@@ -63,13 +63,14 @@ from gradsum.deploy.launch.service import (
     ServicePlan,
     fetch_status,
 )
-from gradsum.errors import ConfigError
+from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.control import Ending, EndingReport
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings import exit_record
 from gradsum.settings.leader_notes import WAIT_VARIABLE
 from gradsum.settings.runs import NAME_VARIABLE, make_id
 from gradsum.strict import describe_ending
+from gradsum.system.progress_file import read_totals
 from gradsum.system.service_notify import VARIABLE
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
 ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
 KILL_TIMEOUT = 5.0  # seconds to wait for killed processes to disappear
 EXIT_BARRIER = 300.0  # seconds for which servers wait for the end of a job, as torchrun does
+STATUS_TIMEOUT = 1.0  # seconds to wait for the status from which the last hints follow
 _LEADER_LOST = 4  # the exit code for a leader that has left none, as for PeerLost
 _SLOT = "LOCAL_RANK"  # the variable that tells a launcher's workers apart
 
@@ -139,6 +141,7 @@ class Launcher:
             try:
                 self._supervise()
                 self._spread_outcome()
+                self._print_hints()
                 code = self._report_outcome()
             finally:
                 if self._ending is not None:
@@ -559,6 +562,26 @@ class Launcher:
         return self._report_success(has_saved=has_led)
 
     # shutdown
+
+    def _print_hints(self) -> None:
+        """Say which option would speed up a job that has finished, if it has used a network."""
+        launch, address = self._launch, self._service.read_address()
+        if self._failed or self._monitor.signals or launch.settings is None or address is None:
+            return
+        if launch.servers and launch.settings.transport != "tcp":
+            return
+        if launch.serve and not self._is_host():  # the coordinator may have exited
+            return
+        if not read_totals(self._node.path):
+            return
+        from gradsum.deploy.launch.summary import describe_launch  # it is slow to import
+
+        try:
+            status = fetch_status(launch.settings, address, STATUS_TIMEOUT)
+        except GradsumError:  # a hint must not change the exit code
+            return
+        for line in describe_launch(status, launch.job):
+            self._console.note(line)
 
     def _report_success(self, *, has_saved: bool) -> int:
         if self._launch.finished_file is not None:

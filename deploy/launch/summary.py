@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +26,12 @@ _DIVISION_HINT: Final = (
     "hint: under autocast, --divide-last on all machines sends fewer bytes, since the number of "
     "ranks is not a power of two; it changes the rounding of DDP's gradients"
 )
-_CONDENSED: Final = 0.95  # plain float32 shrinks to 0.85, unless the link is too fast for that
+_CONDENSING_HINT: Final = (
+    "hint: processors limit this job, and condensing saves only {saved:.0%} of its bytes; "
+    "--no-condense on all machines saves that work, and changes no result"
+)
+_CONDENSED: Final = 0.95  # a larger part of the bytes is left only if nothing is condensed
+_BARELY_CONDENSED: Final = 0.8  # plain float32 shrinks to 0.85, and bfloat16 to 0.71
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
@@ -62,9 +68,38 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
             "least a third of the bytes"
         )
     lines += [bottleneck, *map(printable, _describe_slow(job or {}))]
+    lines += _advise_on_condensing(job or {})
     if has_early_division(folder) and _gains_from_shorter_sums(job or {}):
         lines.append(_DIVISION_HINT)
     return lines
+
+
+def describe_launch(status: Mapping[str, Any] | None, name: str) -> list[str]:
+    """Return the hints with which ``gradsum launch`` ends its job ``name``.
+
+    The coordinator may have added a suffix to that name, to tell it from another job.
+    """
+    if status is None:
+        return []
+    finished = (status.get("service") or {}).get("finished") or ()
+    for job in (status, *status.get("jobs", ()), *finished):
+        if re.fullmatch(rf"{re.escape(name)}(-[0-9a-f]{{8}})?", job.get("job") or ""):
+            return _advise_on_condensing(job)
+    return []
+
+
+def _advise_on_condensing(job: Mapping[str, Any]) -> list[str]:
+    """Return a hint if processors limit the job, and condensing saves few of its bytes."""
+    if (job.get("bottleneck") or {}).get("kind") not in ("processor", "server"):
+        return []
+    network = job.get("network") or {}
+    shards = job.get("shards") or {}
+    plain = network.get("gradients", 0) + network.get("sums", 0) + shards.get("plain", 0)
+    sent = network.get("gradients_condensed", 0) + network.get("sums_condensed", 0)
+    sent += shards.get("sent", 0)
+    if not _BARELY_CONDENSED * plain < sent < _CONDENSED * plain:
+        return []
+    return [_CONDENSING_HINT.format(saved=1 - sent / plain)]
 
 
 def _has_left_exchange(verdict: Verdict | None) -> bool:
