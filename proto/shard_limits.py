@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from gradsum.errors import ConfigError
 from gradsum.proto.plans import MAX_RELAY_SHARDS
 from gradsum.settings.values import port_numbers
 from gradsum.system import machine_limits
+
+SIZED_VARIABLE: Final = "_GRADSUM_SHARDS_CHOSEN"
+"""Tells a server not to recommend more shards, since the process that starts it decides that."""
 
 
 def count_shards(requested: int | None, *, relay: bool) -> int:

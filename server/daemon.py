@@ -15,12 +15,13 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address, parse_address
-from gradsum.proto.shard_limits import count_shards, require_ports
+from gradsum.proto.shard_limits import SIZED_VARIABLE, count_shards, require_ports
 from gradsum.server.agent import LISTENS, Agent, Tell
 from gradsum.server.network.shard import Shard
+from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.settings.table import Settings
-from gradsum.system import open_files, textfile
+from gradsum.system import machine_limits, open_files, textfile
 from gradsum.system.allocator import keep_freed_memory
 from gradsum.system.parent_death import end_with_parent
 from gradsum.system.payload_threads import count_payload_threads
@@ -98,10 +99,21 @@ def run(
 
         return Agent(serve, jobs, settings.drain_timeout).run()
     if shard is None:
-        server = Shard(settings, once, relay=relay)
+        advice = None
+        if not relay and port_file is None:
+            advice = _prepare_advice(shards)
+        server = Shard(settings, once, relay=relay, advice=advice)
     else:
         server = _RelayShard(settings, once, shard, shards)
     return _serve(server, port_file, relay=relay, outlives_job=outlives_job)
+
+
+def _prepare_advice(shards: int) -> ShardAdvice | None:
+    """Return what recommends ``--shards auto``, unless that would not start more servers."""
+    automatic = count_shards(None, relay=False)
+    if shards >= automatic or os.environ.get(SIZED_VARIABLE):
+        return None
+    return ShardAdvice(automatic, machine_limits.cores())
 
 
 class _RelayShard(Shard):
@@ -141,7 +153,10 @@ def _supervise(
         words = [*command, *which, "--http", address]
         if spread:
             words += ["--bind", spread[shard % len(spread)]]
-        children.append(subprocess.Popen(words, env=reports.environment, preexec_fn=follow))
+        env = dict(reports.environment)
+        if shard > 0 or _prepare_advice(shards) is None:  # the first one speaks for all
+            env[SIZED_VARIABLE] = "1"
+        children.append(subprocess.Popen(words, env=env, preexec_fn=follow))
 
     def forward(number: int, frame: object) -> None:
         for child in children:

@@ -33,6 +33,7 @@ from gradsum.deploy.launch.child_processes import Child, spawn, start_process
 from gradsum.deploy.launch.events import TICK, ChildMonitor
 from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.errors import Unreachable
+from gradsum.proto.shard_limits import SIZED_VARIABLE
 from gradsum.proto.shm import memfd
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits
@@ -169,7 +170,8 @@ class Service:
         outer = ("--advertise", plan.advertise) if plan.advertise else ()
         for i in range(plan.servers):
             options = (*where, *outer, *binds[i % len(binds)])
-            self._start(f"s{i}", f"server {i}", "server", *options, "--shards", "1", *NO_HTTP)
+            words = ["server", *options, "--shards", "1", *NO_HTTP]
+            self._start(f"s{i}", f"server {i}", *words, **{SIZED_VARIABLE: "1"})
         for i in range(plan.table_servers):
             options = (*where, *outer, *binds[i % len(binds)])
             self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options)

@@ -41,6 +41,7 @@ from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.network.monitoring import Monitoring
 from gradsum.server.network.recorder import Recorder
+from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.network.timeline import Timeline
 from gradsum.server.network.workers import Workers
 from gradsum.server.protocol.coordinator_protocol import ServerProtocol
@@ -72,6 +73,7 @@ class Shard:
         relay: bool = False,
         tell: Callable[[str], object] = id,
         link: LinkShare | None = None,
+        advice: ShardAdvice | None = None,
     ) -> None:
         """Set up a server or relay process: bind its sockets and create its protocol state machine.
 
@@ -81,6 +83,7 @@ class Shard:
             relay: Sum the pushes of this machine's workers and forward them to the servers.
             tell: Called with the server's state whenever it changes.
             link: Bandwidth arbiter shared with the servers of other jobs.
+            advice: Decides when to recommend more shards in the log.
         """
         if settings.coordinator is None:
             raise ProtocolError("a server needs the coordinator's address")
@@ -112,6 +115,7 @@ class Shard:
         self._recorder = Recorder(settings.flight, self._engine, role)
         self._monitoring = Monitoring(settings, role)
         self._tell, self._told, self._link = tell, "", link
+        self._advice = advice
         self._exit: int | None = None
         self._is_draining = self._stops_after_job = False
         self._open_sockets(role)
@@ -340,6 +344,8 @@ class Shard:
         info = above.describe(now) if above else engine.info()
         report = above.report(now) if above else control.EMPTY_REPORT
         info = self._monitoring.report(self._protocol.welcome, engine, info, report)
+        if self._advice is not None and (text := self._advice.observe(info, now)):
+            log.info("%s", text)
         self._protocol.record_activity(self._workers.heard)
         has_running_value = above is None and bool(engine.table.running)
         self._protocol.keeps_job = has_running_value and not self._stops_after_job
