@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
 from gradsum.proto.control import Fingerprints
+from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.slicing import Layout, UnitMember
-from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
@@ -357,6 +358,16 @@ class Session(Protocol):
 
     def check(self) -> None:
         """Raise the error that has ended the session; UsageError if it was closed or forked."""
+
+
+class MeasuringSession(Session, Protocol):
+    """A session whose sums may cross links, which can be timed."""
+
+    def read_plan(self) -> tuple[PlanMessage, Table]:
+        """Return the current plan, with the job's servers also behind a relay, and its tensors."""
+
+    def read_busy_time(self) -> float:
+        """Return the seconds so far in which the I/O thread has run or waited for a core."""
 
 
 class ReportingSession(Session, Protocol):

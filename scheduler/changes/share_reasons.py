@@ -59,7 +59,10 @@ def explain_shares(
     machines.sort(key=lambda each: (not each.limit, each.rate if each.limit else 0.0))
     usual = max((survey.usual for survey in known.surveys.values()), default=0.0)
     rated = [PairRate(*ends, rate, rate < SIMILAR * usual) for ends, rate in pairs.items()]
-    return LinkReport(tuple(machines), tuple(sorted(rated, key=lambda pair: pair.rate)), usual)
+    rated.sort(key=lambda pair: pair.rate)
+    places = {name for survey in known.surveys.values() for name in survey.doubtful}
+    doubtful = frozenset(host.machine for host in hosts if {host.machine, host.site} & places)
+    return LinkReport(tuple(machines), tuple(rated), usual, doubtful)
 
 
 def _find_limit(host: Host, known: Knowledge) -> tuple[str, float, str]:

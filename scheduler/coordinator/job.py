@@ -29,7 +29,7 @@ from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.changes.share_controller import ShareController
 from gradsum.scheduler.coordinator.drift import DriftDetector
-from gradsum.scheduler.members import reopening
+from gradsum.scheduler.members import reopening, survey_query
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
 from gradsum.scheduler.members.job_settings import Config
@@ -236,6 +236,7 @@ class RunningJob:
         self.published, self._held = len(self.registry.table), []
 
     def _gather(self, member: Member, message: Gather) -> None:
+        message = survey_query.fill_in(message, self.plans.report_links)
         key = message.tag, message.turn
         reopens = message.tag == reopening.REOPEN and key not in self.gathers.answers
         for rank, reply in self.gathers.add(member.rank, message, self._members.active, self.left):

@@ -175,11 +175,11 @@ def _judge_sums(time_sum: TimeSum, latency: Timing, sizes: Sequence[int]) -> tup
             return _FAST, timing
         if timing.seconds < max(MIN_SECONDS, MIN_TRIPS * _estimate_trip(latency, timing)):
             continue
-        rate = _estimate_rate(before, timing)
+        rate = _estimate_rate(latency, before, timing)
         is_clear = rate >= FAST or OVERLAP * rate < FAST
         if is_clear and _is_large_enough(timing):
             break
-    rate = _estimate_rate(before, timing)
+    rate = _estimate_rate(latency, before, timing)
     if rate >= FAST:
         return _FAST, timing
     if timing.load.depth < MIN_DEPTH and timing.load.serial >= FAST * timing.seconds:
@@ -215,8 +215,13 @@ def _estimate_trip(small: Timing, large: Timing) -> float:
     return small.seconds - OVERLAP * small.load.busiest / rate
 
 
-def _estimate_rate(small: Timing, large: Timing) -> float:
+def _estimate_rate(latency: Timing, small: Timing, large: Timing) -> float:
     """Return the bytes/s of the busiest link, from what the larger sum has added."""
+    trip = max(_estimate_trip(latency, large), 0.0)
+    if large.load.depth < 1 and trip < large.seconds:  # no server had a further slice to receive
+        return large.load.serial / (large.seconds - trip)
+    if small.load.depth < 1:  # it has used only some links
+        small = Timing(trip, Load(0, 0, 0, 0.0))
     if large.seconds <= small.seconds:
         return math.inf
     slope = (large.load.busiest - small.load.busiest) / (large.seconds - small.seconds)

@@ -1,6 +1,7 @@
-"""``compression="auto"``: measures the bandwidth once and selects a compression for all ranks.
+"""``compression="auto"``: judges the links once and selects a compression for all ranks.
 
 - Nothing is compressed over shared memory, or over links faster than a CPU core can compress.
+  ``judge_links`` decides that, from the coordinator's survey and from timed sums.
 - Otherwise tensors are sent as int8, the strongest format that barely affects convergence.
 - Elastic jobs are not compressed, since a rank that joins later would miss the measurement.
 """
@@ -8,31 +9,21 @@
 from __future__ import annotations
 
 import logging
+import socket
 import time
 from typing import Final, NamedTuple
 
-import torch
-
 from gradsum.errors import StallTimeout
 from gradsum.proto.shm.segment import machine
-from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.scheduler.members import survey_query
+from gradsum.scheduler.transfer.link_rate import SMALL, Verdict, judge_links
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
-from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
+from gradsum.worker.calls.timed_sums import TimedSums, prepare_sum, run_sum
 from gradsum.worker.features.conflicts import LOSSY, VERIFY, Use, refuse
 from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, require_compressor
 
 CHOICE: Final = "int8"
-FAST: Final = 250e6
-"""The bandwidth in bytes/s above which int8 costs more time than it saves.
-
-It removes 75% of the bytes, and a core encodes and decodes 0.5 GB/s.
-"""
-
-SMALL, LARGE = 64 << 10, 1 << 20
-"""Sizes of the two bandwidth probes, in bytes. Subtracting their times cancels the latency."""
-ROUNDS: Final = 3  # per probe; the fastest is used, since the first may wait for a handshake
 POLL: Final = 0.01  # seconds between two checks of the handshakes
 
 _log = logging.getLogger("gradsum.worker")
@@ -77,16 +68,29 @@ def _choose(client: Client) -> tuple[Compressor, str]:
         return Compression.none, "there is one worker"
     if session.elastic:
         return Compression.none, "the job is elastic"
-    small = _time_sum(client, SMALL)  # a wide plan has no connections before a first sum
-    shared = all(how == "shm" for how in _wait_for_transports(client).values())
-    locations = set(map(tuple, session.gather("places of workers", [machine(), shared]).values()))
-    if len(locations) == 1 and shared:
+    _connect(client)
+    is_shared = all(how == "shm" for how in _wait_for_transports(client).values())
+    places = session.gather("places of workers", [machine() or socket.gethostname(), is_shared])
+    if is_shared and len(set(map(tuple, places.values()))) == 1:
         return Compression.none, "all gradients stay in the memory of one machine"
-    seconds = max(session.gather("speed of links", _time_sum(client, LARGE) - small).values())
-    if seconds * FAST <= LARGE - SMALL:
-        return Compression.none, "links are faster than a core compresses"
-    rate = (LARGE - SMALL) / seconds
-    return require_compressor(CHOICE), f"the slowest link carries {rate / 1e6:.3g} MB/s"
+    verdict = _judge(client, {rank: place[0] for rank, place in places.items()})
+    if verdict.is_slow:
+        return require_compressor(CHOICE), verdict.reason
+    return Compression.none, verdict.reason
+
+
+def _connect(client: Client) -> None:
+    """Run a small sum, since a wide plan has no connections before the first one."""
+    run_sum(client, *prepare_sum(client, "first", SMALL))
+
+
+def _judge(client: Client, machines: dict[int, str]) -> Verdict:
+    """Return the same verdict on all ranks, which ``machines`` maps to their machines' IDs."""
+    session = client.session
+    question = survey_query.QUESTION if session.rank == min(machines) else None
+    survey = survey_query.read_answer(session.gather(survey_query.TAG, question).values())
+    sums = TimedSums(client, machines)
+    return judge_links(sums.time_sum, survey, sums.list_echoes())
 
 
 def _wait_for_transports(client: Client) -> dict[int, str]:
@@ -107,24 +111,3 @@ def _wait_for_transports(client: Client) -> dict[int, str]:
                 hint="check the connections with gradsum doctor, or name a compression",
             )
         time.sleep(POLL)
-
-
-def _time_sum(client: Client, nbytes: int) -> float:
-    """Sum a tensor of ``nbytes`` several times and return the shortest time in seconds.
-
-    It has integers other than zero, which condensing leaves as they are.
-    """
-    tensor = torch.empty(nbytes // 4, dtype=torch.int32, device="cpu")
-    shape = tuple(tensor.shape)
-    name = f'compression="auto", which all ranks need, {nbytes}'  # shown in stall warnings
-    spec = TensorSpec(name, "int32", "int32", shape, Policy())
-    (entry,) = client.enter([spec])
-    seconds = []
-    for _ in range(ROUNDS):
-        tensor.fill_(1)
-        start = time.perf_counter()
-        entry.sum(
-            client.session, tensor, tensor, average=False, priority=HIGHEST_PRIORITY
-        ).handle.wait()
-        seconds.append(time.perf_counter() - start)
-    return min(seconds)

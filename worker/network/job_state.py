@@ -44,6 +44,7 @@ class JobState:
         self.size = 0  # number of workers; this rank counts also while it waits for admission
         self.roster = JobRanks(0, (), ())
         self.pack_bytes = 0
+        self.plan: PlanMessage | None = None  # as the coordinator has sent it
         self.servers: tuple[ServerInfo, ...] = ()  # of the job, also behind a relay
         self.clocks: dict[int, int] = {}  # tensor versions when this rank joined a running job
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
@@ -99,6 +100,7 @@ class JobState:
         if self._coordinator_protocol.welcome is not None:
             self.rank = self._coordinator_protocol.welcome.rank
         self.ranks = tuple(rank for rank, _ in plan.members)
+        self.plan = plan
         self.servers = plan.servers
         self.size = len(self.ranks)
         # Ranks pass an immediate fence at different points of the program, so it must not show.

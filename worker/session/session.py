@@ -20,6 +20,7 @@ from gradsum.proto.address import parse_addresses
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER, MAX_TIMEOUT, PROTOCOL
+from gradsum.proto.plans import PlanMessage
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
@@ -28,10 +29,11 @@ from gradsum.scheduler.members import reopening
 from gradsum.scheduler.members.admission import AWAITS_LEASE
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
-from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
+from gradsum.scheduler.plan.table import NAME_HINT, Table, TensorSpec, name_error
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
+from gradsum.system.busy_time import read_thread_busy_time
 from gradsum.tracing.trace import Trace
 from gradsum.worker.features.local_remedies import SAME_WORKERS, advise_local
 from gradsum.worker.features.site_limits import require_site_support
@@ -710,6 +712,22 @@ class Session:
 
     def transports(self) -> dict[int, str]:
         return self.io_thread.transports()
+
+    def read_plan(self) -> tuple[PlanMessage, Table]:
+        plan, core = self.job.plan, self.io_thread.core
+        if plan is None or core is None:
+            raise UsageError("this rank has no plan yet", hint="call gradsum.init() first")
+        return plan, core.table
+
+    def read_busy_time(self) -> float:
+        seconds = []
+
+        def read(_: Any) -> bool:
+            seconds.append(read_thread_busy_time())
+            return True
+
+        self.wait_until(read, self.settings.stall_timeout, "the I/O thread")
+        return seconds[0]
 
     def _require_admitted(self, what: str) -> None:
         if self.job.outside:

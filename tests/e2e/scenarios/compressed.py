@@ -14,7 +14,8 @@ import gradsum.torch
 from gradsum.deploy.commands.status import describe
 from gradsum.errors import ConfigError, GradsumError, MismatchError, UsageError
 from gradsum.proto.codings.names import parse
-from gradsum.worker.calls import auto_compression
+from gradsum.scheduler.transfer.link_rate import Timing
+from gradsum.worker.calls.timed_sums import TimedSums
 from gradsum.worker.tensors.saved_state import unpack_entry
 from tests.e2e.scenarios.backend import group
 from tests.e2e.scenarios.grouped import machines
@@ -217,10 +218,15 @@ def auto_compresses_slow_links_only(stage: Stage) -> None:
         gradsum.push_pull(torch.ones(8192), name="here", compression="auto")
     assert "memory of one machine" in stage.notices[-1], stage.notices
     stage.again(transport="tcp")
-    time_sum = auto_compression._time_sum
+    time_sum = TimedSums.time_sum
+
+    def time_slowly(sums: TimedSums, nbytes: int) -> Timing:
+        timing = time_sum(sums, nbytes)
+        return Timing(timing.seconds + nbytes / 1e4, timing.load)
+
     with pytest.MonkeyPatch.context() as patch, stage.listening(logging.INFO):
         # A link of 10 kB/s, beside which the noise of a busy machine is nothing.
-        patch.setattr(auto_compression, "_time_sum", lambda c, size: time_sum(c, size) + size / 1e4)
+        patch.setattr(TimedSums, "time_sum", time_slowly)
         linear("auto", 1, stage)
     assert "compression auto: int8, because the slowest link carries" in stage.notices[-1]
     until(

@@ -5,11 +5,14 @@ from unittest.mock import Mock
 import pytest
 
 from gradsum.errors import StallTimeout
+from gradsum.scheduler.transfer.link_rate import Verdict
 from gradsum.worker.calls import auto_compression
+from gradsum.worker.tensors.compression import Compression
 
 
 def choose(monkeypatch, transports, timeout):
-    monkeypatch.setattr(auto_compression, "_time_sum", lambda client, nbytes: nbytes / 1e4)
+    monkeypatch.setattr(auto_compression, "_connect", lambda client: None)
+    monkeypatch.setattr(auto_compression, "_judge", lambda *_: Verdict(True, 1e4, "it is slow"))
     session = Mock(alone=False, elastic=False, gather=lambda tag, value: {0: value})
     session.settings.stall_timeout = timeout
     session.transports.side_effect = [{0: "shm", 1: how} for how in transports]
@@ -24,3 +27,9 @@ def test_the_choice_waits_for_every_handshake(monkeypatch, transport, choice):
 def test_a_handshake_that_never_ends_is_named(monkeypatch):
     with pytest.raises(StallTimeout, match="no handshake with server 1 after"):
         choose(monkeypatch, ["pending"] * 2, 0.001)
+
+
+def test_an_elastic_job_is_not_measured():
+    client = Mock(session=Mock(alone=False, elastic=True))
+    assert auto_compression._choose(client) == (Compression.none, "the job is elastic")
+    assert client.mock_calls == []
