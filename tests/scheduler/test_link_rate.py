@@ -61,16 +61,16 @@ class Network:
 
 
 LAYOUTS = {
-    "2 machines": dict(workers=2),
-    "4 machines": dict(workers=4),
-    "32 machines": dict(workers=32),
-    "8 ranks each": dict(workers=4, copies=8),
-    "8 shards each": dict(workers=32, servers=[f"w{n // 8}" for n in range(256)]),
-    "1 CPU server": dict(workers=16, servers=["c0"]),
-    "4 CPU servers": dict(workers=4, servers=["c0", "c1", "c2", "c3"]),
-    "large slices": dict(workers=4, slice_bytes=4 * MIB),
-    "far apart": dict(workers=2, latency=0.1),
-    "bursts": dict(workers=2, burst=MIB),
+    "2 machines": {"workers": 2},
+    "4 machines": {"workers": 4},
+    "32 machines": {"workers": 32},
+    "8 ranks each": {"workers": 4, "copies": 8},
+    "8 shards each": {"workers": 32, "servers": [f"w{n // 8}" for n in range(256)]},
+    "1 CPU server": {"workers": 16, "servers": ["c0"]},
+    "4 CPU servers": {"workers": 4, "servers": ["c0", "c1", "c2", "c3"]},
+    "large slices": {"workers": 4, "slice_bytes": 4 * MIB},
+    "far apart": {"workers": 2, "latency": 0.1},
+    "bursts": {"workers": 2, "burst": MIB},
 }
 
 

@@ -5,6 +5,7 @@ All ranks make the same calls and get the same timings, whether or not they take
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -27,6 +28,8 @@ from gradsum.worker.interfaces import MeasuringSession
 
 PREFIX: Final = 'compression="auto", which all ranks need'
 """The start of the tensors' names, which stall warnings show."""
+
+_log = logging.getLogger("gradsum.worker")
 
 
 class TimedSums:
@@ -66,11 +69,13 @@ class TimedSums:
         else:
             session.gather("auto: start", None)
         found = session.gather("auto: timing", mine)
-        return Timing(
+        timing = Timing(
             max(found[rank][0] for rank in ranks),
             Load(*found[ranks[0]][2]),
             any(found[rank][1] for rank in ranks),
         )
+        _log.debug("compression auto: sum of %d bytes%s: %s", nbytes, suffix, timing)
+        return timing
 
     def _measure(self, entry: Entry, tensor: torch.Tensor) -> tuple[float, bool]:
         """Return the seconds of a sum, and whether the I/O thread may have limited it."""
