@@ -64,7 +64,7 @@ def test_one_of_too_few_shards_logs_the_advice(tmp_path):
     with closing(Processes(tmp_path, PYTHONPATH=str(tmp_path))) as processes:
         processes.logs_to_files = True
         address = f"127.0.0.1:{find_lasting_port()}"
-        words = f"-m gradsum coordinator --bind {address} --workers 1"
+        words = f"-m gradsum coordinator --bind {address} --workers 1 --servers 2"
         processes.spawn([sys.executable, *words.split()], name="coordinator")
         words = f"-m gradsum server --coordinator {address} --bind 127.0.0.1 --shards 2"
         server = processes.spawn([sys.executable, *words.split()], name="server")
