@@ -44,6 +44,7 @@ MAX_SECONDS: Final = 3.0  # of a sum from which any depth is enough
 OVERLAP: Final = 2  # by which a link seems slower if it carries the sums only after the pushes
 ROUNDS: Final = 3  # of each size; the fastest counts, since the first may wait for a handshake
 MIN_ROUNDS: Final = 2  # the same once they have taken LONG_SECONDS
+EVEN: Final = 0.8  # of the busiest link's bytes, from which a sender's link is measured with it
 MAX_ECHOES: Final = 32  # workers that time a sum of their own
 
 
@@ -145,7 +146,9 @@ def judge_links(
         return _confirm_survey(time_sum, survey.rate)
     latency = _time_best(time_sum, SMALL)
     verdict, last = _judge_sums(time_sum, latency, SIZES)
-    if verdict != _FAST or _prove_rate(last) >= FAST or len(echoes) < 2:
+    if verdict != _FAST or len(echoes) < 2:
+        return verdict
+    if _prove_rate(last) >= FAST or last.load.lightest >= EVEN * last.load.busiest:
         return verdict
     for time_echo in echoes[:: math.ceil(len(echoes) / MAX_ECHOES)]:
         verdict, _ = _judge_sums(time_echo, _time_best(time_echo, SMALL), SIZES[1:])
@@ -197,11 +200,12 @@ def _is_large_enough(timing: Timing) -> bool:
 
 
 def _time_best(time_sum: TimeSum, nbytes: int) -> Timing:
-    """Return the fastest of several sums."""
+    """Return the fastest of several sums. It counts as busy if any of them was."""
     timings = [time_sum(nbytes) for _ in range(MIN_ROUNDS)]
     while len(timings) < ROUNDS and sum(timing.seconds for timing in timings) < LONG_SECONDS:
         timings.append(time_sum(nbytes))
-    return min(timings, key=lambda timing: timing.seconds)
+    best = min(timings, key=lambda timing: timing.seconds)
+    return best._replace(is_busy=any(timing.is_busy for timing in timings))
 
 
 def _prove_rate(timing: Timing) -> float:

@@ -106,6 +106,24 @@ def test_busy_processors_do_not_make_a_link_slow():
     assert verdict == (False, 0, "busy processors hide the rate of the links")
 
 
+def test_one_busy_sum_of_a_size_is_a_doubt():
+    network = Network(1, 4)
+
+    def time_sum(nbytes):
+        timing = network.time_sum(nbytes)
+        if network.calls.count((4, nbytes)) == 2:
+            return Timing(1.1 * timing.seconds, timing.load, is_busy=True)
+        return timing
+
+    assert judge_links(time_sum).reason == "busy processors hide the rate of the links"
+
+
+def test_equally_loaded_links_need_no_echoes():
+    network = Network(2, 4, latency=0.1)
+    assert not network.judge().is_slow
+    assert {senders for senders, _ in network.calls} == {4}
+
+
 def test_one_stall_of_each_size_does_not_make_a_link_slow():
     network = Network(10, 4)
 
