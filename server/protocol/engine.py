@@ -201,6 +201,7 @@ class Engine:
 
     def drain(self, now: float) -> dict[int, list[Any]]:
         """Return the control records to send now, by rank. Call it after ``transmit``."""
+        self.links.expect_frames(self._rounds.expected)
         return self.links.drain(now)
 
     def next_deadline(self) -> float:

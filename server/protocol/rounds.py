@@ -55,6 +55,8 @@ class Rounds:
         self._adder = adder
         self._counters = counters
         self.parking = parking
+        self.expected = 0
+        """The pushes that must follow the last one before a sum completes, or 0 if unknown."""
         self._reminders: dict[tuple[int, ...], Reminders[Slot]] = defaultdict(Reminders)  # by ranks
 
     def receive(self, frame: Frame) -> None:
@@ -64,6 +66,7 @@ class Rounds:
             ProtocolError: If the push is invalid. No slot is modified in that case.
         """
         rank, header, state = frame.peer, frame.header, self._state
+        self.expected = 0
         if header.epoch < state.epoch:  # its sender pushes it again under the new plan (C5)
             self._counters["stale"] += 1
             return
@@ -156,7 +159,7 @@ class Rounds:
             self._progress(slot)
         oldest = reminders.oldest  # within a tensor, the next turn can wait for all of its pushes
         if slot.index and oldest and oldest.key == slot.key and oldest.open:
-            self._links.expect_frames(len(roster.required) - len(oldest.open.arrived))
+            self.expected = len(roster.required) - len(oldest.open.arrived)
 
     def _remind_missing(self, slot: Slot) -> None:
         """Tell each rank that has not pushed to a round that the others wait for it (F3)."""

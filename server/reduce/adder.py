@@ -1,7 +1,8 @@
 """Accumulators that sum the payloads of a slice (S2).
 
 - The first payload becomes the accumulator if it is writable, as a received frame is.
-- A condensed payload is expanded straight into the accumulator.
+- A condensed payload is expanded straight into the accumulator. The first one waits for the second
+  payload, so that one pass can add it to a plain one, as from a worker on this machine.
 - If readers share memory with this server, or the first payload is in its sender's memory, the
   first addition writes to this server's memory. This needs no extra copy.
 - Half-precision floats, integers, and floats whose sum overflows are summed in a wider dtype. If
@@ -62,7 +63,7 @@ class Accumulator(Protocol):
 class _SameDtypeSum:
     """Sums in the input dtype. On overflow, integers wrap around and floats become infinite."""
 
-    __slots__ = ("_added", "_payload", "_scratch", "_allocate", "_wide", "_wire")
+    __slots__ = ("_added", "_is_condensed", "_payload", "_scratch", "_allocate", "_wide", "_wire")
 
     def __init__(self, wire: str, payload: Any, allocate: Allocator, scratch: Array) -> None:
         """Start the sum with ``payload``. ``scratch`` is working memory for one block."""
@@ -72,13 +73,33 @@ class _SameDtypeSum:
         self._scratch = scratch
         self._added = False
         self._wide: Array | None = None  # the sum, once a _FloatMean has overflowed
-        if (native := kernels.native) is not None and type(payload) is native.Condensed:
-            block = allocate(payload.nbytes)
-            if block is not None:
-                native.copy(block, 0, payload)
-            self._payload, self._added = memoryview(payload) if block is None else block.data, True
+        native = kernels.native
+        self._is_condensed = native is not None and type(payload) is native.Condensed
+
+    def _expand_first(self, second: Any = None) -> bool:
+        """Expand the first payload, and return whether that pass has also added ``second``.
+
+        The kernel declines unless the first is finite, so the order of the two changes no bit.
+        """
+        first = self._payload
+        block = self._allocate(first.nbytes)
+        native = kernels.native
+        self._is_condensed = False
+        self._added = True
+        if block is None or native is None:
+            self._payload = memoryview(first)
+            return False
+        self._payload = block.data
+        is_plain = second is not None and type(second) is not native.Condensed
+        if is_plain and self._wire == "float32":
+            if native.add(block, FLOAT32, second, FLOAT32, first, FLOAT32, 1):
+                return True
+        native.copy(block, 0, first)
+        return False
 
     def add(self, payload: Any, wide: bool = False) -> None:
+        if self._is_condensed and self._expand_first(None if wide else payload):
+            return
         out = before = self._payload
         if not self._added:  # prefer shared memory, then the payload, then a new buffer
             view = memoryview(before)
@@ -115,7 +136,9 @@ class _SameDtypeSum:
             np.add(total, given, out=out)
 
     def finish(self, members: int, mean: bool) -> SumResult:
-        if not self._added:
+        if self._is_condensed:
+            self._expand_first()
+        elif not self._added:
             self._payload = ensure_owned(self._payload, self._allocate)
         elif self._wide is not None:
             out = as_array(self._payload, self._wire)

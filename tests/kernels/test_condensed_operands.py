@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from gradsum.proto import kernels
+from gradsum.server.reduce.adder import Adder
 from tests.kernels.gradients import ROW, draw_case, draw_payload
 from tests.kernels.payloads import condense, needs_kernels, payload
 
@@ -164,3 +165,31 @@ def test_invalid_arguments_are_refused_and_keep_no_reference():
         with pytest.raises(ValueError):
             call()
     assert [sys.getrefcount(each) for each in (odd, whole, bits)] == counts
+
+
+@pytest.mark.parametrize("mean", [False, True])
+@pytest.mark.parametrize("shares_memory", [False, True])
+@pytest.mark.parametrize("forms", ["c", "cp", "pc", "cc", "cpc", "ccp"])
+def test_a_sum_has_the_same_bits_whichever_payloads_arrive_condensed(forms, shares_memory, mean):
+    def allocate(nbytes):
+        return filled(nbytes) if shares_memory else None
+
+    def add_all(payloads):
+        accumulator = Adder(allocate).start("float32", payloads[0], mean)
+        for each in payloads[1:]:
+            accumulator.add(each)
+        result = accumulator.finish(len(payloads), mean)
+        return bytes(result.payload), result[1:]
+
+    rng = np.random.default_rng(0)
+    unusual = 0x3F80_0000, 0x8000_0000, 0x7F7F_FFFF, 0xFF80_0000, 0x7FC0_0001, 0x7F80_0002
+    for odd_ones in itertools.product(unusual, repeat=min(len(forms), 2)):
+        terms = [rng.standard_normal(2048, "f4").view("u4") for _ in forms]
+        for term, bits in zip(terms, odd_ones, strict=False):
+            term[7] = bits
+        plain = [memoryview(term.tobytes()) for term in terms]
+        mixed = [
+            receive(term.view("u1"), 4) if form == "c" else memoryview(term.tobytes())
+            for form, term in zip(forms, terms, strict=True)
+        ]
+        assert add_all(mixed) == add_all(plain), odd_ones
