@@ -36,7 +36,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # On a busy machine, a page of the manual can take longer than pyproject.toml allows a test.
 test test-jobs test-e2e: export PYTEST_TIMEOUT ?= 1800
 
-.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-deploy test-compile test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-deploy test-compile test-platforms test-asan test-rates coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -63,6 +63,7 @@ help:
 	@echo "make test-torch the front ends with torch 2.4.0, 2.15.0 and $(NEWEST), and DeepSpeed: 18 GB of disk"
 	@echo "make test-latest  the front ends and emulated GPUs with the newest release of torch, whichever that is: 6 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
+	@echo "make test-rates the adaptive rules at the rates and sizes of real machines, on virtual time"
 	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
 	@echo "make coverage   branch coverage of the tests and their subprocesses, into build/coverage; ARGS= selects tests"
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: half an hour"
@@ -138,6 +139,9 @@ fake-cuda: $(CUDA)/.installed-test
 
 test-long: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m "long and not download" $(ARGS)
+
+test-rates: $(VENV)/.installed-test
+	$(PYTEST) -q $(call workers,1) -m "" tests/scheduler/test_real_rates.py $(ARGS)
 
 test-finetune: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py tests/frameworks/test_sharded_smollm.py

@@ -122,7 +122,9 @@ def settle_slices(case):
         pushed += round(nbytes * BEAT / found.seconds)
         busy += found.busy * BEAT / found.seconds
         info = {**found.heartbeat, "pushed_plain": pushed, "busy_seconds": busy}
-        send_rate = info["uplink"] or info["burst"]
+        send_rate = info["uplink"] or info.get("burst")
+        if not send_rate:  # the coordinator proposes no size until all senders have a rate
+            break
         member = SimpleNamespace(
             uplink=info["uplink"], send_rate=send_rate, load=0.3, pushed_plain=pushed, info=info
         )
