@@ -131,7 +131,8 @@ class Registry:
 
     def _added_bytes(self, fresh: Sequence[TensorSpec], pool: tuple[str, int]) -> int:
         """Return the bytes that a request adds to the size of the job."""
-        sizes, (name, reserved) = [spec.held for spec in fresh], pool
+        sizes = [spec.held for spec in fresh if not spec.is_timed]
+        name, reserved = pool
         if not name:
             return sum(sizes)
         before = self._pools.get(name, 0)

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final, cast
+from typing import cast
 
 import torch
 
@@ -18,16 +18,13 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.levels import server_peers
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.table import KEY_STRIDE, Table, TensorSpec
+from gradsum.scheduler.plan.table import KEY_STRIDE, TIMED_PREFIX, Table, TensorSpec
 from gradsum.scheduler.transfer.link_rate import Load, TimeSum, Timing, count_load
 from gradsum.scheduler.transfer.probe_meter import BUSY
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.interfaces import MeasuringSession
-
-PREFIX: Final = 'compression="auto", which all ranks need'
-"""The start of the tensors' names, which stall warnings show."""
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -98,7 +95,7 @@ def prepare_sum(
     """Register and fill a tensor of integers other than zero, which condensing leaves as it is."""
     tensor = torch.ones(nbytes // 4, dtype=torch.int32, device="cpu")
     shape = tuple(tensor.shape)
-    spec = TensorSpec(f"{PREFIX}, {label}", "int32", "int32", shape, Policy(ranks=ranks))
+    spec = TensorSpec(f"{TIMED_PREFIX}, {label}", "int32", "int32", shape, Policy(ranks=ranks))
     (entry,) = client.enter([spec])
     return entry, tensor
 

@@ -17,8 +17,8 @@ import torch.distributed as dist
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from gradsum.scheduler.plan.table import TIMED_PREFIX
 from gradsum.strict import fail_if_strict
-from gradsum.worker.calls import timed_sums
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_sharded_by_torch
 from gradsum.worker.compat.tensors import get_sparse_values
@@ -162,7 +162,7 @@ class BypassCheck:
 
     def _count_served(self) -> int:
         """Return the bytes so far that may have been the watched gradients."""
-        return self._client.count_bytes(MAX_SCALAR, (*self._prefixes, timed_sums.PREFIX))
+        return self._client.count_bytes(MAX_SCALAR, (*self._prefixes, TIMED_PREFIX))
 
     def _find_cause(self, steps: int, is_last: bool) -> str | None:
         for check in self._list_checks():  # its first pass may have followed a local warm-up
