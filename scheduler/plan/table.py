@@ -23,7 +23,8 @@ KEY_STRIDE: Final = 1 << 24
 
 TIMED_PREFIX: Final = 'compression="auto", which all ranks need'
 """Begins the names of the tensors with which gradsum times the links. Stall warnings show it."""
-MAX_TIMED_BYTES: Final = 64 << 20
+MAX_TIMED_BYTES: Final = 64 << 20  # of one of them
+MAX_TIMED: Final = 256  # of them, beyond which they count toward max_tensors
 
 
 class TensorSpec(NamedTuple):
@@ -63,7 +64,7 @@ class TensorSpec(NamedTuple):
 
     @property
     def is_timed(self) -> bool:
-        """Whether gradsum sums it only to time the links, and so no limit on bytes applies.
+        """Whether gradsum sums it only to time the links, so that it uses up no limit of the job.
 
         These tensors are summed one at a time, and never again.
         """

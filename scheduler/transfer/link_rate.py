@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 FAST: Final = 225e6
@@ -98,7 +98,7 @@ TimeSum = Callable[[int], Timing]
 """Runs and times one sum, to which each sender contributes the given number of bytes."""
 
 _FAST: Final = Verdict(False, 0.0, "links are faster than a core compresses")
-_BUSY: Final = Verdict(False, 0.0, "busy processors hide the rate of the links")
+UNKNOWN: Final = Verdict(False, 0.0, "busy processors hide the rate of the links")
 
 
 def count_load(senders: Mapping[str, int], slices: Iterable[tuple[str, int]], servers: int) -> Load:
@@ -129,7 +129,10 @@ def count_load(senders: Mapping[str, int], slices: Iterable[tuple[str, int]], se
 
 
 def judge_links(
-    time_sum: TimeSum, survey: SurveyRate = NO_SURVEY, echoes: Sequence[TimeSum] = ()
+    time_sum: TimeSum,
+    survey: SurveyRate = NO_SURVEY,
+    echoes: Sequence[TimeSum] = (),
+    timeout: float = math.inf,
 ) -> Verdict:
     """Return whether the slowest link in use carries less than 2 Gbit/s.
 
@@ -139,28 +142,28 @@ def judge_links(
         time_sum: Times a sum of all senders. It is called several times for each size.
         survey: What the coordinator has measured.
         echoes: For each place with workers, times a sum to which only that place contributes.
+        timeout: The seconds after which a sum fails. None is begun that may take half of them.
     """
     if survey.rate >= FAST:
         return _FAST
     if survey.is_certain:
-        return _confirm_survey(time_sum, survey.rate)
+        return _confirm_survey(time_sum, survey.rate, timeout)
     latency = _time_best(time_sum, SMALL)
-    verdict, last = _judge_sums(time_sum, latency, SIZES)
+    verdict, last = _judge_sums(time_sum, latency, SIZES, timeout)
     if verdict != _FAST or len(echoes) < 2:
         return verdict
     if _prove_rate(last) >= FAST or last.load.lightest >= EVEN * last.load.busiest:
         return verdict
     for time_echo in echoes[:: math.ceil(len(echoes) / MAX_ECHOES)]:
-        verdict, _ = _judge_sums(time_echo, _time_best(time_echo, SMALL), SIZES[1:])
+        verdict, _ = _judge_sums(time_echo, _time_best(time_echo, SMALL), SIZES[1:], timeout)
         if verdict != _FAST:
             break
     return verdict
 
 
-def _confirm_survey(time_sum: TimeSum, rate: float) -> Verdict:
+def _confirm_survey(time_sum: TimeSum, rate: float, timeout: float) -> Verdict:
     """Accept a slow rate unless sums refute it. They use more flows than a probe does."""
-    for nbytes in SIZES:
-        timing = _time_best(time_sum, nbytes)
+    for timing in _time_sizes(time_sum, SIZES, timeout):
         if _prove_rate(timing) >= FAST:
             return _FAST
         is_spread = timing.seconds >= MIN_SECONDS and timing.load.depth >= MIN_DEPTH
@@ -169,11 +172,14 @@ def _confirm_survey(time_sum: TimeSum, rate: float) -> Verdict:
     return _report_slow(max(rate, _prove_rate(timing)))
 
 
-def _judge_sums(time_sum: TimeSum, latency: Timing, sizes: Sequence[int]) -> tuple[Verdict, Timing]:
+def _judge_sums(
+    time_sum: TimeSum, latency: Timing, sizes: Sequence[int], timeout: float
+) -> tuple[Verdict, Timing]:
     """Time ever larger sums until the busiest link's rate is clear. Also return the last timing."""
     before = timing = latency
-    for nbytes in sizes:
-        before, timing = timing, _time_best(time_sum, nbytes)
+    for latest in _time_sizes(time_sum, sizes, timeout):
+        before = timing
+        timing = latest
         if _prove_rate(timing) >= FAST:
             return _FAST, timing
         if timing.seconds < max(MIN_SECONDS, MIN_TRIPS * _estimate_trip(latency, timing)):
@@ -188,7 +194,7 @@ def _judge_sums(time_sum: TimeSum, latency: Timing, sizes: Sequence[int]) -> tup
     if timing.load.depth < MIN_DEPTH and timing.load.serial >= FAST * timing.seconds:
         return _FAST, timing
     if timing.is_busy:
-        return _BUSY, timing
+        return UNKNOWN, timing
     return _report_slow(rate), timing
 
 
@@ -197,6 +203,17 @@ def _is_large_enough(timing: Timing) -> bool:
     if timing.load.depth >= FULL_DEPTH or timing.seconds >= MAX_SECONDS:
         return True
     return timing.load.depth >= MIN_DEPTH and timing.seconds >= LONG_SECONDS
+
+
+def _time_sizes(time_sum: TimeSum, sizes: Sequence[int], timeout: float) -> Iterator[Timing]:
+    """Yield the timing of each size in turn, while the next one is far from the timeout."""
+    expected = 0.0  # seconds for each byte
+    for nbytes in sizes:
+        if 2 * expected * nbytes > timeout:
+            return
+        timing = _time_best(time_sum, nbytes)
+        expected = timing.seconds / nbytes
+        yield timing
 
 
 def _time_best(time_sum: TimeSum, nbytes: int) -> Timing:

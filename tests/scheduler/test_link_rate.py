@@ -135,6 +135,13 @@ def test_one_stall_of_each_size_does_not_make_a_link_slow():
     assert not judge_links(time_sum).is_slow
 
 
+@pytest.mark.parametrize("survey", [NO_SURVEY, SurveyRate(0.02 * GBIT, is_certain=True)])
+def test_no_sum_comes_near_a_short_timeout(survey):
+    network = Network(0.02, 2)
+    assert judge_links(network.time_sum, survey, timeout=1.5).is_slow
+    assert max(nbytes for _, nbytes in network.calls) == MIB
+
+
 def test_a_fast_survey_needs_no_sums():
     network = Network(10, 4, core=1e6)
     assert not network.judge(SurveyRate(4 * GBIT)).is_slow

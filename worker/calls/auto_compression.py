@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from gradsum.errors import StallTimeout
 from gradsum.proto.shm.segment import machine
 from gradsum.scheduler.members import survey_query
-from gradsum.scheduler.transfer.link_rate import SMALL, Verdict, judge_links
+from gradsum.scheduler.transfer.link_rate import SMALL, UNKNOWN, Verdict, judge_links
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.calls.timed_sums import TimedSums, prepare_sum, run_sum
@@ -90,7 +90,15 @@ def _judge(client: Client, machines: dict[int, str]) -> Verdict:
     question = survey_query.QUESTION if session.rank == min(machines) else None
     survey = survey_query.read_answer(session.gather(survey_query.TAG, question).values())
     sums = TimedSums(client, machines)
-    return judge_links(sums.time_sum, survey, sums.list_echoes())
+    timeout = min(session.gather("auto: timeout", session.settings.stall_timeout).values())
+    verdict = judge_links(sums.time_sum, survey, sums.list_echoes(), timeout)
+    if verdict == UNKNOWN and session.rank == min(machines):
+        _log.warning(
+            'compression="auto" does not compress, because %s; if they carry less than 2 Gbit/s, '
+            'pass compression="int8"',
+            verdict.reason,
+        )
+    return verdict
 
 
 def _wait_for_transports(client: Client) -> dict[int, str]:

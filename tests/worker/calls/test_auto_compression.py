@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from gradsum.errors import StallTimeout
-from gradsum.scheduler.transfer.link_rate import Verdict
+from gradsum.scheduler.transfer.link_rate import UNKNOWN, Verdict
 from gradsum.worker.calls import auto_compression
 from gradsum.worker.tensors.compression import Compression
 
@@ -27,6 +27,17 @@ def test_the_choice_waits_for_every_handshake(monkeypatch, transport, choice):
 def test_a_handshake_that_never_ends_is_named(monkeypatch):
     with pytest.raises(StallTimeout, match="no handshake with server 1 after"):
         choose(monkeypatch, ["pending"] * 2, 0.001)
+
+
+def test_a_choice_that_busy_processors_prevent_is_a_warning(monkeypatch):
+    monkeypatch.setattr(auto_compression, "TimedSums", Mock())
+    monkeypatch.setattr(auto_compression, "judge_links", lambda *_: UNKNOWN)
+    monkeypatch.setattr(auto_compression, "_log", log := Mock())
+    for rank in 0, 1:
+        session = Mock(rank=rank, gather=lambda tag, value: {0: value})
+        assert not auto_compression._judge(Mock(session=session), {0: "a", 1: "b"}).is_slow
+    assert log.warning.call_count == 1
+    assert 'pass compression="int8"' in log.warning.call_args.args[0]
 
 
 def test_an_elastic_job_is_not_measured():
