@@ -21,6 +21,9 @@ _GLOO: Final = "times Gloo's speed"
 _WORDINGS: Final = (  # of the goals that matter to someone who chooses gradsum
     _Wording("amp-?+? amp-4+0-*g last-?+0 ddp-*-c10 ddp-8+8-*", "A step of DDP ({})", _GLOO),
     _Wording("net-sites net-slow net-loss", "A step of DDP ({})", _GLOO),
+    _Wording("real-?+?-*", "The sums of DDP's buckets ({})", _GLOO),
+    _Wording("real-link-*", "The sums of DDP's buckets ({})", "times the speed of plain bytes"),
+    _Wording("real-server", "The pushes that one core of a server sums", "Gbit/s"),
     _Wording("fsdp-*", "A step of FSDP ({})", _GLOO),
     _Wording("cuda-*", "A step on emulated GPUs ({})", "times NCCL's speed"),
     _Wording("scale-*", "A step in the scale model ({})", "times NCCL's speed"),

@@ -370,7 +370,10 @@ def _list_condensing_rows() -> Iterator[Row]:
 
 
 def _list_real_rate_rows() -> Iterator[Row]:
-    """Yield the rows whose rates and sizes are not scaled down."""
+    """Yield the rows whose rates and sizes are not scaled down.
+
+    A target for bytes is 1.03 times the share that one bucket of the same job has at 200 Mbit/s.
+    """
     # The usual token bucket would pass 10 MB at once, and so hide the link from short transfers.
     network = Network(burst=256 * KIB, switch_burst=256 * KIB)
     job = Spec(200 * MB, workload="sums.Buckets", front_end="backend", keys=True)
@@ -379,43 +382,43 @@ def _list_real_rate_rows() -> Iterator[Row]:
     job = job.with_settings(TRANSPORT="auto", PROBE_LINKS="0")
     pair, turns = replace(job, servers=0, colocated=True), 15
 
-    def rate(name: str, title: str, ours: Spec, measure: Measure, target: float | None) -> Row:
+    def rate(name: str, title: str, ours: Spec, measure: Measure, target: float) -> Row:
         return Row(f"real-{name}", title, {"gradsum": ours}, measure, target)
 
     def compare(
-        name: str, title: str, ours: Spec, speedup: float | None, share: float | None
+        name: str, title: str, ours: Spec, speedup: float | None, share: float
     ) -> Iterator[Row]:
         yield _gloo(f"real-{name}", title, ours, speedup)
         yield rate(f"bytes-{name}", f"{title}: bytes / plain", ours, measures.LINK_SHARE, share)
 
-    def compare_with_link(name: str, title: str, ours: Spec, target: float | None) -> Row:
+    def compare_with_link(name: str, title: str, ours: Spec, target: float) -> Row:
         title += ": speedup over plain bytes"
         return rate(f"link-{name}", title, ours, measures.PLAIN_SPEEDUP, target)
 
     amp = pair.with_options(precision="amp")
     ours, title = replace(amp, mbit=5000), "2 + 0, autocast, 200 MB, 5 Gbit/s"
-    yield from _group(turns, *compare("2+0-5g", title, ours, None, None))
+    yield from _group(turns, *compare("2+0-5g", title, ours, 2.1, 0.434))
     title = "2 + 0, autocast, 200 MB, 10 Gbit/s"
-    yield from _group(turns, *compare("2+0-10g", title, amp, None, None))
+    yield from _group(turns, *compare("2+0-10g", title, amp, 1.3, 0.434))
     ours = replace(job, nbytes=100 * MB, workers=4).with_options(precision="amp")
     title = "4 + 1, autocast, 100 MB, 10 Gbit/s"
     yield from _group(
         turns,
-        *compare("4+1-10g", title, ours, None, None),
-        compare_with_link("4+1", title, ours, None),
-        rate("server", f"{title}: a core's speed, Gbit/s", ours, measures.SERVER_RATE, None),
+        *compare("4+1-10g", title, ours, None, 0.46),
+        compare_with_link("4+1", title, ours, 1.5),
+        rate("server", f"{title}: a core's speed, Gbit/s", ours, measures.SERVER_RATE, 20),
     )
     ours, title = job.with_options(precision="bf16"), "2 + 1, bfloat16, 200 MB, 10 Gbit/s"
     yield from _group(
         turns,
-        *compare("2+1-bf16", title, ours, None, None),
-        compare_with_link("2+1", title, ours, None),
+        *compare("2+1-bf16", title, ours, None, 0.729),
+        compare_with_link("2+1", title, ours, 1.2),
     )
     title, plain = "2 + 0, float32, 200 MB, 10 Gbit/s", pair.with_settings(CONDENSE="0")
     yield from _group(
         turns,
-        *compare("2+0-fp32", title, pair, None, None),
-        *compare("2+0-plain", f"{title}, uncondensed", plain, None, None),
+        *compare("2+0-fp32", title, pair, None, 0.88),
+        *compare("2+0-plain", f"{title}, uncondensed", plain, None, 1.03),
     )
 
 
