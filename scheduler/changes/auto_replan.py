@@ -84,8 +84,19 @@ class AutoReplan:
         if plan.epoch != self._probed_epoch and not self._config.deterministic:
             self._probed_epoch = plan.epoch  # links are probed between plans
             self._probed_rate = self._report_links().find_slowest_rate()
+        pushed = self._table.count_bytes_per_rank(len(plan.members))
+        if plan.machines:  # the shards of a relay divide its bytes
+            pushed = nbytes * len({sender.machine for sender in senders}) / len(senders)
         size = slices.propose_size(
-            senders, servers, plan.slice_bytes, nbytes, now, places, has_sites, self._probed_rate
+            senders,
+            servers,
+            plan.slice_bytes,
+            nbytes,
+            now,
+            places,
+            has_sites,
+            self._probed_rate,
+            pushed,
         )
         if size is not None:
             self._outbox.log(

@@ -95,11 +95,13 @@ class SliceController:
         machines: Sequence[str] = (),
         has_sites: bool = False,
         probed: float = 0.0,
+        pushed: float | None = None,
     ) -> int | None:
         """Return a better slice size than ``current``, or None. The tensors have ``nbytes``.
 
         ``machines`` has the machine of each sender. By default, no two of them share one. With
         ``has_sites``, it has their sites. ``probed`` is the bytes/s of the slowest link, or 0.
+        ``pushed`` is the bytes that one sender pushes in a step, by default all of them.
         """
         is_sustained = any(sender.uplink for sender in senders)
         rates = [sender.uplink if is_sustained else sender.send_rate for sender in senders]
@@ -114,7 +116,7 @@ class SliceController:
         size = compute_slice_size(
             headroom * rate,
             len(senders),
-            nbytes,
+            pushed or nbytes,
             servers=len(servers),
             link=headroom * self.rate,
             busy=self._was_busy,

@@ -96,7 +96,9 @@ class SliceMeter:
         self._seconds = self._nbytes = self._peak = 0.0
 
     def _has_busy_thread(self, start: _Counters, end: _Counters) -> bool:
-        least = SATURATED * max(self._seconds, MIN_PUSHING * (end.time - start.time))
+        elapsed = end.time - start.time
+        pushing = min(self._seconds, elapsed)  # it follows from a rate, which may be understated
+        least = SATURATED * max(pushing, MIN_PUSHING * elapsed)
         members = zip(start.busy, end.busy, map(max, start.loads, end.loads), strict=True)
         return any(
             after - before >= least and load <= IDLE_CORES for before, after, load in members

@@ -89,6 +89,8 @@ class Table:
 
     def __init__(self) -> None:
         self.nbytes = 0  # of all tensors together, as they are sent
+        self._group_bytes = 0  # of those that only a group of ranks sums
+        self._group_pushes = 0  # the same, counted for each rank of the group
         self.running = ""  # name of the first running value
         self._specs: list[TensorSpec] = []
         self._keys: dict[str, int] = {}
@@ -99,6 +101,13 @@ class Table:
 
     def __getitem__(self, key: int) -> TensorSpec:
         return self._specs[key if key < KEY_STRIDE else self.tensor_key(key)]
+
+    def count_bytes_per_rank(self, ranks: int) -> float:
+        """Return the bytes that one of so many ranks pushes on average, if each tensor is summed.
+
+        If the GPUs of a machine sum first, for example, each rank pushes only its own shards.
+        """
+        return self.nbytes - self._group_bytes + self._group_pushes / max(ranks, 1)
 
     def tensor_key(self, key: int) -> int:
         """Map the key of a stripe (a subset of a tensor's slices) to the key of its tensor.
@@ -132,7 +141,11 @@ class Table:
             )
         key = len(self._specs)
         self._specs.append(spec)
-        self.nbytes += spec.nbytes
+        nbytes = spec.nbytes
+        self.nbytes += nbytes
+        if spec.policy.ranks:
+            self._group_bytes += nbytes
+            self._group_pushes += nbytes * len(spec.policy.ranks)
         if spec.policy.op == STATE:
             self.running = self.running or spec.name
         self._keys[spec.name] = key

@@ -132,8 +132,12 @@ def measure(*beats):
     for now, beat in enumerate(beats):
         infos = [{"pushed_plain": pushed, "busy_seconds": busy} for pushed, busy in beat]
         senders = [SimpleNamespace(load=0.1, info=info) for info in infos]
-        found.append(meter.add_sample(senders, [], 1.0, 1.0, now))
+        found.append(meter.add_sample(senders, [], 1.0, 1.0, PERIOD * now))
     return [each.busy_thread for each in found if each]
+
+
+def test_an_understated_rate_does_not_hide_a_busy_thread():
+    assert measure([(0, 0)], [(5, 3.9)], [(10, 6.9)]) == [True, False]
 
 
 def test_a_measurement_does_not_span_a_change_of_members():
