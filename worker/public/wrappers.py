@@ -16,7 +16,7 @@ from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.data_parallel.ddp.byteps_ddp import Parallel
 from gradsum.worker.data_parallel.elastic.state import State as _State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps, Stale, wrap_stale
-from gradsum.worker.data_parallel.optimizer.distributed import Distributed, wrap
+from gradsum.worker.data_parallel.optimizer.distributed import Distributed, flush_in_step, wrap
 from gradsum.worker.features.conflicts import CROSS_BARRIER, LOCAL_STEPS, SPARSE, Use, refuse
 from gradsum.worker.model_parallel.split.marking import mark_if_split
 from gradsum.worker.session.global_session import default
@@ -157,7 +157,9 @@ class DistributedDataParallel(Parallel):
 class CrossBarrier(metaclass=_InPlaceWrapper):
     """Return ``DistributedOptimizer(..., model=model, cross_barrier=True)``, as in BytePS.
 
-    ``num_steps`` is ignored; call ``optimizer.flush()`` after the last step.
+    Call number ``num_steps`` of ``step()`` waits for its sums, so that the parameters then have
+    their last update. Later steps cross the barrier again. If training ends at any other step,
+    call ``optimizer.flush()``.
     """
 
     def __new__(  # type: ignore[misc]
@@ -169,7 +171,7 @@ class CrossBarrier(metaclass=_InPlaceWrapper):
         backward_passes_per_step: int = 1,
         num_steps: int = 10**6,
     ) -> Distributed:
-        return DistributedOptimizer.__new__(
+        wrapped = DistributedOptimizer.__new__(
             DistributedOptimizer,
             optimizer,
             named_parameters,
@@ -178,6 +180,8 @@ class CrossBarrier(metaclass=_InPlaceWrapper):
             model=model,
             cross_barrier=True,
         )
+        flush_in_step(wrapped, num_steps)
+        return wrapped
 
 
 class LocalSGD(LocalSteps):

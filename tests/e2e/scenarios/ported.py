@@ -321,3 +321,20 @@ def a_byteps_cross_barrier_loop_equals_the_single_process(stage: Stage) -> None:
         optimizer.step()
     optimizer.flush()
     _same_as_alone(stage, model, alone)
+
+
+@scenario(ranks=(2,))
+def cross_barrier_applies_the_update_of_step_num_steps(stage: Stage) -> None:
+    model = nn.Sequential(nn.Linear(2, 1, bias=False))
+    weight = nn.init.zeros_(model[0].weight).detach()  # reading it applies no update
+    plain = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = bps.CrossBarrier(model, plain, model.named_parameters(), num_steps=3)
+    seen = []
+    for _ in range(5):
+        optimizer.zero_grad()
+        model(torch.full((1, 2), -2.0 * stage.rank)).sum().backward()
+        optimizer.step()
+        seen.append(weight.mean().item())
+    assert seen == [0, 1, 3, 3, 4], seen
+    optimizer.flush()
+    assert weight.tolist() == [[5, 5]]

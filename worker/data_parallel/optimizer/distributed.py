@@ -76,6 +76,8 @@ class Distributed(WrappedOptimizer):
     _delayed: DelayedSteps | None
     _warned_about_barrier: bool
     _awaited_window = -1
+    _steps_taken = 0
+    _flushing_step: int | None = None
 
     @untraced_frame
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -142,6 +144,9 @@ class Distributed(WrappedOptimizer):
         self._gradients.mark_applied()
         count_step(self)
         self._gradients.mark_step()
+        self._steps_taken += 1
+        if self._steps_taken == self._flushing_step:
+            self._apply_delayed_steps()
 
     @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -436,6 +441,11 @@ def wrap(
     if given is not optimizer:
         _extend_proxy(given, wrapped)
     return cast(Distributed, given)
+
+
+def flush_in_step(optimizer: torch.optim.Optimizer, step: int) -> None:
+    """Make call number ``step`` of a wrapped optimizer's ``step()`` apply all delayed updates."""
+    cast(Distributed, unwrap_optimizer(optimizer))._flushing_step = step
 
 
 def _extend_proxy(proxy: torch.optim.Optimizer, wrapped: Distributed) -> None:
