@@ -68,6 +68,7 @@ def test_ranks_from_spawn_get_the_remedy_at_once_and_at_the_end(run):
     assert code == 0 and "gradsum run leaves a 'gloo' process group alone" in err, err
     assert "--override-backend" not in err and "it needs a script" not in err
     assert err.endswith("let gradsum run start them with --nproc-per-node\n"), err
+    assert err.count('see "Keep your launcher" in docs/reference/launchers.md') >= 2, err
 
 
 def test_torchruns_report_precedes_the_summary(run):

@@ -214,8 +214,8 @@ def _warn_not_replaced(
     if is_resized:
         launcher = "gradsum run" if settings.drop_in else "the launcher"
         remedy = (
-            f". If the script starts its ranks itself, as with mp.spawn, let {launcher} start them "
-            "with --nproc-per-node"
+            '. If the script starts its ranks itself, as with mp.spawn, see "Keep your launcher" '
+            f"in docs/reference/launchers.md, or let {launcher} start them with --nproc-per-node"
         )
     log.warning(
         "%s leaves a %r process group alone: %s; its sums are not encrypted, and do not use the "
