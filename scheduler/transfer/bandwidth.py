@@ -65,6 +65,7 @@ class Uplink:
     def __init__(self) -> None:
         self._since: float | None = None
         self._nbytes = 0  # acknowledged since then
+        self._skipped = 0  # plain bytes of payloads that were mostly zeros, since then
         self._rates = _Meter(RATE_SAMPLES)
         self._best = _Meter(CAPACITY_SAMPLES)
         self.cycle = self.total_bytes = 0
@@ -75,6 +76,7 @@ class Uplink:
         """Start a throughput sample if none is running."""
         if self._since is None:
             self._since, self._nbytes, self._counted = now, 0, now
+            self._skipped = 0
             self._rates.begin(now)
             self._best.begin(now)
 
@@ -97,6 +99,16 @@ class Uplink:
             if self._nbytes >= MIN_BURST_BYTES and now > self._since:
                 self.burst = max(self.burst, self._nbytes / (now - self._since))
             self._since = None
+
+    def record_zeros(self, nbytes: int, in_flight: int) -> None:
+        """Count payloads that were mostly zeros, whose scanning limits their rate.
+
+        The measurement is discarded once they outweigh the bytes on the link. Otherwise one such
+        tensor in each short step would leave a sender without any rate.
+        """
+        self._skipped += nbytes
+        if self._skipped > self._nbytes + in_flight:
+            self.interrupt()
 
     def interrupt(self) -> None:
         """Discard the current sample, since something other than the link has limited it."""

@@ -8,7 +8,7 @@ that no frame has carried in time.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Generic, TypeVar
 
 from gradsum.errors import ProtocolError
@@ -386,7 +386,7 @@ class Links(Generic[T]):
             self._attach_feedback(frames, now)
             self.uplink.departed(now)
         if sized and self.savings.count_frames(sized, self._local):
-            self.uplink.interrupt()  # scanning zeros limits their rate, not the link
+            self._record_zeros(sized)
         return frames
 
     def _measure_link(self, now: float) -> None:
@@ -448,12 +448,17 @@ class Links(Generic[T]):
     def _settle_estimates(self) -> None:
         """Replace the estimated sizes of the last turn's frames, before any is acknowledged."""
         estimated, self._estimated = self._estimated, {}
-        if self.savings.count_frames(estimated.values(), self._local):
-            self.uplink.interrupt()
+        has_zeros = self.savings.count_frames(estimated.values(), self._local)
         for (number, index), frame in estimated.items():
             nbytes = frame.header.length - frame.saved + FRAME_COST
             name = frame.header.key, frame.header.slice
             self.queue.correct_charge(number, index, name, nbytes)
+        if has_zeros:
+            self._record_zeros(estimated.values())
+
+    def _record_zeros(self, frames: Iterable[Frame]) -> None:
+        nbytes = sum(frame.header.length for frame in frames)
+        self.uplink.record_zeros(nbytes, self.queue.in_flight)
 
     def _forget_estimates(self, number: int) -> None:
         self._estimated = {key: frame for key, frame in self._estimated.items() if key[0] != number}

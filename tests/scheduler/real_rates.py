@@ -92,7 +92,7 @@ class Case:
 
 
 @cache
-def run_steps(case, slice_bytes, window=None, warmup=2):
+def run_steps(case, slice_bytes, window=None):
     """Simulate steps with this slice size, and a fixed ``window`` of slices if there is one."""
     schedule = SCHEDULES["fifo"]._replace(slices=window)  # DDP's buckets have one priority
     return simulate(
@@ -102,7 +102,7 @@ def run_steps(case, slice_bytes, window=None, warmup=2):
         barrier=True,
         slice_bytes=slice_bytes,
         pack_bytes=0,
-        warmup=warmup,
+        warmup=2,
         steps=1,
         layer_ratios=case.layer_ratios,
     )
@@ -119,10 +119,6 @@ def settle_slices(case):
     busy = 0.0
     for beat in range(1, SETTLING):
         found = run_steps(case, size)
-        if not (found.heartbeat["uplink"] or "burst" in found.heartbeat):
-            found = run_steps(case, size, warmup=6)  # buckets of zeros interrupt the measurement
-        if not (found.heartbeat["uplink"] or "burst" in found.heartbeat):
-            break  # the coordinator proposes no size until all senders have a rate
         pushed += round(nbytes * BEAT / found.seconds)
         busy += found.busy * BEAT / found.seconds
         info = {**found.heartbeat, "pushed_plain": pushed, "busy_seconds": busy}

@@ -152,3 +152,15 @@ def test_slices_that_are_answered_together_are_one_sample():
     for turn in range(40):
         uplink.arrived(MB, MB, 1 + turn // 4 + 0.03 * (turn % 4), has_queue=True)
     assert uplink.rate == pytest.approx(4 * MB)
+
+
+@pytest.mark.parametrize(("zeros", "burst"), [(2_000_000, 1e8), (3_000_000, 0)])
+def test_zeros_discard_a_burst_only_if_they_outweigh_it(zeros: int, burst: float) -> None:
+    uplink = Uplink()
+    for start in 1.0, 2.0:
+        uplink.departed(start)
+        uplink.arrived(1_000_000, 4_000_000, start + 0.01)
+        uplink.record_zeros(zeros, 4_000_000)
+        uplink.record_zeros(zeros, 4_000_000)
+        uplink.arrived(4_000_000, 0, start + 0.05)
+    assert uplink.burst == pytest.approx(burst)

@@ -37,7 +37,7 @@ QUICK_JOBS = (
     Case(25, 2, 8, "bf16", "slow", "zeros"),
     Case(100, 2, 1, "fp32", "fast"),
     Case(100, 4, 8, "amp", "fast", "float32"),
-    Case(100, 8, 8, "bf16", "slow"),
+    Case(100, 8, 8, "bf16", "fast", "zeros"),
     Case(100, 16, 8, "amp", "fast", "float32"),
 )
 QUICK_LINKS = (
