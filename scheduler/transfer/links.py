@@ -306,7 +306,8 @@ class Links(Generic[T]):
     def expect_frames(self, count: int) -> None:
         """Note that ``count`` frames must follow the last received one before anything completes.
 
-        The next turn of the loop may then wait for several of them, and feedback for a data frame.
+        The next turn of the loop may then wait for several of them. Grants and releases may also
+        wait longer for a data frame to carry them.
         """
         self._expected = count
 

@@ -86,7 +86,7 @@ def check_split(rank):
 
 
 def check_fractional_rate(rank):
-    """Check that a link below 1 Mbit/s takes time. A whole number would be 0, or unlimited."""
+    """Check that a link below 1 Mbit/s takes time. An integer would be 0, or unlimited."""
     x = torch.zeros(20_000, dtype=torch.uint8, device="cuda")
     torch.cuda.synchronize()
     with mock.patch.dict(os.environ, MBIT="0.5"):
