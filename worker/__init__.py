@@ -9,5 +9,6 @@
 - ``network``: the I/O thread, which owns every socket.
 - ``tensors``: tensors as bytes.
 - ``compat``: patches and private names of other libraries.
+- ``polling``: the loop that waits for a device or a store.
 - ``protocol``: the protocol's state, without I/O.
 """
