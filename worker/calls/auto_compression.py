@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import socket
-import time
 from typing import Final, NamedTuple
 
 from gradsum.errors import StallTimeout
@@ -21,10 +20,11 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.calls.timed_sums import TimedSums, prepare_sum, run_sum
 from gradsum.worker.features.conflicts import LOSSY, VERIFY, Use, refuse
+from gradsum.worker.polling import poll
 from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, require_compressor
 
 CHOICE: Final = "int8"
-POLL: Final = 0.01  # seconds between two checks of the handshakes
+POLL: Final = 0.01  # the most seconds between two checks of the handshakes
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -105,17 +105,14 @@ def _wait_for_transports(client: Client) -> dict[int, str]:
     """Return the transport to each server in use, once all their handshakes have ended."""
     session = client.session
     limit = session.settings.stall_timeout
-    deadline = time.monotonic() + limit
-    while True:
+    for _ in poll(limit, POLL):
         transports = session.transports()
         pending = [f"server {number}" for number, how in transports.items() if how == "pending"]
         if not pending:
             return transports
         session.check()
-        if time.monotonic() > deadline:
-            raise StallTimeout(
-                f'compression="auto": no handshake with {", ".join(pending)} after {limit:g} s',
-                peer=pending[0],
-                hint="check the connections with gradsum doctor, or name a compression",
-            )
-        time.sleep(POLL)
+    raise StallTimeout(
+        f'compression="auto": no handshake with {", ".join(pending)} after {limit:g} s',
+        peer=pending[0],
+        hint="check the connections with gradsum doctor, or name a compression",
+    )

@@ -6,7 +6,6 @@ Counterparts are the ranks with the same local rank, which hold the same shards.
 from __future__ import annotations
 
 import hashlib
-import time
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -19,6 +18,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.polling import poll
 from gradsum.worker.tensors.checksums import Checksums, can_checksum
 
 _MAX_CHECKSUMS: Final = 12_000  # of one rank, which have to fit a gather
@@ -39,12 +39,10 @@ def compute_checksums(
     common = {id(p): value for stepper in steppers for p, value in stepper.shared()}
     shards = [get_local_shard(common.get(id(tensor), tensor)).detach() for _, tensor in named]
     checksums = Checksums([s if can_checksum(s) else torch.zeros(1, device="cpu") for s in shards])
-    deadline = time.monotonic() + client.session.settings.stall_timeout
-    while not checksums.done():
-        if time.monotonic() > deadline:
-            raise StallTimeout("the device did not compute the checksums of the parameters")
-        time.sleep(0.001)
-    return checksums.read()
+    for _ in poll(client.session.settings.stall_timeout):
+        if checksums.done():
+            return checksums.read()
+    raise StallTimeout("the device did not compute the checksums of the parameters")
 
 
 def digest_checksums(checksums: list[int]) -> bytes:

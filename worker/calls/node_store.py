@@ -6,7 +6,6 @@ failed in the middle of a collective.
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +13,7 @@ from gradsum.errors import StallTimeout
 from gradsum.proto.codec import pack, unpack
 from gradsum.ranges import format_ranges
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.polling import poll
 
 if TYPE_CHECKING:  # some builds of torch have no torch.distributed
     from gradsum.worker.compat.c10d import Store
@@ -31,15 +31,14 @@ class NodeStore:
 
     def share(self, key: str, value: Any) -> Any:
         """Return the first rank's value for a key that is used once. That rank does not wait."""
-        key, deadline = f"gradsum/{key}", time.monotonic() + self._timeout
+        key = f"gradsum/{key}"
         if not self.node.local_rank:
             self._store.set(key, pack(value).hex())
-        while not self._store.check([key]):
-            if time.monotonic() > deadline:
-                peer = f"worker {self.node.ranks[0]}"
-                raise StallTimeout(f"{peer} has not reached {key!r}", peer=peer, hint="see its log")
-            time.sleep(_POLL_INTERVAL)
-        return unpack(bytes.fromhex(self._store.get(key).decode()))
+        for _ in poll(self._timeout, _POLL_INTERVAL):
+            if self._store.check([key]):
+                return unpack(bytes.fromhex(self._store.get(key).decode()))
+        peer = f"worker {self.node.ranks[0]}"
+        raise StallTimeout(f"{peer} has not reached {key!r}", peer=peer, hint="see its log")
 
     def mark(self, key: str) -> None:
         """Note that this rank has reached a key that is used once, without waiting."""
@@ -49,12 +48,7 @@ class NodeStore:
     def wait_for_marks(self, key: str, timeout: float) -> bool:
         """Return whether all ranks but the first call ``mark`` in time."""
         keys = [f"gradsum/{key}/{rank}" for rank in self.node.ranks[1:]]
-        deadline = time.monotonic() + timeout
-        while keys and not self._store.check(keys):
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(_POLL_INTERVAL)
-        return True
+        return not keys or any(self._store.check(keys) for _ in poll(timeout, _POLL_INTERVAL))
 
     def gather(self, tag: str, value: Any, timeout: float | None = None) -> dict[int, Any]:
         """Return the value of each rank of the node.
@@ -68,11 +62,10 @@ class NodeStore:
         prefix = f"gradsum/{tag}/{self._turns[tag]}"
         keys = {rank: f"{prefix}/{rank}" for rank in self.node.ranks}
         self._store.set(keys[self.node.rank], pack(value).hex())
-        deadline = time.monotonic() + (self._timeout if timeout is None else timeout)
-        while missing := [rank for rank, key in keys.items() if not self._store.check([key])]:
-            if time.monotonic() > deadline:
+        for _ in poll(self._timeout if timeout is None else timeout, _POLL_INTERVAL):
+            missing = [rank for rank, key in keys.items() if not self._store.check([key])]
+            if not missing:
                 break
-            time.sleep(_POLL_INTERVAL)
         # The first rank that stops waiting decides for all.
         verdict = self._store.compare_set(prefix, "", format_ranges(missing) if missing else "none")
         if (late := verdict.decode()) != "none":

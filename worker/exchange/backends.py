@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -16,6 +15,7 @@ from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
 from gradsum.worker.exchange.store import PeerStore
 from gradsum.worker.exchange.unprotected import warn_unprotected
+from gradsum.worker.polling import poll
 
 
 class _Key(NamedTuple):
@@ -60,10 +60,8 @@ class Backends:
             communicator.wait(communicator.launch(launch), check)
         except (RuntimeError, TimeoutError) as error:
             # The backend names no rank. If one has died, the coordinator does within a lease.
-            deadline = time.monotonic() + peers.session.settings.lease
-            while time.monotonic() < deadline:
+            for _ in poll(peers.session.settings.lease, CHECK_INTERVAL):
                 check()
-                time.sleep(CHECK_INTERVAL)
             text = f"{what} failed among ranks {list(ranks)}: {error}"
             peers.fail(PeerLost(text, hint="check the network between these workers"))
 

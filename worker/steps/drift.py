@@ -20,7 +20,6 @@ import contextlib
 import copy
 import sys
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -38,6 +37,7 @@ from gradsum.worker.compat.modules import plain_name
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.interfaces import ReportingSession
+from gradsum.worker.polling import poll
 from gradsum.worker.steps.weights import WriteProbe, to_local
 from gradsum.worker.tensors import accelerators
 from gradsum.worker.tensors.anchors import list_tables
@@ -114,11 +114,10 @@ class _Reporter(Resource):
         with contextlib.suppress(RuntimeError):  # a failed device must not keep it from leaving
             for check in list(self.checks):
                 check.finish()
-            deadline = time.monotonic() + self._timeout
-            self.send()
-            while self.queue and time.monotonic() < deadline:  # the device may wait for a lost rank
-                time.sleep(0.001)
+            for _ in poll(self._timeout):  # the device may wait for a lost rank
                 self.send()
+                if not self.queue:
+                    break
         self.abort()
 
     def abort(self) -> None:

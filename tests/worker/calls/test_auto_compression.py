@@ -1,5 +1,6 @@
 """``compression="auto"`` on slow links, one of whose handshakes ends late."""
 
+import itertools
 from unittest.mock import Mock
 
 import pytest
@@ -15,7 +16,7 @@ def choose(monkeypatch, transports, timeout):
     monkeypatch.setattr(auto_compression, "_judge", lambda *_: Verdict(True, 1e4, "it is slow"))
     session = Mock(alone=False, elastic=False, gather=lambda tag, value: {0: value})
     session.settings.stall_timeout = timeout
-    session.transports.side_effect = [{0: "shm", 1: how} for how in transports]
+    session.transports.side_effect = ({0: "shm", 1: how} for how in transports)
     return auto_compression._choose(Mock(session=session))[0]
 
 
@@ -26,7 +27,7 @@ def test_the_choice_waits_for_every_handshake(monkeypatch, transport, choice):
 
 def test_a_handshake_that_never_ends_is_named(monkeypatch):
     with pytest.raises(StallTimeout, match="no handshake with server 1 after"):
-        choose(monkeypatch, ["pending"] * 2, 0.001)
+        choose(monkeypatch, itertools.repeat("pending"), 0.001)
 
 
 def test_a_choice_that_busy_processors_prevent_is_a_warning(monkeypatch):

@@ -10,7 +10,6 @@ it for a log. Such a hook may wait for its sum at once, and so may a wrapper of 
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -57,6 +56,7 @@ from gradsum.worker.data_parallel.slow_paths import (
     explain_blocking,
     explain_relay_on,
 )
+from gradsum.worker.polling import poll
 from gradsum.worker.steps.parallel_models import ParallelModels
 
 _HOOK_PATIENCE: Final = 20.0
@@ -159,12 +159,12 @@ class ModelCalls:
     def _compare_hooks(self, reducer: _Reducer) -> None:
         """Wait until all ranks have begun a pass of this model, and compare their hooks."""
         keys = [f"{reducer.hook_key}/{rank}" for rank in self._seats]
-        deadline = time.monotonic() + _HOOK_PATIENCE
-        while not self._store.check(keys):
+        for _ in poll(_HOOK_PATIENCE, longest_pause=0.01):
+            if self._store.check(keys):
+                break
             self._client.session.check()
-            if time.monotonic() > deadline:
-                keys = [key for key in keys if self._store.check([key])]
-            time.sleep(0.01)
+        else:
+            keys = [key for key in keys if self._store.check([key])]
         reducer.hooks_differ = len(set(self._store.multi_get(keys))) > 1
         if reducer.hooks_differ:
             reducer.total = 0

@@ -19,6 +19,7 @@ from gradsum.worker.data_parallel.backend.devices import find_nccl_name
 from gradsum.worker.exchange.gloo import connect_in_background
 from gradsum.worker.exchange.nccl import MEMORY_REMEDY, describe_shortage, make_room, warm_up
 from gradsum.worker.interfaces import Session
+from gradsum.worker.polling import poll
 from gradsum.worker.tensors.accelerators import is_capturing
 
 log = logging.getLogger(__name__)
@@ -115,12 +116,14 @@ class NcclLinks:
 
         A rank may be in ``gradsum.join()``, or have made its call on another thread.
         """
-        deadline, size = time.monotonic() + ARRIVAL_TIMEOUT, self._backend.size()
+        size = self._backend.size()
         try:
             count = store.add(_ARRIVALS, 1)
-            while count < size and time.monotonic() < deadline and not store.check([_VERDICT]):
-                time.sleep(0.005)
-                count = store.add(_ARRIVALS, 0)
+            for _ in poll(ARRIVAL_TIMEOUT, longest_pause=0.005):
+                if count < size:
+                    count = store.add(_ARRIVALS, 0)
+                if count >= size or store.check([_VERDICT]):
+                    break
             return store.compare_set(_VERDICT, "", "all" if count >= size else "some") == b"all"
         except RuntimeError:  # the store's host has left
             return False

@@ -15,7 +15,6 @@ import itertools
 import logging
 import math
 import threading
-import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -43,6 +42,7 @@ from gradsum.worker.data_parallel.backend.work import (
     adapt_work,
 )
 from gradsum.worker.interfaces import Session
+from gradsum.worker.polling import poll
 from gradsum.worker.steps.optimizer_backup import list_tensors
 from gradsum.worker.tensors.accelerators import is_capturing, is_own_synchronization
 
@@ -187,15 +187,15 @@ class CallOrder:
         if end.query():
             return
         seconds = self._timeout.choose_limits(timeout)[0].total_seconds()
-        deadline, what = time.monotonic() + seconds, f"the stream of {device} before a barrier"
+        what = f"the stream of {device} before a barrier"
         with self._monitor.watch_wait(what):
-            while not end.query():
+            for _ in poll(seconds, _POLL_SECONDS):
+                if end.query():
+                    return
                 with suppress(UsageError, SystemExit):  # a rank that has left the job has barriers
                     self._session.check()
-                if time.monotonic() > deadline:
-                    text = f"rank {self._session.rank} has waited {seconds:g} s for {what}"
-                    raise StallTimeout(text, hint=ORDER_HINT)
-                time.sleep(_POLL_SECONDS)
+            text = f"rank {self._session.rank} has waited {seconds:g} s for {what}"
+            raise StallTimeout(text, hint=ORDER_HINT)
 
     def close(self) -> None:
         """Wait for the remaining calls, as NCCL's shutdown does. An error only warns."""

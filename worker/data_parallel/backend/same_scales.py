@@ -8,7 +8,6 @@ the sum completes without its confirmation.
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +17,7 @@ from gradsum.errors import ConfigError
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.backend.same_choices import require_same_choice
 from gradsum.worker.interfaces import Session
+from gradsum.worker.polling import poll
 
 _POLL_SECONDS: Final = 0.002
 _LATE: Final = "a DDP model that divides last"
@@ -59,17 +59,14 @@ class SameScales:
 
     def confirm_change(self, change: Change, work: Any, timeout: float) -> None:
         """Wait until all ranks have started the sum, and fail the job unless all have changed."""
-        deadline = time.monotonic() + timeout
-        while True:
+        for _ in poll(timeout, _POLL_SECONDS):
             is_completed = work.is_completed()  # first, since ranks confirm before they contribute
             if not (missing := self._count_missing(change.key)):
                 return
             self._session.check()
             if is_completed:
                 work.wait()  # raises the error of a sum that has failed
-            if is_completed or time.monotonic() > deadline:
                 break
-            time.sleep(_POLL_SECONDS)
         peer = f"rank {self._session.rank}"
         text = f"{peer} has {change.choice}, unlike {missing} of the {self._size} ranks"
         if not is_completed:

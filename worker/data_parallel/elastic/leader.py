@@ -29,6 +29,7 @@ from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.rescue import is_job_lost
 from gradsum.worker.features.components import Component
+from gradsum.worker.polling import poll
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -111,9 +112,10 @@ class Leader(Component):
 
     def _follow_plan(self, lowest: int) -> None:
         """Wait for the plan without ranks below ``lowest``, and take over if this one leads."""
-        session, deadline = self._session, time.monotonic() + _PLAN_DELAY
-        while min(session.ranks, default=lowest) < lowest and time.monotonic() < deadline:
-            time.sleep(0.01)
+        session = self._session
+        for _ in poll(_PLAN_DELAY, longest_pause=0.01):
+            if min(session.ranks, default=lowest) >= lowest:
+                break
         if self.find_rank() == session.rank:
             self.note_answer(True)
 
@@ -191,15 +193,16 @@ class Leader(Component):
         deadline = time.monotonic() + session.settings.stall_timeout
         while (leader := self.find_rank()) not in node:
             with session.job.record_wait(leader):  # so that a leader that hangs is evicted
-                while self.find_rank() == leader:
+                for _ in poll(deadline - time.monotonic(), _POLL_INTERVAL):
+                    if self.find_rank() != leader:
+                        break
                     if name in self._records or leader in (None, *self._finished) or session.closed:
                         return Turn.DONE
                     if is_job_lost(self._client):
                         return Turn.LOST
                     session.check()
-                    if time.monotonic() > deadline:
-                        return Turn.LATE
-                    time.sleep(_POLL_INTERVAL)
+                else:
+                    return Turn.LATE
         return Turn.LEADS
 
     def complete_call(self, name: str) -> None:

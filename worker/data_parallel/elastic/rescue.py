@@ -12,6 +12,7 @@ import contextlib
 import functools
 import itertools
 import logging
+import math
 import os
 import re
 import shutil
@@ -27,6 +28,7 @@ from gradsum.worker.calls.agreement import format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.data_parallel.elastic.lineage import Position as Position
+from gradsum.worker.polling import poll
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -190,14 +192,17 @@ def claim_step(
 
 def _wait_for_writer(claim: Path, patience: float) -> bool:
     """Return True once a claim is gone, or False if its files have stopped growing."""
-    size, changed = -1, time.monotonic()
-    while claim.exists():
+    size = -1
+    changed = 0.0
+    for waited in poll(math.inf, _POLL_INTERVAL):  # the deadline moves while the files grow
+        if not claim.exists():
+            return True
         if (current := _measure(claim)) != size:
-            size, changed = current, time.monotonic()
-        elif time.monotonic() - changed > patience:
-            return False
-        time.sleep(_POLL_INTERVAL)
-    return True
+            size = current
+            changed = waited
+        elif waited - changed > patience:
+            break
+    return False
 
 
 def _measure(directory: Path) -> int:

@@ -2,36 +2,33 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
 
 from gradsum.errors import GradsumError, PeerLost, StallTimeout
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.polling import poll
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.lanes import Lanes
-
-_LONGEST_PAUSE: Final = 0.001  # seconds between two queries of the device
 
 
 def wait_for_device(
     job: ShardedJob, channel: Channel, lanes: Lanes, event: Ready | None = None
 ) -> None:
     """Block until an event, or the current stream, is done. Raise if NCCL may have been aborted."""
-    peers, start = job.peers, time.monotonic()
+    peers = job.peers
     event = event or lanes.record_event()
     with job.meter.measure("device"):
-        while not event.done():
+        for _ in poll(channel.timeout):
+            if event.done():
+                break
             peers.check(channel.what, ())
-            waited = time.monotonic() - start
-            if waited > channel.timeout:
-                rank = f"rank {peers.rank}"
-                text = f"{rank} has waited {waited:.0f} s for {lanes.device} in {channel.what}"
-                hint = "look for an earlier call of NCCL that not all ranks have made"
-                peers.fail(StallTimeout(text, peer=rank, hint=hint))
-            time.sleep(min(waited / 8, _LONGEST_PAUSE))
+        else:
+            rank = f"rank {peers.rank}"
+            text = f"{rank} has waited {channel.timeout:.0f} s for {lanes.device} in {channel.what}"
+            hint = "look for an earlier call of NCCL that not all ranks have made"
+            peers.fail(StallTimeout(text, peer=rank, hint=hint))
     peers.check(channel.what, ())
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 import threading
-import time
 import uuid
 import weakref
 from collections import Counter
@@ -29,6 +28,7 @@ from gradsum.worker.features import conflicts
 from gradsum.worker.features.components import Resource
 from gradsum.worker.features.conflicts import VERIFY
 from gradsum.worker.features.ignored_settings import MANUAL_SUMS
+from gradsum.worker.polling import poll
 
 if TYPE_CHECKING:  # torch can be built without torch.distributed
     from gradsum.worker.compat.c10d import Store
@@ -210,17 +210,16 @@ class Verification(Resource):
         """Compare the samples of all calls whose results the script has got."""
         session = self._client.session
         seconds = session.settings.stall_timeout
-        deadline = time.monotonic() + seconds
         with self._lock:
-            while not self._compare_ready():
+            for _ in poll(seconds, _POLL_SECONDS):
+                if self._compare_ready():
+                    return
                 session.check()
-                if time.monotonic() > deadline:
-                    late = next(each.subject for each in self._pending if each.has_result)
-                    raise StallTimeout(
-                        f"--verify: {late.description} has waited {seconds:g} s for its samples",
-                        hint=f"check that {late.backend} connects all ranks, as with torchrun",
-                    )
-                time.sleep(_POLL_SECONDS)
+            late = next(each.subject for each in self._pending if each.has_result)
+            raise StallTimeout(
+                f"--verify: {late.description} has waited {seconds:g} s for its samples",
+                hint=f"check that {late.backend} connects all ranks, as with torchrun",
+            )
 
     def conclude(self) -> None:
         """Finish the check, also if it is incomplete, since its process group or job is ending."""
@@ -231,11 +230,13 @@ class Verification(Resource):
             self.is_over = True
             self._pending = []
             self._publish_tally()
-            deadline = time.monotonic() + PATIENCE
-            while not self._has_reported:
-                time.sleep(_POLL_SECONDS)
+            for _ in poll(PATIENCE, _POLL_SECONDS):
+                if self._has_reported:
+                    return
                 session.check()
-                self._report(is_final=time.monotonic() > deadline)
+                self._report(is_final=False)
+            if not self._has_reported:
+                self._report(is_final=True)
 
     def _compare_ready(self) -> bool:
         """Compare what has arrived, and return whether no result remains to be compared."""
