@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
-from gradsum.proto.control import Fingerprints
+from gradsum.proto.control import Fingerprints, Welcome
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.scheduler.plan.table import Table, TensorSpec
@@ -37,7 +37,7 @@ class JobRanks(NamedTuple):
 
 
 class Drain(Protocol):
-    """How a preemption ends the training loop. A networked session has one, as ``drain``.
+    """How a preemption ends the training loop.
 
     Attributes:
         is_last: Whether all ranks have stopped at the last fence point. They can still save.
@@ -62,7 +62,7 @@ class Drain(Protocol):
 
 
 class Routes(Protocol):
-    """Requests for whether a job's relays stand by. A networked session has them, as ``routes``."""
+    """Requests for whether a job's relays stand by."""
 
     def request_direct(self) -> None:
         """Ask for a plan without relays, and wait a few seconds for it."""
@@ -126,6 +126,8 @@ class Session(Protocol):
 
     alone: bool
     """Whether this is a single-process job, in which the sum of a tensor is the tensor itself."""
+    has_coordinator: bool
+    """Whether a coordinator follows this rank's steps and compares its replicas."""
     local_rank: int
     local_size: int
     settings: Settings
@@ -179,6 +181,43 @@ class Session(Protocol):
     @property
     def group_obstacle(self) -> str:
         """What the user must do before this job accepts ``GRADSUM_LOCAL=group``, or ""."""
+
+    @property
+    def welcome(self) -> Welcome | None:
+        """The terms on which the coordinator has accepted this rank, or None without one."""
+
+    @property
+    def departed(self) -> frozenset[int]:
+        """The ranks that have left the job gracefully."""
+
+    @property
+    def failure(self) -> GradsumError | None:
+        """The error that has ended the job for this rank, or None. ``check`` raises it."""
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether calls to the coordinator now time out."""
+
+    @property
+    def has_overslept(self) -> bool:
+        """Whether this process has just woken from a pause in which it may have been evicted."""
+
+    @property
+    def drain(self) -> Drain | None:
+        """How a preemption ends the training loop, or None without a coordinator."""
+
+    @property
+    def routes(self) -> Routes | None:
+        """The requests for whether the job's relays stand by, or None without a coordinator."""
+
+    def read_plan(self) -> tuple[PlanMessage, Table]:
+        """Return the current plan, with the job's servers also behind a relay, and its tensors.
+
+        Raise UsageError if this rank trains alone, or has not been admitted yet.
+        """
+
+    def read_busy_time(self) -> float:
+        """Return the seconds so far in which the I/O thread has run or waited for a core."""
 
     def buffer(self, nbytes: int) -> memoryview:
         """Allocate memory for tensors to push, shared with servers on this host if possible."""
@@ -262,8 +301,14 @@ class Session(Protocol):
         ``order`` has the tensor keys in the order of their last firing.
         """
 
+    def report_fingerprints(self, message: Fingerprints) -> None:
+        """Send fingerprints to the coordinator. This neither waits nor raises."""
+
     def firings(self, group: str) -> dict[int, int] | None:
         """Return all ranks' merged hook calls per step by key, or None until all have reported."""
+
+    def mark_active(self) -> None:
+        """Keep this rank from being shown as stalled, after a call that needs no server."""
 
     def mark_step(self, *, call: bool = False) -> None:
         """Mark the end of a step as a point where the job may switch plans (E1).
@@ -358,20 +403,3 @@ class Session(Protocol):
 
     def check(self) -> None:
         """Raise the error that has ended the session; UsageError if it was closed or forked."""
-
-
-class MeasuringSession(Session, Protocol):
-    """A session whose sums may cross links, which can be timed."""
-
-    def read_plan(self) -> tuple[PlanMessage, Table]:
-        """Return the current plan, with the job's servers also behind a relay, and its tensors."""
-
-    def read_busy_time(self) -> float:
-        """Return the seconds so far in which the I/O thread has run or waited for a core."""
-
-
-class ReportingSession(Session, Protocol):
-    """A session with a coordinator, which compares the replicas of its workers."""
-
-    def report_fingerprints(self, message: Fingerprints) -> None:
-        """Send fingerprints to the coordinator. This neither waits nor raises."""

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from gradsum.config import load
-from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout
+from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout, UsageError
 from gradsum.proto.dtypes import HALVES, size_of
 from gradsum.scheduler.plan.policy import BROADCAST
 from gradsum.scheduler.plan.slicing import Layout
@@ -191,6 +191,15 @@ class NaiveCluster:
 
 
 class NaiveSession:
+    has_coordinator = False
+    welcome = None
+    departed: frozenset[int] = frozenset()
+    failure = None
+    is_cut_off = False
+    has_overslept = False
+    drain = None
+    routes = None
+
     def __init__(self, cluster: NaiveCluster, rank: int) -> None:
         self.cluster = cluster
         self.rank = rank
@@ -309,6 +318,12 @@ class NaiveSession:
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
         self.cluster.reports.setdefault(group, {})[self.rank] = dict(counts)
+
+    def read_plan(self):
+        raise UsageError("a naive cluster has no plan")
+
+    def mark_active(self) -> None:
+        pass
 
     def firings(self, group: str) -> dict[int, int] | None:
         reports = self.cluster.reports.get(group, {})

@@ -34,4 +34,4 @@ def require_relays(client: Client) -> None:
 def _find_routes(client: Client) -> Routes | None:
     """Return the session's requests, or None if it has no coordinator."""
     client.session.check()
-    return getattr(client.session, "routes", None)
+    return client.session.routes

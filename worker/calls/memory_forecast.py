@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import psutil
 import torch
 
-from gradsum.errors import GradsumError
+from gradsum.errors import GradsumError, UsageError
 from gradsum.proto.address import is_loopback, parse_address
 from gradsum.proto.plans import ServerInfo
 from gradsum.scheduler.plan.plan import Plan
@@ -122,32 +122,23 @@ def _read_layout(session: Session, specs: Sequence[TensorSpec], is_cgroup: bool)
     workers, policy = session.local_size, specs[0].policy
     if policy.ranks and not parse_shard_route(policy.route):
         workers = max(len(policy.domain(range(session.rank, session.rank + workers))), 1)
+    try:
+        message, _ = session.read_plan()
+    except UsageError:  # this rank waits for admission to a running job
+        return Layout(workers, 0.0, session.relayed, session.sharing)
+    plan = Plan.for_rank(message, session.rank)
     # Servers that no launcher has started with this worker are in other cgroups.
     is_charged = not is_cgroup or session.settings.launcher or session.settings.node
-    servers = getattr(getattr(session, "job", None), "servers", ())
-    share = _find_local_share(servers) if is_charged else 0.0
+    share = _find_local_share(message.servers) if is_charged else 0.0
     is_coded = any(spec.held != spec.nbytes for spec in specs)  # this brings relays back
-    has_relay = session.relayed and (is_coded or not _is_direct(session))
-    return Layout(workers, share, has_relay, session.sharing, _find_site_share(session))
+    has_relay = session.relayed and (is_coded or plan.relayed)
+    site_share = _find_site_share(plan) if session.settings.site and plan.relayed else None
+    return Layout(workers, share, has_relay, session.sharing, site_share)
 
 
-def _read_plan(session: Session) -> Plan | None:
-    core = getattr(getattr(session, "io_thread", None), "core", None)
-    return None if core is None else core.plan
-
-
-def _find_site_share(session: Session) -> float | None:
-    """Return the fraction of a site's relay shards that run on this machine, or None."""
-    plan = _read_plan(session)
-    if not session.settings.site or plan is None or not plan.relayed:
-        return None
+def _find_site_share(plan: Plan) -> float:
+    """Return the fraction of a site's relay shards that run on this machine."""
     return _find_local_share([plan.servers[place]._replace(weight=1.0) for place in plan.alive])
-
-
-def _is_direct(session: Session) -> bool:
-    """Return whether the current plan has this worker send to the servers."""
-    plan = _read_plan(session)
-    return plan is not None and not plan.relayed
 
 
 def _find_local_share(servers: Sequence[ServerInfo]) -> float:

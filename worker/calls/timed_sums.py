@@ -10,7 +10,6 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import cast
 
 import torch
 
@@ -24,7 +23,6 @@ from gradsum.scheduler.transfer.probe_meter import BUSY
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
-from gradsum.worker.interfaces import MeasuringSession
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -37,7 +35,7 @@ class TimedSums:
 
     def __init__(self, client: Client, machines: Mapping[int, str]) -> None:
         self._client = client
-        self._session = cast(MeasuringSession, client.session)
+        self._session = client.session
         self._machines = machines
         self._loads: dict[tuple[int, int], Load] = {}  # by the tensor's key and the plan version
         plan, _ = self._session.read_plan()

@@ -50,7 +50,6 @@ from gradsum.worker.exchange import open_exchange
 from gradsum.worker.exchange.exchange import Exchange
 from gradsum.worker.exchange.group import Group
 from gradsum.worker.features.nodes import Node
-from gradsum.worker.interfaces import Drain
 from gradsum.worker.steps.parts import Parts
 from gradsum.worker.steps.state_entry import announce_load
 from gradsum.worker.tensors.anchors import require_distinct_names
@@ -93,7 +92,7 @@ def save_checkpoint(
             )
         return _save_on_all(client, checkpointer, directory, is_autosave)
     except PeerLost as error:
-        drain: Drain | None = getattr(client and client.session, "drain", None)
+        drain = None if client is None else client.session.drain
         if client is None or drain is None or not error.message.startswith(STRANDED):
             raise
         _LOG.warning("%s; %s", error.message, error.hint)

@@ -379,8 +379,7 @@ class Peers:
             self.mailbox.check_connections()
         except (ConfigError, ProtocolError) as error:
             self._fail_connection(error)
-        if (protocol := getattr(self.session, "protocol", None)) is not None:
-            self._exited |= self._on_demand & protocol.left  # a rank leaves after its flush
+        self._exited |= self._on_demand & self.session.departed  # a rank leaves after its flush
         self.lost = self.lost | set(self.others).difference(self.session.ranks, self._exited)
         self.check("", ())
         # If the process has died, the coordinator knows the cause and reports it within a lease.

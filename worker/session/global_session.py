@@ -161,7 +161,7 @@ class GlobalSession:
 
 def _find_drift(client: Client) -> DriftError | None:
     """Return the error with which a networked session has failed, if it is about drift."""
-    failure = getattr(getattr(client.session, "job", None), "failure", None)
+    failure = client.session.failure
     return failure if isinstance(failure, DriftError) else None
 
 

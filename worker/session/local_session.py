@@ -16,7 +16,9 @@ import numpy as np
 
 from gradsum.errors import GradsumError, MismatchError, ProtocolError, StrictError, UsageError
 from gradsum.proto.codec import pack
+from gradsum.proto.control import Fingerprints
 from gradsum.proto.limits import MAX_GATHER
+from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.policy import BROADCAST, STATE
 from gradsum.scheduler.plan.running_values import validate_running_value
 from gradsum.scheduler.plan.slicing import UnitMember
@@ -85,6 +87,7 @@ class LocalSession:
         self._failure: StrictError | None = None
 
     alone = True
+    has_coordinator = False
     pack_bytes = 0
     layout = None
     sharing = relayed = deterministic = False
@@ -92,6 +95,22 @@ class LocalSession:
     group_obstacle = ""
     elastic = False
     ranks = (0,)
+    welcome = None
+    departed: frozenset[int] = frozenset()
+    is_cut_off = False
+    has_overslept = False
+    drain = None
+    routes = None
+
+    @property
+    def failure(self) -> GradsumError | None:
+        return self._failure
+
+    def read_plan(self) -> tuple[PlanMessage, Table]:
+        raise UsageError("a process that trains alone has no plan", hint="use gradsum launch")
+
+    def read_busy_time(self) -> float:
+        return 0.0
 
     def buffer(self, nbytes: int) -> memoryview:
         return memoryview(bytearray(nbytes))
@@ -193,8 +212,14 @@ class LocalSession:
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
         self._firings[group] = dict(counts)
 
+    def report_fingerprints(self, message: Fingerprints) -> None:
+        """Do nothing, since there are no replicas to compare."""
+
     def firings(self, group: str) -> dict[int, int] | None:
         return self._firings.get(group)
+
+    def mark_active(self) -> None:
+        """Do nothing, since nobody watches for stalls."""
 
     def mark_step(self, *, call: bool = False) -> None:
         """Only check that the session is open, since a local session never changes plans."""

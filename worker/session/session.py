@@ -68,6 +68,7 @@ class Session:
     """
 
     alone = False
+    has_coordinator = True
     solo: Callable[[str], None] | None = None
 
     def __init__(self, settings: Settings) -> None:
@@ -184,6 +185,20 @@ class Session:
     @property
     def closed(self) -> bool:
         return self.job.closed
+
+    @property
+    def failure(self) -> GradsumError | None:
+        return self.job.failure
+
+    @property
+    def is_cut_off(self) -> bool:
+        silence = time.monotonic() - self.protocol.last_heard  # the flag follows a little later
+        has_timed_out = not self.job.closed and silence > self.settings.request_timeout
+        return self.protocol.unreachable or has_timed_out
+
+    @property
+    def has_overslept(self) -> bool:
+        return time.monotonic() - self.protocol.next_deadline() > self.settings.lease
 
     def request_flight_record(self, reason: str) -> None:
         """Ask the I/O thread to dump its recent protocol events to a file within a second.
@@ -369,6 +384,14 @@ class Session:
         return self.job.least
 
     @property
+    def welcome(self) -> control.Welcome | None:
+        return self.protocol.welcome
+
+    @property
+    def departed(self) -> frozenset[int]:
+        return self.protocol.left
+
+    @property
     def places(self) -> int:
         return self.protocol.welcome.places if self.protocol.welcome else 0
 
@@ -536,6 +559,9 @@ class Session:
     def firings(self, group: str) -> dict[int, int] | None:
         self.check()
         return self.job.firings.get(group)
+
+    def mark_active(self) -> None:
+        self.job.called = time.monotonic()
 
     def mark_step(self, *, call: bool = False) -> None:
         """Allow a plan change at the end of a step or, with ``call``, at a blocking collective.

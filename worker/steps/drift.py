@@ -23,7 +23,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -36,7 +36,6 @@ from gradsum.worker.compat.ddp import get_ignored_names, is_ignored_by_ddp
 from gradsum.worker.compat.modules import plain_name
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.features.components import LocalStepper, Resource
-from gradsum.worker.interfaces import ReportingSession
 from gradsum.worker.polling import poll
 from gradsum.worker.steps.weights import WriteProbe, to_local
 from gradsum.worker.tensors import accelerators
@@ -78,7 +77,7 @@ class _Reporter(Resource):
         self.started = 0
         """The number of checks that have begun a step."""
         self.queue: deque[tuple[str, str, int, _Sample]] = deque()  # point, model and step
-        self._session = cast(ReportingSession, client.session)
+        self._session = client.session
         settings = client.session.settings
         self._fatal = settings.drift == "error" or settings.strict
         self._timeout = settings.shutdown_timeout
@@ -132,7 +131,7 @@ def is_enabled(client: Client) -> bool:
     """Return whether this job compares its replicas."""
     session = client.session
     is_shared = session.size > 1 or session.elastic
-    return is_shared and session.settings.drift != "off" and hasattr(session, "report_fingerprints")
+    return is_shared and session.settings.drift != "off" and session.has_coordinator
 
 
 class DriftCheck:

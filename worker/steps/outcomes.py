@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
@@ -34,7 +34,6 @@ from gradsum.worker.compat.ddp import is_ignored_by_ddp
 from gradsum.worker.compat.tensors import get_sparse_values
 from gradsum.worker.features.components import Component, LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
-from gradsum.worker.interfaces import ReportingSession
 from gradsum.worker.steps.drift import MAX_INTERVAL, describe_part, is_enabled
 from gradsum.worker.steps.input_hook import InputHook
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
@@ -95,7 +94,7 @@ class Outcomes(Resource):
         self.rates: dict[str, dict[str, _Rates]] = {}
         """By check and optimizer. The last ones are sent at the end, when a model may be gone."""
         self.queue: deque[tuple[Sequence[Download], Callable[[], None]]] = deque()
-        self._session = cast(ReportingSession, client.session)
+        self._session = client.session
         self._is_fatal = client.session.settings.strict
         self.has_loop = False
 

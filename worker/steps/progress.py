@@ -13,7 +13,7 @@ import time
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
@@ -47,6 +47,9 @@ from gradsum.worker.steps.tally import MARK, StepTally
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.steps.transfers import TransferCheck
 
+if TYPE_CHECKING:
+    from gradsum.worker.session.session import Session as NetworkedSession
+
 _TURN: Final = "optimizer steps"
 """The count's name among the session's turns, which a rank receives when it joins a running job."""
 _IDLE_STEPS: Final = 16
@@ -62,7 +65,7 @@ class StepCounter(Resource):
     """
 
     def __init__(self, client: Client, before: Totals = NOTHING) -> None:
-        self._session = cast(Any, client.session)
+        self._session = cast("NetworkedSession", client.session)
         self._features = client.features
         self._bypass = BypassCheck(client)
         self._transfers = TransferCheck(client)
@@ -185,7 +188,7 @@ class StepCounter(Resource):
 
 def start_counting(client: Client) -> None:
     """Count this process's steps for the job of ``client``, if it has a coordinator. Idempotent."""
-    if hasattr(client.session, "io_thread") and client.features.find(StepCounter) is None:
+    if client.session.has_coordinator and client.features.find(StepCounter) is None:
         before = read_rank_totals(os.environ.get(NODE_VARIABLE), client.session.rank)
         _counters[:] = [client.features.keep(StepCounter(client, before))]
         _install_hook()

@@ -107,7 +107,7 @@ class Saver:
 
     def _describe_end(self) -> dict[str, bool]:
         """Mark a job that the user starts again, whose callbacks follow the Trainer's option."""
-        drain = getattr(self._client.session, "drain", None)
+        drain = self._client.session.drain
         is_drained = drain is not None and (drain.is_last or drain.is_short)
         return {"stopped": True} if is_drained and not has_failover() else {}
 

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from gradsum.proto.plans import ServerInfo
+from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.scheduler.plan.policy import Policy, make_shard_route
-from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.system import machine_limits
 from gradsum.worker.calls import memory_forecast
 from gradsum.worker.calls.memory_forecast import Layout, check_host_memory, estimate_needs
@@ -51,16 +51,33 @@ def test_the_needs_of_each_path():
 def run_machine(specs, device=GPU, bound=None, *, stands_by=False, launcher="one", site=None):
     """Check on four workers behind a relay, whose machine has one of four servers."""
     hosts = [f"192.0.2.{n}" for n in range(1, 5)]  # never contacted
+    servers = tuple(ServerInfo(n, 1, f"tcp://{host}:1", "", 2.0) for n, host in enumerate(hosts))
+    ranks = (0, 1, 2, 3)
+    # The relay has two shards, as in a site of two machines.
+    shards = tuple(Machine(n, ranks, (servers[n],), shard=n, shards=2) for n in range(2))
+    plan = PlanMessage(
+        coordinator="c",
+        job="job",
+        epoch=1,
+        members=tuple((rank, 1) for rank in ranks),
+        servers=servers,
+        slice_bytes=MIB,
+        pack_bytes=0,
+        packing=(),
+        packed=0,
+        fence=0,
+        step=0,
+        versions=(),
+        deterministic=False,
+        tokens=(),
+        machines=() if stands_by else shards,
+    )
 
     def work(client):
         session = client.session
         session.relayed = session.sharing = True
         session.settings = SimpleNamespace(launcher=launcher, node=None, site=site)
-        plan = SimpleNamespace(relayed=not stands_by)
-        session.io_thread = SimpleNamespace(core=SimpleNamespace(plan=plan))
-        servers = [ServerInfo(n, 1, f"tcp://{host}:1", "", 2.0) for n, host in enumerate(hosts)]
-        session.job = SimpleNamespace(servers=servers)
-        plan.servers, plan.alive = servers, (0, 1)  # the shards of a site of two machines
+        session.read_plan = lambda: (plan, Table())
         for _ in range(2):
             check_host_memory(client, specs, device, bound)
 

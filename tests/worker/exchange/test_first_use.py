@@ -4,7 +4,6 @@ import errno
 import socket
 import time
 from contextlib import closing
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -80,7 +79,7 @@ def test_a_failure_reaches_all_ranks_without_new_connections():
 def test_the_coordinator_reports_the_exit_of_an_unconnected_rank():
     def work(peers):
         if peers.rank == 0:
-            peers.session.protocol = SimpleNamespace(left=frozenset({2}))
+            peers.session.departed = frozenset({2})
             peers.receive(2, "x", "x")
 
     with pytest.raises(PeerLost, match="rank 2 has exited while rank 0 waits"):

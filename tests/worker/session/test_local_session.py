@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gradsum.config import load
-from gradsum.errors import MismatchError, NotBuilt, ProtocolError, UsageError
+from gradsum.errors import MismatchError, NotBuilt, ProtocolError, StrictError, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
@@ -119,3 +119,13 @@ def test_a_running_value_grows_with_each_push() -> None:
         for push in pushes
     ]
     assert [handle.wait().tolist() for handle in handles] == [[1, 2], [11, 22], [111, 222]]
+
+
+def test_a_session_without_a_coordinator_answers_for_itself(session: LocalSession) -> None:
+    assert not (session.has_coordinator or session.is_cut_off or session.has_overslept)
+    assert (session.welcome, session.drain, session.routes, session.failure) == (None,) * 4
+    assert session.departed == frozenset()
+    with pytest.raises(UsageError, match="trains alone has no plan"):
+        session.read_plan()
+    session.fail(error := StrictError("a result is wrong"))
+    assert session.failure is error

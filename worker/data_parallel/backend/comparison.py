@@ -175,8 +175,7 @@ class Comparison(Resource):
     def mark_active(self) -> None:
         """Raise if the job has failed, and keep this rank from being shown as stalled."""
         self._session.check()
-        if job := getattr(self._session, "job", None):
-            job.called = time.monotonic()
+        self._session.mark_active()
 
     def take_lease(self, group: str, call: int) -> tuple[Path, float]:
         """Return the path of a group's calls from this one on, and for how many calls it holds."""

@@ -33,7 +33,6 @@ from gradsum.worker.data_parallel.elastic.rescue import (
 from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
-from gradsum.worker.interfaces import Drain
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -46,7 +45,7 @@ class Autosave(Resource):
         self.is_saving = False
         self.tracker: RunTracker | None = None  # set by the front end before the first ``sync``
         self._client, self._session = client, client.session
-        self._drain: Drain | None = getattr(client.session, "drain", None)
+        self._drain = client.session.drain
         self._checkpoints: Checkpoints | None = None
         self._directory, self._every = Path(), 0
         self._saved: Position = (0, 0)

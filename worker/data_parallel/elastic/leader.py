@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from gradsum.errors import Evicted, GradsumError
 from gradsum.ranges import format_ranges
@@ -29,7 +29,11 @@ from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.rescue import is_job_lost
 from gradsum.worker.features.components import Component
+from gradsum.worker.interfaces import Session
 from gradsum.worker.polling import poll
+
+if TYPE_CHECKING:
+    from gradsum.worker.session.session import Session as NetworkedSession
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -62,7 +66,7 @@ class Leader(Component):
     def __init__(self, client: Client) -> None:
         self.is_followed = False  # by the Trainer, which saves and logs on the leader by itself
         self._client = client
-        self._session: Any = client.session  # an elastic one is networked
+        self._session = cast("NetworkedSession", client.session)  # an elastic one is networked
         self._loop: Loop | None = None
         self._answer = (-1, False)  # with its step
         self._ranks: tuple[int, ...] = ()  # at the loop's last fence
@@ -161,7 +165,7 @@ class Leader(Component):
 
     def _is_absent(self) -> bool:
         session = self._session
-        is_evicted = isinstance(session.job.failure, Evicted)
+        is_evicted = isinstance(session.failure, Evicted)
         return bool(session.outside or session.drain.has_left_others or is_evicted)
 
     def find_rank(self) -> int | None:
@@ -211,7 +215,10 @@ class Leader(Component):
             self._record(name, _RECORD_TIMEOUT)
 
     def _read_finished(self) -> dict[int, int]:
-        table = self._session.io_thread.core.table
+        core = self._session.io_thread.core
+        if core is None:
+            return self._finished
+        table = core.table  # a rank that was never admitted has one too, but no plan
         for key in range(self._scanned, count := len(table)):
             if match := _FINISHED.fullmatch(table[key].name):
                 self._finished[int(match[1])] = int(match[2])
@@ -255,7 +262,7 @@ class Leader(Component):
 def follow_leader(client: Client) -> Leader | None:
     """Return the Leader of an elastic job, which the first call creates, or None for other jobs."""
     session, leader = client.session, client.features.find(Leader)
-    if leader is None and session.elastic and hasattr(session, "io_thread"):
+    if leader is None and session.elastic and session.has_coordinator:
         leader = client.features.keep(Leader(client))
     return leader
 
@@ -273,8 +280,8 @@ def note_first_leader(client: Client) -> None:
     notes.write_entry(_describe_job(session))
 
 
-def _describe_job(session: Any) -> Entry:
-    plan = session.io_thread.core.plan.message
+def _describe_job(session: Session) -> Entry:
+    plan, _ = session.read_plan()
     incarnations = [incarnation for _, incarnation in plan.members]
     return Entry(plan.job, plan.coordinator, min(incarnations), max(incarnations))
 

@@ -16,12 +16,11 @@ import math
 import os
 import re
 import shutil
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from gradsum.errors import MismatchError, PeerLost, Refused, StallTimeout, Unreachable
 from gradsum.worker.calls.agreement import format_by_rank, run_on_all
@@ -64,17 +63,13 @@ class Checkpoints(Protocol):
 
 def has_job_failed(client: Client) -> bool:
     """Return whether the job has ended for this rank with one of ``FAILURES``."""
-    session: Any = client.session
-    return hasattr(session, "job") and isinstance(session.job.failure, FAILURES)
+    return isinstance(client.session.failure, FAILURES)
 
 
 def is_job_lost(client: Client) -> bool:
     """Return whether the job has failed so, or calls to its coordinator now time out."""
-    session: Any = client.session
-    if hasattr(session, "job") and session.job.failure is None:
-        silence = time.monotonic() - session.protocol.last_heard  # the flag follows a little later
-        has_timed_out = not session.job.closed and silence > session.settings.request_timeout
-        return bool(session.protocol.unreachable or has_timed_out)
+    if client.session.failure is None:
+        return client.session.is_cut_off
     return has_job_failed(client)
 
 

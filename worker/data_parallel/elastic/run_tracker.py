@@ -15,7 +15,6 @@ import math
 import os
 import socket
 import sys
-import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -133,22 +132,20 @@ class RunTracker(StageCore):
 
     def is_left_behind(self) -> bool:
         """Return whether the job has evicted this node, or has saved later steps without it."""
-        session: Any = self._session
-        if not (hasattr(session, "job") and session.elastic):
+        session = self._session
+        if not (session.has_coordinator and session.elastic):
             return False
         found: list[Checkpoint] = []
         if self._is_settled and self._node is not None and self._has_own_disk():
             with contextlib.suppress(OSError):
                 found = self._disk.list_checkpoints()
-        return self.is_superseded(found, is_evicted=isinstance(session.job.failure, Evicted))
+        return self.is_superseded(found, is_evicted=isinstance(session.failure, Evicted))
 
     def may_delete(self) -> bool:
         """Return whether this rank may delete or replace a checkpoint now. Not collective."""
-        session: Any = self._session
-        if hasattr(session, "job") and session.elastic and session.job.failure is None:
-            lateness = time.monotonic() - session.protocol.next_deadline()
-            if lateness > session.settings.lease:  # it has just woken, and has yet to read the news
-                return False
+        session = self._session
+        if session.elastic and session.failure is None and session.has_overslept:
+            return False  # it has yet to read the news
         return not self.is_left_behind()
 
     def settle_disks(self, position: Position, fence: int) -> bool:

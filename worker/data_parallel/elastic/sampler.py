@@ -280,7 +280,7 @@ def _count_initial_ranks() -> int:
         return 0
     if client.session.settings.behavior in BEFORE_0_4:  # they divided it only in the loop
         return 0
-    welcome = getattr(getattr(client.session, "protocol", None), "welcome", None)
+    welcome = client.session.welcome
     if welcome is not None and welcome.late:
         return int(round(welcome.share * welcome.places))
     launched = client.session.size if welcome is None else welcome.world

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -152,8 +151,7 @@ class ShardedJob:
 
     def count_bytes(self, plain: int, sent: int) -> None:
         """Report that ``plain`` bytes of shards took ``sent`` bytes, and the cache's size."""
-        if (state := getattr(self.client.session, "job", None)) is not None:
-            state.called = time.monotonic()  # or a job without all-reduces would seem stalled
+        self.client.session.mark_active()  # or a job without all-reduces would seem stalled
         with self._lock:
             self._notes[SHARDS_PLAIN] += plain
             self._notes[SHARDS_SENT] += sent
