@@ -35,6 +35,11 @@ length.
 The mask and the RELEASE entries follow.
 """
 
+# The parts of HEAD's fields. For speed they are sliced, since a named tuple would cost a call.
+_HEADER_FIELDS: Final = slice(0, 11)  # those of Header, without its mask
+_GRANT_FIELDS: Final = slice(11, 14)
+_FRAMING_FIELDS: Final = slice(14, 17)  # sequence number, body form and mask length
+
 ReadReference = Callable[[memoryview, int], memoryview]
 """Returns a payload in the peer's shared memory, given its encoded reference and its length."""
 
@@ -101,7 +106,8 @@ class Channel:
         elif frame.condensed is not None:
             form, body = CONDENSED, frame.condensed
         self._frames_out += 1
-        head = HEAD.pack(*header[:-1], *frame.grant, self._frames_out, form, len(header.mask))
+        fields = header[:-1]  # all but the mask, whose length varies
+        head = HEAD.pack(*fields, *frame.grant, self._frames_out, form, len(header.mask))
         head += header.mask + frame.releases
         index, loads = 0, self._loads
         if len(loads) > 1:
@@ -127,9 +133,9 @@ class Channel:
                 f"the peer sent a data header of {len(head)} bytes, expected at least {HEAD.size}"
             )
         fields = HEAD.unpack_from(head)
-        seq, form, mask_bytes = fields[14:]
+        seq, form, mask_bytes = fields[_FRAMING_FIELDS]
         end = HEAD.size + mask_bytes
-        header = new_header((*fields[:11], head[HEAD.size : end]))
+        header = new_header((*fields[_HEADER_FIELDS], head[HEAD.size : end]))
         if (
             header.kind not in KINDS
             or header.length > MAX_SLICE
@@ -138,13 +144,14 @@ class Channel:
             or (len(head) - end) % RELEASE.size
         ):
             raise ProtocolError(f"the peer sent an invalid data header: {header}")
-        frame = Frame(self.peer, header, body, fields[11:14], head[end:])
+        frame = Frame(self.peer, header, body, fields[_GRANT_FIELDS], head[end:])
         nbytes = len(body or b"")
         if body and form == CONDENSED and self.condensing and nbytes <= header.length:
             if nbytes < header.length:
                 frame.payload, frame.saved = open_body(body, header.length), header.length - nbytes
         elif form != PLAIN or nbytes != header.length:
             self._read_reference(frame, form)
+        # For speed, a frame that arrives in order does not pass through the reordering.
         if seq != self._frames_in + 1 or self._overtaking:
             return self._reorder(index, seq, frame)
         self._frames_in = self._latest[index] = seq

@@ -222,7 +222,8 @@ class Envelope(NamedTuple):
 
 def encode_envelope(envelope: Envelope) -> bytes:
     """Serialize a batch of control records."""
-    return pack((*envelope[:3], [(type(each).__name__, *each) for each in envelope.records]))
+    records = [(type(each).__name__, *each) for each in envelope.records]
+    return pack((envelope.protocol, envelope.seq, envelope.epoch, records))
 
 
 def encode_handshake(record: Attach | Accept | Reset) -> bytes:
@@ -240,11 +241,12 @@ def decode_envelope(data: bytes | memoryview) -> Envelope:
             "the received data is not a control message: expected a protocol version, a sequence "
             "number, a plan version and at least one record"
         )
-    records = tuple(map(PEER.build, raw[3]))
+    _, seq, epoch, encoded = raw
+    records = tuple(map(PEER.build, encoded))
     for record in records:
         if type(record) is Release and len(record.entries) % RELEASE.size:
             raise ProtocolError(
                 f"the peer sent {len(record.entries)} bytes in Release.entries, expected a "
                 f"multiple of {RELEASE.size}"
             )
-    return Envelope(PROTOCOL, raw[1], raw[2], records)
+    return Envelope(PROTOCOL, seq, epoch, records)

@@ -67,7 +67,7 @@ class Mappings:
 
         Raise ProtocolError if they cannot be read.
         """
-        key = place[:4]
+        key = place.pid, place.fd, place.device, place.inode
         found = self._maps.get(key)
         if found is None:
             if len(self._maps) >= self._most:
@@ -94,7 +94,8 @@ class Mappings:
         closed = [place for place in places if not _is_open(place)]
         if len(closed) < len(places):
             for place in closed[:_MOST_UNMAPPED]:
-                del self._maps[place[:4]], self._prefixes[encode_prefix(place)]
+                del self._maps[place.pid, place.fd, place.device, place.inode]
+                del self._prefixes[encode_prefix(place)]
 
 
 def _is_open(place: MemoryRef) -> bool:

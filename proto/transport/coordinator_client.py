@@ -43,7 +43,7 @@ class CoordinatorLink:
         pulse: bytes,
         heartbeat: float,
         keys: Keys | None,
-        prepare: Callable[[Socket], object] = id,
+        prepare: Callable[[Socket], object] = lambda socket: None,
     ) -> None:
         """Open the connections to the coordinator.
 

@@ -36,7 +36,7 @@ class Dealer:
         heartbeat: float,
         keys: Keys | None,
         to: str = "coordinator",
-        prepare: Callable[[Socket], object] = id,
+        prepare: Callable[[Socket], object] = lambda socket: None,
     ) -> None:
         self.places: tuple[Address, ...] = ()
         self._addresses = addresses

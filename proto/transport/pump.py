@@ -183,9 +183,10 @@ class NativePoller(Poller):
         return super().create_sealer(cipher)
 
     def expect(self, socket: Any, state: KeyState, route: bytes = b"") -> None:
-        cipher, rest = state[0], state[1:]
+        cipher, key, last_message, budget = state
         if self._has_cipher(cipher) and socket in self._indices:
-            self._pump.expect(self._indices[socket], _CODES[cipher], *rest, route)
+            index = self._indices[socket]
+            self._pump.expect(index, _CODES[cipher], key, last_message, budget, route)
 
     def finish_writes(self) -> bool:
         return bool(self._pump.finish_writes())

@@ -289,7 +289,7 @@ def connect_dealer(
     heartbeat: float = 0.5,
     keys: Keys | None = None,
     to: str = "coordinator",
-    prepare: Callable[[Socket], object] = id,
+    prepare: Callable[[Socket], object] = lambda socket: None,
 ) -> Socket:
     """Connect a short-lived DEALER socket, resolving host names once. Raise Unreachable if that
     fails.

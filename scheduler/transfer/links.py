@@ -121,7 +121,8 @@ class Links(Generic[T]):
     @property
     def plain_bytes_sent(self) -> int:
         """The bytes of all sent payloads before condensing."""
-        return self.savings.totals[1]
+        _, plain, _ = self.savings.totals
+        return plain
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
         """Adapt to a new plan, whose credit window is ``slices`` slices, or as configured if 0."""
@@ -285,7 +286,8 @@ class Links(Generic[T]):
             self._settle_estimates()
         link = self._pending[frame.peer] = self.by_peer[frame.peer]
         inflow = link.inflow
-        if inflow.seen >= inflow.granted or frame.grant[0] > link.lane.sent:
+        acknowledged, _, _ = frame.grant
+        if inflow.seen >= inflow.granted or acknowledged > link.lane.sent:
             raise ProtocolError(
                 f"frame {frame.header} violates flow control: the peer exceeded its send credit "
                 "or acknowledged bytes that were never sent"
@@ -299,7 +301,7 @@ class Links(Generic[T]):
             link.lane.unanswered.remove((header.key, header.slice), now)
         elif header.kind == GIVEN:  # no answer will carry the grant
             link.grant_due = now
-        if frame.grant != link.last_grant:
+        if frame.grant != link.last_grant:  # for speed, a repeated grant is not applied again
             link.last_grant = frame.grant
             self._take_grant(link, frame.grant)
 
@@ -316,9 +318,10 @@ class Links(Generic[T]):
         if self._estimated:
             self._settle_estimates()
         lane = self.by_peer[number].lane
-        if grant[0] > lane.sent:
+        acknowledged, _, _ = grant
+        if acknowledged > lane.sent:
             raise ProtocolError(
-                f"the peer acknowledged {grant[0]} bytes, but only {lane.sent} were sent"
+                f"the peer acknowledged {acknowledged} bytes, but only {lane.sent} were sent"
             )
         self._take_grant(self.by_peer[number], grant)
 
@@ -416,8 +419,9 @@ class Links(Generic[T]):
         length = frame.header.length
         if link.condensing and frame.payload is not None:
             if self._is_server:
+                # For speed, a sum is condensed once for all its readers.
                 kept = savings.sums.get((id(frame.payload), link.condensing))
-                frame.condensed = (kept or savings.condense_sum(frame, link.condensing))[1]
+                _, frame.condensed = kept or savings.condense_sum(frame, link.condensing)
             else:
                 encoding = frame.header.encoding
                 body = savings.condense(frame.payload, encoding, frame.ranks, link.condensing)
@@ -462,7 +466,11 @@ class Links(Generic[T]):
         self.uplink.record_zeros(nbytes, self.queue.in_flight)
 
     def _forget_estimates(self, number: int) -> None:
-        self._estimated = {key: frame for key, frame in self._estimated.items() if key[0] != number}
+        self._estimated = {
+            (receiver, index): frame
+            for (receiver, index), frame in self._estimated.items()
+            if receiver != number
+        }
 
     def drain(self, now: float) -> dict[int, list[Any]]:
         """Remove and return the control records to send now, by peer.
@@ -474,7 +482,10 @@ class Links(Generic[T]):
             self.batch = self._plan_batch(now) if may_wait else NO_BATCH
             self._has_received = False
         envelopes: dict[int, list[Any]] = {}
-        pending, self._pending, timers = self._pending, {}, self._timers
+        # For speed, only links with news or a timer are visited, however many peers there are.
+        pending = self._pending
+        self._pending = {}
+        timers = self._timers
         if now >= self.due or self._skewed:  # a hold also ends when another sender advances
             pending |= {number: self.by_peer[number] for number in timers}
         for number, link in pending.items():

@@ -57,7 +57,8 @@ class Lane(Generic[T]):
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.heap: list[tuple[int, int, T]] = []
+        # Entries are plain tuples for speed, since a named tuple would cost a Python call.
+        self.heap: list[tuple[int, int, T]] = []  # priority, order of arrival, item
         self.requested: list[tuple[int, int, T]] = []  # a heap of items that are also in ``heap``
         self.share = 1.0  # of all bytes, relative to the other lanes
         self.sent = self.seen = self.hold = self.limit = 0
@@ -125,6 +126,7 @@ class TransferQueue(Generic[T]):
     @property
     def unanswered(self) -> int:
         """The bytes of all pushes whose sums have not arrived."""
+        # For speed this is a list, since Python resumes a generator once for each lane.
         return sum([lane.unanswered.nbytes for lane in self.lanes.values()])
 
     def open(self, number: int, window: int = 0) -> Lane[T]:
@@ -166,8 +168,12 @@ class TransferQueue(Generic[T]):
         if seen > lane.seen:
             lane.seen, lane.hold, lane.limit = seen, hold, limit
             frames, arrived = lane.frames, 0
-            while frames and frames[0][0] <= seen:
-                arrived += frames.popleft()[2]
+            while frames:
+                end, _, nbytes = frames[0]
+                if end > seen:
+                    break
+                frames.popleft()
+                arrived += nbytes
             lane.in_flight -= arrived
             self.in_flight -= arrived
             self.arrived += arrived
@@ -197,21 +203,23 @@ class TransferQueue(Generic[T]):
         is_drained = True
         self.due = math.inf
         while heads:
-            lane = heappop(heads)[1]
+            _, lane = heappop(heads)
             unanswered = lane.unanswered
             source = lane.heap
+            priority, _, _ = source[0]
             # A requested item comes first, unless another is more urgent than all unanswered ones.
-            if lane.requested and not unanswered.yields_to(source[0][0]):
+            if lane.requested and not unanswered.yields_to(priority):
                 source = lane.requested
+                priority, _, _ = source[0]
             deadline = unanswered.since + self.patience
             part = bound / busy_shares * lane.share
-            block = lane.find_block(source[0][0], part, room, now >= deadline)
+            block = lane.find_block(priority, part, room, now >= deadline)
             if block is not None:
                 is_drained = False
                 if block is Blocked.WINDOW_FULL:  # a message ends each of the other waits
                     self.due = min(self.due, deadline)
                 continue
-            priority, _, item = heappop(source)
+            _, _, item = heappop(source)
             if lane.heap:
                 heappush(heads, (lane.heap[0], lane))
             else:

@@ -68,7 +68,8 @@ class Unanswered:
         if name in pushes:
             if next(iter(pushes)) == name:
                 self.since = now if len(pushes) > 1 else math.inf
-            self.nbytes -= pushes.pop(name)[1]
+            _, nbytes = pushes.pop(name)
+            self.nbytes -= nbytes
 
     def exceeds(self, limit: float) -> bool:
         """Return whether these pushes have reached ``limit`` bytes, and are at least DEPTH.
@@ -79,6 +80,7 @@ class Unanswered:
 
     def yields_to(self, priority: int) -> bool:
         """Return whether ``priority`` is more urgent than all of these pushes."""
+        # For speed, the newest come first: in a backward pass they are the most urgent.
         for other, _ in reversed(self._pushes.values()):
             if other <= priority:
                 return False

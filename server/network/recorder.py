@@ -43,11 +43,16 @@ class Recorder(FlightRecorder):
         counters = self._engine.counters
         pushes, sums = counters["pushes"], counters["sums"]
         if type(event) is Frame:
-            kind, _, key, index, version = event.header[:5]
-            name = PUSHES[kind] if pushes > self._pushes else f"{PUSHES[kind]} not counted"
-            self._events.append((monotonic(), name, key, index, version, event.peer, ""))
+            header = event.header
+            name = PUSHES[header.kind]
+            if pushes <= self._pushes:
+                name += " not counted"
+            entry = monotonic(), name, header.key, header.slice, header.version, event.peer, ""
+            self._events.append(entry)
             if sums > self._sums:
-                self._events.append((monotonic(), "complete", key, index, version, None, ""))
+                self._events.append(
+                    (monotonic(), "complete", header.key, header.slice, header.version, None, "")
+                )
         elif type(event) is not Records:
             self._record_rare_event(event)
         self._pushes, self._sums = pushes, sums
@@ -55,7 +60,9 @@ class Recorder(FlightRecorder):
     def record_frames(self, frames: Sequence[Frame]) -> None:
         """Add the summed slices that were sent to workers to the flight recorder."""
         for frame in frames:
-            self._events.append((monotonic(), "sum", *frame.header[2:5], frame.peer, ""))
+            header = frame.header
+            entry = monotonic(), "sum", header.key, header.slice, header.version, frame.peer, ""
+            self._events.append(entry)
 
     def _record_rare_event(self, event: Event) -> None:
         match event:

@@ -71,7 +71,7 @@ class Shard:
         once: bool,
         *,
         relay: bool = False,
-        tell: Callable[[str], object] = id,
+        tell: Callable[[str], object] = lambda state: None,
         link: LinkShare | None = None,
         advice: ShardAdvice | None = None,
     ) -> None:
@@ -133,21 +133,19 @@ class Shard:
             dump=self._dump,
             decrypts_ahead=delegates,
         )
-        self._servers = (
-            None
-            if not relay
-            else ServersIO(
+        self._servers: ServersIO | None = None
+        if relay:
+            self._servers = ServersIO(
                 settings,
-                self._listeners.data_context,
-                self._poller,
-                self._memory,
-                keys,
-                self._engine,
-                lambda: self._protocol.welcome,
-                self._carry_out,
-                trace,
+                context=self._listeners.data_context,
+                poller=self._poller,
+                memory=self._memory,
+                keys=keys,
+                engine=self._engine,
+                welcome=lambda: self._protocol.welcome,
+                carry_out=self._carry_out,
+                trace=trace,
             )
-        )
 
     def _pass_on_terms(self, terms: Terms, now: float) -> Terms | None:
         return None if self._servers is None else self._servers.require_terms(terms, now)
@@ -156,36 +154,37 @@ class Shard:
         settings = self._settings
         listeners = self._listeners = Listeners(settings, self._context, self._keys)
         self.address = listeners.data_address
+        is_relay = role == "relay"
         hello = control.Hello(
-            PROTOCOL,
-            role,
-            settings.job * (role == "relay"),
-            None,
-            None,
-            socket.gethostname(),
-            os.getpid(),
-            settings.restart_count,
-            listeners.data_address.endpoint,
-            listeners.control_address.endpoint,
-            b"",
-            self._memory.home,
-            settings.launcher or "",
-            machine(),
-            machine_limits.memory().total,
-            new_name(),
-            run=settings.run.id if role == "relay" and settings.launcher else "",
-            unnamed=role == "relay" and settings.unnamed,
+            protocol=PROTOCOL,
+            role=role,
+            job=settings.job if is_relay else "",  # a server takes whichever job it is given
+            rank=None,
+            world=None,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            restart=settings.restart_count,
+            data=listeners.data_address.endpoint,
+            control=listeners.control_address.endpoint,
+            token=b"",
+            home=self._memory.home,
+            launcher=settings.launcher or "",
+            machine=machine(),
+            memory=machine_limits.memory().total,
+            pulse=new_name(),
+            run=settings.run.id if is_relay and settings.launcher else "",
+            unnamed=is_relay and settings.unnamed,
             site=settings.site or "",
         )
-        may_be_early = role == "server" and settings.origin("connect_timeout") == "default"
+        may_be_early = not is_relay and settings.origin("connect_timeout") == "default"
         self._protocol = ServerProtocol(
             hello,
-            ",".join(map(str, self._addresses)),
-            settings.connect_timeout,
-            self._once,
-            time.monotonic(),
-            settings.suspect,
-            settings.start_timeout if may_be_early else 0.0,
+            address=",".join(map(str, self._addresses)),
+            connect=settings.connect_timeout,
+            once=self._once,
+            now=time.monotonic(),
+            suspect=settings.suspect,
+            start=settings.start_timeout if may_be_early else 0.0,
         )
         warn_of_slow_sums()
         listeners.register(self._poller)
@@ -264,6 +263,7 @@ class Shard:
             self._workers.handle_refusal(*self._poller.refused.pop(), now)
         beat = self._protocol.next_deadline()
         due = min(self._flush(now), beat, listeners.guard.due)
+        # For speed, the poll may wait for several expected frames, which then share one turn.
         batch = (self._servers or self._engine.links).batch
         events = self._poller.poll(math.ceil(max(due - now, 0) * 1000), *batch)
         now = time.monotonic()
@@ -402,7 +402,8 @@ class Shard:
         over, protocol.over = protocol.over, None
         if over is not None:
             self._write_trace()
-            self._exit = int(over.failed) if self._once else self._exit
+            if self._once:
+                self._exit = 1 if over.failed else 0
 
     def _write_trace(self) -> None:
         if self._timeline is not None:

@@ -72,8 +72,8 @@ class Workers:
         terms: Terms,
         sealers: SealerFactory = create_sealer,
         on_terms: Callable[[Terms, float], Terms | None] = lambda terms, now: None,
-        note: Callable[[str], object] = id,
-        dump: Callable[[str], object] = id,
+        note: Callable[[str], object] = lambda text: None,
+        dump: Callable[[str], object] = lambda reason: None,
         guard: PortGuard | None = None,
         decrypts_ahead: bool = False,
     ) -> None:
@@ -130,7 +130,7 @@ class Workers:
             for frame in frames:
                 generation.step(frame, now)
         if self._decrypts_ahead:
-            for route in {message[0] for message in messages}:
+            for route in {route for route, _, _ in messages}:
                 self._share_key(route)
 
     def _share_key(self, route: bytes, *, revokes: bool = False) -> None:
@@ -138,7 +138,8 @@ class Workers:
         generation, index = self._acceptor.bound.get(route, (None, 0))
         state = None if generation is None else generation.channel.read_key_state(index)
         if state is not None:
-            self.data.expect((*state[:3], 0) if revokes else state, route)
+            cipher, key, last_message, budget = state
+            self.data.expect((cipher, key, last_message, 0 if revokes else budget), route)
 
     def receive_control(self, now: float) -> None:
         """Process a batch of messages from the control port."""
@@ -191,7 +192,7 @@ class Workers:
     def handle_refusal(self, socket: Any, route: bytes, now: float) -> None:
         """Reset the connections of a worker to which a deferred message could not be sent."""
         if socket is self.data.socket:
-            generation = self._acceptor.bound.get(route, (None, 0))[0]
+            generation, _ = self._acceptor.bound.get(route, (None, 0))
         else:
             generation = self._by_control.get(route)
         if generation is not None:
@@ -257,7 +258,8 @@ class Workers:
         generation.attached = is_probe  # the engine never hears of it
         self._acceptor.admit(generation, endpoints, (self.control, route))
         self._by_rank[rank] = self._by_control[route] = generation
-        self._memory.active |= channel.local
+        if channel.local:
+            self._memory.active = True
         if not self.control.send(
             peer.encode_handshake(peer.Accept(permit, channel.local)), None, route
         ):
@@ -321,8 +323,10 @@ class Workers:
         """
         counters = self._engine.counters
         counters["rejected"] += 1
-        counters["corrupt"] += isinstance(error, CorruptFrame)
-        counters["unmapped"] += isinstance(error, UnreadableMemory)
+        if isinstance(error, CorruptFrame):
+            counters["corrupt"] += 1
+        if isinstance(error, UnreadableMemory):
+            counters["unmapped"] += 1
         if isinstance(error, ProtocolError):
             reason = str(error)
             logged = self._limited.log(

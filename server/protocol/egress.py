@@ -58,6 +58,7 @@ class Egress:
         slot, done = item
         if rank not in done.owed:
             return None
+        # For speed, all readers of a sum share the header that was built for the first one.
         if done.header is None or done.header.epoch != self._state.epoch:
             return slot.build_frame(done, rank, self._state.epoch, self.links.by_peer[rank].local)
         return Frame(rank, done.header, done.payload)
@@ -68,6 +69,7 @@ class Egress:
         """Record that a peer has consumed the sums listed in these RELEASE entries."""
         state = self._state
         for key, index, version in RELEASE.iter_unpack(entries):
+            # For speed, an existing slot is found without a call.
             slot = state.slots.get((key, index)) or state.slot(key, index)
             if slot is None or slot.gathering is not None:
                 self._postpone(rank, slot, peer.Release(RELEASE.pack(key, index, version)))

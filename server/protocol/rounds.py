@@ -72,6 +72,7 @@ class Rounds:
             return
         slot = None
         if header.epoch == state.epoch:
+            # For speed, only a slice's first push makes the call that creates its slot.
             slot = state.slots.get((header.key, header.slice)) or state.slot(
                 header.key, header.slice
             )
@@ -108,6 +109,7 @@ class Rounds:
     def _contribute(self, slot: Slot, frame: Frame) -> None:
         header, rank, roster, policy = frame.header, frame.peer, slot.roster, slot.unit.policy
         wide = header.length != slot.length or header.encoding != slot.encoding
+        # For speed, a push that is exactly as the plan expects skips the full validation.
         ordinary = (
             header.kind == data.PUSH
             and not wide
@@ -123,15 +125,13 @@ class Rounds:
                 tensor=self._state.table.name(slot.key),
             )
         ranks = abs(header.members) if rank in self._state.relays else 1
-        fields = (
-            None if header.kind == data.ABSENT else frame.payload or b"",
-            int.from_bytes(header.mask, "little"),
-            ranks,
-            header.present if ranks > 1 else 1,
-            wide,
-        )
-        push = tuple.__new__(Push, fields)  # for speed: Push(...) would cost a Python call
-        slot.wants_sum |= header.members <= 0
+        payload = None if header.kind == data.ABSENT else frame.payload or b""
+        mask = int.from_bytes(header.mask, "little")
+        present = header.present if ranks > 1 else 1
+        # For speed: Push(...) would cost a Python call.
+        push = tuple.__new__(Push, (payload, mask, ranks, present, wide))
+        if header.members <= 0:  # see Header
+            slot.wants_sum = True
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return
         counters, link = self._counters, self._links.by_peer[rank]
@@ -155,6 +155,7 @@ class Rounds:
         if self._links.is_remote and policy.kind == SUM:
             for each in reminders.record_push(slot, round_.arrived, rank, push.payload is None):
                 self._remind_missing(each)
+        # For speed, the sets of ranks are compared only once their sizes allow a complete sum.
         if round_.later or len(round_.contributed) >= len(roster.required):
             self._progress(slot)
         oldest = reminders.oldest  # within a tensor, the next turn can wait for all of its pushes

@@ -79,7 +79,8 @@ class RunningSlot(Slot):
         if known is None:
             known = self.base
             if self._adopted:
-                known = version - (version & 1 != self._odd >> rank & 1)
+                parity = (self._odd >> rank) & 1
+                known = version if version % 2 == parity else version - 1
             self._clocks[rank] = known
         return known
 

@@ -314,10 +314,9 @@ class Slot:
         round_.present += push.present
         round_.mask |= push.mask
         if round_.sum is None:
-            mean, turn = (
-                not self.wants_sum,
-                1_000_003 * self.key + 8_191 * self.index + round_.version,
-            )
+            mean = not self.wants_sum
+            # Random codings get another seed for each slice and version.
+            turn = 1_000_003 * self.key + 8_191 * self.index + round_.version
             round_.sum = adder.start(self.wire, push.payload, mean, wide=push.wide, turn=turn)
         else:
             round_.sum.add(push.payload, push.wide)
@@ -352,7 +351,8 @@ class Slot:
         if round_ is not None:
             for rank in gone:
                 if rank in round_.parked:
-                    parking.release(round_.parked.pop(rank)[1])
+                    _, nbytes = round_.parked.pop(rank)
+                    parking.release(nbytes)
                 round_.later.discard(rank)
             if round_.order is not None:
                 round_.order = tuple(rank for rank in round_.order if rank not in gone)
@@ -433,7 +433,7 @@ class Slot:
     def make_header(self, done: CompletedRound, epoch: int) -> Header:
         """Return the frame header for a completed sum."""
         mask = done.mask.to_bytes(self.mask_bytes, "little") if self.mask_bytes else b""
-        return new_header(
+        return new_header(  # for speed: Header(...) would cost a Python call
             (
                 data.SUM,
                 epoch,
@@ -488,7 +488,7 @@ class Slot:
             return None
         if version > self.base + 1:
             return peer.Nack(*name, "gap")
-        if level.is_root_lost(policy, name[:2]):
+        if level.is_root_lost(policy, (self.key, self.index)):
             return peer.Nack(*name, "gone")
         missing = level.missing(self, policy)
         return None if missing is None else peer.Open(*name, missing)

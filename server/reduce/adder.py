@@ -144,8 +144,8 @@ class _SameDtypeSum:
             out = as_array(self._payload, self._wire)
             with np.errstate(all="ignore"):
                 np.copyto(out, self._wide / (members if mean else 1), casting="unsafe")
-            return SumResult(self._payload, 0, 1 if mean else members)
-        return make_result((self._payload, 0, members))
+            return SumResult(self._payload, exponent=0, divisor=1 if mean else members)
+        return make_result((self._payload, 0, members))  # a SumResult, without a Python call
 
     def partial_sum(self) -> PartialSum:
         payload, wide = self.finish(1, False).payload, self._wide
@@ -225,11 +225,13 @@ class Adder:
             wide: Whether the payload has the wider dtype; see ``PartialSum``.
             turn: Passed to ``Coding.encode`` for compressed tensors.
         """
+        # For speed, the name of a plain dtype is not parsed as a compression.
         form = None if wire in WIDER else form_of(wire)
         if form is not None:
             return CompressedSum(form, payload, self._allocate, wide=wide, turn=turn)
         if wide:
-            nbytes = memoryview(payload).nbytes // wider(wire)[1]
+            _, size_factor = wider(wire)
+            nbytes = memoryview(payload).nbytes // size_factor
             empty = self.start(wire, bytearray(nbytes), mean)
             empty.add(payload, wide)
             return empty

@@ -151,8 +151,10 @@ class HalfSum:
         wider dtype recover it; the others get infinity.
         """
         if self._wide is None and self._partial is None and len(self._waiting) == 1:
-            return SumResult(ensure_owned(self._waiting[0], self._allocate), 0, members)
+            payload = ensure_owned(self._waiting[0], self._allocate)
+            return SumResult(payload, exponent=0, divisor=members)
         if (rounded := self._round_natively(members if mean else 1)) is not None:
+            # For speed: SumResult(...) would cost a Python call.
             return make_result((rounded, 0, 1 if mean else members))
         exponent = 0
         if mean:  # block by block, so it can overwrite one of its operands

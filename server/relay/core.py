@@ -48,18 +48,18 @@ class MachineRound(UnitRound):
     def build_push(self, slice_: Slice, epoch: int) -> Frame:
         part = self.parts[slice_.number]
         header = Header(
-            data.ABSENT if part.payload is None else data.PUSH,
-            epoch,
-            part.key,
-            part.slice,
-            part.version,
-            part.priority,
-            part.encoding,
-            0,
-            len(part.payload or b""),
-            part.members,
-            part.present,
-            part.mask,
+            kind=data.ABSENT if part.payload is None else data.PUSH,
+            epoch=epoch,
+            key=part.key,
+            slice=part.slice,
+            version=part.version,
+            priority=part.priority,
+            encoding=part.encoding,
+            exponent=0,
+            length=len(part.payload or b""),
+            members=part.members,
+            present=part.present,
+            mask=part.mask,
         )
         return Frame(slice_.server, header, part.payload)
 

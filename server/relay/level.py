@@ -63,12 +63,7 @@ class RelayLevel(Level):
         if round_ is None or (policy.kind == SUM and not slot.roster.required):
             return super().complete(slot, policy)  # all of its ranks are lost
         members = self.state.members(policy, round_.contributed)
-        wants_sum, present, mask, priority = (
-            slot.wants_sum,
-            round_.present,
-            round_.mask,
-            round_.priority,
-        )
+        wants_sum = slot.wants_sum  # which completing the slot resets
         done, wide = None, False
         if policy.kind == SUM:
             part = slot.take_partial_sum()
@@ -79,15 +74,15 @@ class RelayLevel(Level):
             payload = done.payload
         self.actions.append(
             PushPartialSum(
-                slot.key,
-                slot.index,
-                round_.version,
-                priority,
-                None if payload is None else memoryview(payload),
-                code_of(WIDER[slot.wire]) if wide else slot.encoding,
-                -members if wants_sum else members,
-                present,
-                mask.to_bytes(slot.mask_bytes, "little"),
+                key=slot.key,
+                slice=slot.index,
+                version=round_.version,
+                priority=round_.priority,
+                payload=None if payload is None else memoryview(payload),
+                encoding=code_of(WIDER[slot.wire]) if wide else slot.encoding,
+                members=-members if wants_sum else members,
+                present=round_.present,
+                mask=round_.mask.to_bytes(slot.mask_bytes, "little"),
             )
         )
         return done
