@@ -15,6 +15,7 @@ from gradsum.errors import GradsumError, PeerLost
 from gradsum.worker.compat.c10d import Store, create_gloo_options
 from gradsum.worker.exchange import gloo, nccl
 from gradsum.worker.exchange.peers import CHECK_INTERVAL
+from gradsum.worker.exchange.sole_use import make_way
 
 _WATCHDOG_MARGIN: Final = 60.0
 """NCCL's timeout is twice gradsum's, plus these seconds.
@@ -73,6 +74,8 @@ class Communicator:
             host: The address on which Gloo listens. By default torch chooses it.
             connect_timeout: Seconds until this raises TimeoutError. Defaults to NCCL's timeout.
         """
+        if self._gpu is not None:
+            make_way(self)
         watchdog = 2 * timeout + _WATCHDOG_MARGIN
         deadline = time.monotonic() + (connect_timeout or watchdog)
         index = self._ranks.index(self._rank)
@@ -106,6 +109,8 @@ class Communicator:
 
     def launch(self, start: Callable[[Any], Any]) -> Any:
         """Call ``start(backend)``, and return its Work."""
+        if self._gpu is not None:
+            make_way(self)
         try:
             return start(self.backend)
         except RuntimeError as error:  # NCCL allocates an algorithm's buffers at its first use

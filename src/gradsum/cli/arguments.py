@@ -93,6 +93,7 @@ WORKER = (
     *DATA_PLANE,
     "compression",
     "divide_last",
+    "nonblocking",
     "deterministic",
     "nan_guard",
     "differentiable",
@@ -449,7 +450,7 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
     network = ("coordinator", "bind", "advertise", "port_range", "site", "encrypt", *MONITORING)
     results = ("deterministic", "behavior")
     traffic = ("condense", "connections", "gather_cache_bytes", "local")
-    speed = ("payload_threads", "probe_links")
+    speed = ("nonblocking", "payload_threads", "probe_links")
     add_settings(parser, (*network, *traffic, *speed, *results, "lease", "trace", "log_level"))
 
 

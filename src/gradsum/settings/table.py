@@ -381,6 +381,12 @@ class Settings:
         "check the results of the first steps against the script's own backend, which gets "
         "samples of them without encryption, and end the job if they differ",
     )
+    nonblocking: bool = _option(
+        False,
+        FLAG,
+        "with local=group on GPUs, step() of cross_barrier does not wait for the sums, as long as "
+        "the script has no process group",
+    )
 
     @property
     def compares_times(self) -> bool:

@@ -28,6 +28,7 @@ from gradsum.worker.compat.c10d import (
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.exchange import gloo
 from gradsum.worker.exchange.communicator import Communicator
+from gradsum.worker.exchange.sole_use import Claim, claim_process
 from gradsum.worker.features.components import Resource
 from gradsum.worker.tensors.accelerators import get_module, synchronize_device, use_stream
 
@@ -99,6 +100,10 @@ class Collectives(Resource):
     def is_aborted(self) -> bool:
         """Whether NCCL has been told to abort."""
         return self._sums.is_aborted
+
+    def claim_process(self, wait_for_calls: Callable[[], None]) -> Claim:
+        """Claim this process for NCCL's communicator; see sole_use.py."""
+        return claim_process(self._sums, wait_for_calls)
 
     def set_timeout(self, seconds: float) -> None:
         """Change the timeout of Gloo. The callers of NCCL have their own deadlines."""

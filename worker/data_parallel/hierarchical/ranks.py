@@ -49,6 +49,7 @@ class RankLocation(NamedTuple):
         ready: Whether torch.distributed is initialized with the job's ranks.
         token: A random string.
         unsupported: The type of its device, if neither Gloo nor NCCL can sum there.
+        nonblocking: Its setting of this name.
     """
 
     machine: str
@@ -57,6 +58,7 @@ class RankLocation(NamedTuple):
     ready: bool
     token: str
     unsupported: str = ""
+    nonblocking: bool = False
 
 
 class MachineRanks(NamedTuple):
@@ -65,12 +67,14 @@ class MachineRanks(NamedTuple):
     Attributes:
         token: Identifies this grouping on all ranks.
         has_group: Whether all of them have a process group in whose store they can meet.
+        nonblocking: Whether all ranks of this machine have the setting of this name.
     """
 
     rows: tuple[tuple[int, ...], ...]
     rank: int
     token: str
     has_group: bool = True
+    nonblocking: bool = False
 
     @property
     def here(self) -> tuple[int, ...]:
@@ -206,7 +210,8 @@ def find(
             and dist.is_initialized()
             and ((dist.get_rank(), dist.get_world_size()) == (session.rank, session.size))
         )
-    seen = session.gather("machines", list(locate_rank(device, ready)))
+    own = locate_rank(device, ready)._replace(nonblocking=session.settings.nonblocking)
+    seen = session.gather("machines", list(own))
     locations = {rank: RankLocation(*seen[rank]) for rank in sorted(seen)}
     ranks = arrange(locations, session.rank)
     if len(ranks.here) == 1:
@@ -242,7 +247,8 @@ def arrange(locations: Mapping[int, RankLocation], rank: int) -> MachineRanks:
         )
     token = locations[min(locations)].token
     has_group = all(location.ready for location in locations.values())
-    return MachineRanks(tuple(map(tuple, rows.values())), rank, token, has_group)
+    ranks = MachineRanks(tuple(map(tuple, rows.values())), rank, token, has_group)
+    return ranks._replace(nonblocking=all(locations[member].nonblocking for member in ranks.here))
 
 
 def _described(locations: Mapping[int, RankLocation], row: list[int]) -> str:

@@ -8,7 +8,8 @@ leaves a machine. Then the ranks of a machine all-gather the shards. Rules:
   waits for something else, does not delay the others.
 - Steps inside a machine have the same order on all its ranks, whatever arrives first.
 - On GPUs they also need the same order among all other calls that a program makes there. So only
-  the program's own threads make them, and ``collect`` waits.
+  the program's own threads make them, and ``collect`` waits. The exception is a series that has
+  claimed the process (exchange/sole_use.py), whose all-gathers the completion thread launches.
 - The mean is computed once, at the end. 16-bit types are summed in float32 and rounded once for the
   network. They are scaled by a power of two, so that sums may exceed their range if means do not.
 - Each slice of a shard is divided by the ranks of the machines that contributed to it (E3). If one
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
@@ -44,9 +46,11 @@ from gradsum.worker.data_parallel.hierarchical.communicators import (
 from gradsum.worker.data_parallel.hierarchical.ranks import (
     MachineRanks,
     group_by_machine,
+    open_store,
 )
 from gradsum.worker.features.components import Component
 from gradsum.worker.interfaces import Handle, Session
+from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import Handle as NetworkHandle
 from gradsum.worker.protocol.rounds import Outcome
 from gradsum.worker.tensors.coder import Coder
@@ -58,6 +62,7 @@ from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 if TYPE_CHECKING:
     from gradsum.worker.compat.c10d import Store
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
+    from gradsum.worker.exchange.sole_use import Claim
 
 Prepare = Callable[[Coder, int], None]
 """Sets up the coder of a sum; also gets the index of the first element that it encodes."""
@@ -151,23 +156,64 @@ class TwoLevelSums(Component):
         owner: object = None,
     ) -> None:
         self.waits = machine.ordered
-        """Whether ``collect`` blocks until the sums have arrived."""
+        """Whether ``collect`` blocks until the sums have arrived, unless ``claim`` holds."""
+        self.ranks = ranks or machine.ranks
+        self.claim: Claim | None = None
+        """The result of ``claim_process``."""
         self.timeout: float | None = None
         """Replaces ``stall_timeout`` for later sums."""
         self._client = client
         self._machine = machine
         self._owner = owner
-        self._policy = Policy(ranks=(ranks or machine.ranks).column)
+        self._policy = Policy(ranks=self.ranks.column)
         self._pushes = OrderedStage(self._guarded(self._push))
         self._results = OrderedStage(self._guarded(self._gather))
         self._begun: list[SumInFlight] = []
         self._open: set[SumInFlight] = set()
+        self._follows_priorities = False
+        self._postponed: weakref.WeakSet[SumInFlight] = weakref.WeakSet()
         self._failure: GradsumError | None = None
 
     @property
     def local_rank(self) -> int:
         """This rank's index on its machine."""
         return self._machine.local_rank
+
+    @property
+    def postpones(self) -> bool:
+        """Whether ``collect`` leaves the all-gathers on GPUs to the completion thread."""
+        return self.claim is not None and self.claim.rival is None
+
+    def claim_process(self) -> None:
+        """Let ``collect`` return at once on GPUs, until this process uses another communicator.
+
+        The ranks of a machine need not agree on this, since the order of their calls stays.
+        """
+        self.claim = self._machine.claim_process(self._wait_for_gathers)
+        self._client.features.add(self)
+
+    def agree_on_order(self, own: list[int]) -> list[int]:
+        """Return the list of the machine's first rank. All of its ranks call this, once.
+
+        From then on sums are collected by their priorities, which must follow from that list.
+        """
+        self._follows_priorities = True
+        store = open_store(self._client, self.ranks)
+        key = f"gradsum {self.ranks.token} order"
+        first = self.ranks.here[0]
+        if self.ranks.rank == first:
+            store.set(key, " ".join(map(str, own)))
+            return own
+        try:
+            return [int(word) for word in store.get(key).split()]
+        except TimeoutError:
+            late = StallTimeout(
+                f"rank {self.ranks.rank} cannot sum its gradients: rank {first} of its machine "
+                "has not reached its first step()",
+                peer=f"rank {first}",
+                hint="all ranks must make the same steps: see that rank's output",
+            )
+            raise self.fail(late) from None
 
     def supports(self, tensor: torch.Tensor) -> bool:
         """Return whether a tensor can be reduced hierarchically.
@@ -239,6 +285,8 @@ class TwoLevelSums(Component):
         """
         session = self._client.session
         session.check()
+        if self.claim is not None:
+            self._wait_for_gathers()
         if self._failure is not None:
             raise self._failure.renew()
         entry = self._entry(flat, length, name, wire)
@@ -268,15 +316,36 @@ class TwoLevelSums(Component):
 
         On GPUs (see ``waits``) this blocks until each shard has arrived.
         """
-        begun, self._begun = self._begun, []
-        for pending in reversed(begun) if last_first else begun:
-            if self.waits:
+        begun = self._begun
+        self._begun = []
+        if self._follows_priorities:
+            begun.sort(key=lambda pending: pending.priority)
+        elif last_first:
+            begun.reverse()
+        postpones = self.postpones
+        if postpones:
+            self._postponed = weakref.WeakSet(begun)
+        for pending in begun:
+            # Without an entry no server is involved, and only this wait notices a missing rank.
+            if self.waits and (not postpones or pending.entry is None):
                 try:
                     pending.wait_for_shard()
                 except GradsumError as error:
                     self.fail(error)
                     return
             self._results.add(pending)
+
+    def _wait_for_gathers(self) -> None:
+        """Block until the all-gathers of all collected sums have been launched."""
+        try:
+            self.settle()
+        except GradsumError as error:
+            self.fail(error)
+            raise
+
+    def prepare_to_leave(self, timeout: float) -> None:
+        if self.postpones:  # the neighbors need them, even if this rank has dropped its optimizer
+            self._wait_for_gathers()
 
     def settle(self) -> None:
         """Wait for the collected sums, whose shards other threads may not have pushed yet."""
@@ -396,6 +465,10 @@ class TwoLevelSums(Component):
         The collectives of the local ranks no longer match afterward, so those on a GPU are aborted.
         """
         self._failure = self._failure or error
+        # A postponed sum ends when its all-gather is launched, and is read later. The abort may
+        # interrupt that kernel, so the sum must count as failed before the abort begins.
+        for pending in list(self._postponed):
+            pending.revoke(error)
         self._machine.start_abort()
         for pending in list(self._open):
             self._end(pending, error)
@@ -490,6 +563,10 @@ class SumInFlight:
         self._done.set()
         self._run_callbacks()
 
+    def revoke(self, error: GradsumError) -> None:
+        """Make ``wait`` raise ``error``, even if the handle has completed with a result."""
+        self._error = self._error or error
+
     def mark_shard_summed(self) -> None:
         """Wake this process's threads that are blocked in ``wait_for_shard``. Nothing is sent."""
         self._shard_summed.set()
@@ -511,12 +588,10 @@ class SumInFlight:
         self._wait_for(self._poll_reduction, None)
 
     def _poll_reduction(self, seconds: float) -> bool:
-        deadline = time.monotonic() + seconds
-        while not self.is_reduced() and self._error is None:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(_REDUCTION_POLL_INTERVAL)
-        return True
+        for _ in poll(seconds, _REDUCTION_POLL_INTERVAL):
+            if self.is_reduced() or self._error is not None:
+                return True
+        return False
 
     def done(self) -> bool:
         """Return whether ``wait`` would return or raise without blocking."""

@@ -74,7 +74,7 @@ class Distributed(WrappedOptimizer):
     _instance_step_override: Callable[..., Any] | None
     _skipping: bool
     _delayed: DelayedSteps | None
-    _warned_about_barrier: bool
+    _reasons_to_wait: set[str]
     _awaited_window = -1
     _steps_taken = 0
     _flushing_step: int | None = None
@@ -289,7 +289,7 @@ class Distributed(WrappedOptimizer):
             self.synchronize()
 
     def _may_delay(self, closure: object) -> bool:
-        """Return whether ``cross_barrier`` can delay this step. If not, log the reason once."""
+        """Return whether ``cross_barrier`` can delay this step. If not, log each reason once."""
         if self._gradients.synchronized and self._awaited_window == self.windows:
             return False
         reasons = {
@@ -302,12 +302,12 @@ class Distributed(WrappedOptimizer):
             "an optimizer class without steps_per_parameter = True": not steps_per_parameter(
                 original_class(self)
             ),
-            "GRADSUM_LOCAL=group on GPUs, or with +ef or +nesterov": self._gradients.waits,
             "hooks on the optimizer's step": has_step_hooks(self),
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
-        if reason is not None and not self._warned_about_barrier:
-            self._warned_about_barrier = True
+        reason = reason or self._gradients.find_barrier()
+        if reason is not None and reason not in self._reasons_to_wait:
+            self._reasons_to_wait.add(reason)
             _log.warning("cross_barrier: step() waits for all sums, because of %s", reason)
         return reason is None
 
@@ -432,7 +432,7 @@ def wrap(
     wrapped._instance_step_override = patched
     wrapped._skipping = False
     wrapped._delayed = delayed
-    wrapped._warned_about_barrier = False
+    wrapped._reasons_to_wait = set()
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_restore_sparse_gradients)
     _wrapped[id(wrapped)] = wrapped

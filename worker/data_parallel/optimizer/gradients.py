@@ -17,7 +17,6 @@ A *window* is one gradient accumulation period, usually the backward passes of o
 from __future__ import annotations
 
 import contextlib
-import time
 import weakref
 from collections.abc import Iterator, Mapping, Set
 from functools import partial
@@ -43,7 +42,7 @@ from gradsum.worker.data_parallel.optimizer.divergence_checks import (
 from gradsum.worker.data_parallel.optimizer.gradient_pushes import Pushes
 from gradsum.worker.data_parallel.optimizer.gradient_scale import GradientScale
 from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes
-from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder
+from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder, Readers
 from gradsum.worker.data_parallel.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
 from gradsum.worker.data_parallel.optimizer.sparse_pushes import SparsePushes
 from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
@@ -51,6 +50,7 @@ from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.components import STEPS, Component
 from gradsum.worker.features.conflicts import SPARSE, SPLIT, refuse
 from gradsum.worker.features.ignored_settings import COPIED_GRADIENTS
+from gradsum.worker.polling import poll
 from gradsum.worker.steps.outcomes import OutcomeCheck, is_checked
 from gradsum.worker.tensors.anchors import rewrite_gradients
 from gradsum.worker.tensors.compression import Compressor
@@ -112,7 +112,8 @@ class Gradients(Component):
             sparse.require_supported_job(client)
             self._pushes = SparsePushes(client, *shared)
         elif by_machine and (sums := sums_by_machine(client, device)) is not None:  # collective
-            self._pushes = BucketPushes(self._session, *shared, sums)
+            crosses = isinstance(order, Readers)
+            self._pushes = BucketPushes(self._session, *shared, sums, cross_barrier=crosses)
         else:
             self._pushes = Pushes(self._session, *shared)
         may_group = by_machine and not all(find_holders(trained))  # it leaves out split parameters
@@ -453,10 +454,11 @@ class Gradients(Component):
         """Whether the gradients have been averaged, with no backward pass or step since."""
         return self._window.synchronized
 
-    @property
-    def waits(self) -> bool:
-        """Whether closing an accumulation window blocks until all sums have arrived."""
-        return self._pushes.waits
+    def find_barrier(self) -> str | None:
+        """Return why closing a window blocks until all sums have arrived, or None."""
+        if isinstance(self._pushes, BucketPushes):
+            return self._pushes.find_barrier()
+        return None
 
     @property
     def shares_parameters(self) -> bool:
@@ -682,16 +684,15 @@ class Gradients(Component):
 
     def _await_counts(self) -> None:
         """Wait until all ranks have reported how often gradient hooks fired in the first step."""
-        deadline = time.monotonic() + self._session.settings.stall_timeout
-        while self._window.needs_counts:
+        for _ in poll(self._session.settings.stall_timeout):
             self._session.check()
             self._poll_counts()
-            if time.monotonic() > deadline:
-                raise StallTimeout(
-                    f"{self.group}: not all ranks have completed their first step()",
-                    hint="gradsum status shows what they are waiting for",
-                )
-            time.sleep(0.0005)
+            if not self._window.needs_counts:
+                return
+        raise StallTimeout(
+            f"{self.group}: not all ranks have completed their first step()",
+            hint="gradsum status shows what they are waiting for",
+        )
 
 
 def _has_replicas(parameter: torch.Tensor, holders: Holders) -> bool:

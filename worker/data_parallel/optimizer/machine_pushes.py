@@ -7,6 +7,9 @@ Rules:
 - The highest-priority buckets, which begin last, are collected first. On GPUs the step waits for
   all buckets, so they are sent and collected in the order in which they begin. Each is then
   uploaded and gathered while the next ones are on the link.
+- With ``cross_barrier`` and the setting ``nonblocking``, the step does not wait on GPUs either.
+  Buckets are then sent and collected in the forward order that the machine's first rank has
+  observed. A rank that must wait in some step keeps that order, so ranks need not agree on waiting.
 - Parameters that are frozen when they are registered, and dtypes that machines do not sum, are
   pushed by each rank. So a frozen parameter costs no bytes. Split parameters are also pushed by
   each holder.
@@ -19,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence, Sized
 from functools import partial
+from typing import Final
 
 import torch
 
@@ -40,6 +44,8 @@ from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.sinks import Discard
 
+_ON_GPUS: Final = "GRADSUM_LOCAL=group on GPUs"
+
 
 class BucketPushes(Pushes):
     """Pushes a step's gradients in hierarchically reduced buckets, or singly if not eligible."""
@@ -52,6 +58,8 @@ class BucketPushes(Pushes):
         average: bool,
         compression: CompressionState,
         sums: TwoLevelSums,
+        *,
+        cross_barrier: bool = False,
     ) -> None:
         super().__init__(session, tracked, overlapping, average, compression)
         self.waits = sums.waits or compression.stateful  # a commit must follow the encoding
@@ -61,6 +69,23 @@ class BucketPushes(Pushes):
         self._rounds: list[BucketRound] = []
         self._begun = 0
         self._frozen: set[int] = set()
+        self._places: dict[int, int] | None = None  # bucket -> its place among the all-gathers
+        self._is_nonblocking = sums.waits and sums.ranks.nonblocking and not sums.ranks.has_group
+        if cross_barrier and self._is_nonblocking and not compression.stateful:
+            sums.claim_process()
+
+    def find_barrier(self) -> str | None:
+        """Return why closing a window blocks until all sums have arrived, or None."""
+        sums = self._sums
+        if self._compression.stateful:
+            return "+ef or +nesterov with GRADSUM_LOCAL=group"
+        if not sums.waits or sums.postpones:
+            return None
+        if sums.claim is not None:
+            return f"{_ON_GPUS} beside {sums.claim.rival}, also with --nonblocking"
+        if torch.distributed.is_initialized() or sums.ranks.has_group:
+            return f"{_ON_GPUS} beside a process group, also with --nonblocking"
+        return f"{_ON_GPUS}; pass --nonblocking to all launchers, or set GRADSUM_NONBLOCKING=1"
 
     def _in_bucket(self, parameter: torch.Tensor) -> bool:
         return parameter.requires_grad and self._sums.supports(parameter)
@@ -159,13 +184,33 @@ class BucketPushes(Pushes):
 
     def _begin(self) -> None:
         round_ = self._rounds[self._begun]
-        priority = min(self._priorities.get(index, index) for index in round_.bucket.parameters)
         if self._sums.waits:
-            priority = self._begun
+            priority = self._find_place(self._begun)
+        else:
+            priority = self._find_urgency(self._begun)
         prepare = partial(self._prepare_coder, round_.bucket)
         if not self._is_skipped(self._begun):
             round_.begin(self._sums, average=self._average, priority=priority, prepare=prepare)
         self._begun += 1
+
+    def _find_urgency(self, number: int) -> int:
+        """Return the priority of a bucket's most urgent gradient on this rank."""
+        return min(self._priorities.get(index, index) for index in self._buckets[number].parameters)
+
+    def _find_place(self, number: int) -> int:
+        """Return a bucket's place among the all-gathers, which is equal on a machine's ranks.
+
+        The first call follows the first forward pass. Buckets that are added later come last.
+        """
+        if not self._is_nonblocking:
+            return number
+        if self._places is None:
+            order = list(range(len(self._buckets)))
+            if self._sums.postpones:
+                order.sort(key=self._find_urgency)
+            order = self._sums.agree_on_order(order)
+            self._places = {bucket: place for place, bucket in enumerate(order)}
+        return self._places.get(number, number)
 
     def _prepare_coder(self, bucket: MachineBucket, coder: Coder, first: int) -> None:
         """Set up the encoder for this rank's shard of a bucket, starting at element ``first``."""
