@@ -9,7 +9,16 @@ import numpy as np
 import pytest
 import torch
 
-from tests.combinations import comparison, division, pipelines, shards, sparse, tables, verification
+from tests.combinations import (
+    comparison,
+    crossing,
+    division,
+    pipelines,
+    shards,
+    sparse,
+    tables,
+    verification,
+)
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -154,6 +163,21 @@ def test_collectives(case, run_scenario):
 )
 def test_divide_last(case, run_scenario):
     check_results(case, run_scenario(division.make_scenario(case)), is_order_free=True)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c in crossing.QUICK else pytest.mark.long)
+        for c in crossing.CASES
+    ],
+)
+def test_nonblocking(case, run_scenario):
+    results = run_scenario(crossing.make_scenario(case))
+    check_results(case, results)
+    must_wait = "+ef" in case.compression or SCRIPTS[case.practice].needs_process_group
+    for result in results:
+        assert set(result["postponed"]) == {not must_wait}
 
 
 def test_the_quick_cases_cover_every_pair():

@@ -27,6 +27,8 @@ class RefusedAtSetUp(Exception):
 
 
 class Worker:
+    meets_in_process_group = True  # if the ranks of a machine sum first
+
     def __init__(self, stage):
         self.stage = stage
         self.case = Case(*stage.name.split("-")[-len(Case._fields) :])
@@ -44,7 +46,8 @@ class Worker:
             try:
                 if grouped := case.topology == "group" and not script.elastic:
                     stack.enter_context(mock.patch(MACHINE_ID, lambda: str(stage.rank // 2)))
-                if way.backend or script.needs_process_group or grouped:
+                meets = grouped and self.meets_in_process_group
+                if way.backend or script.needs_process_group or meets:
                     store = dist.FileStore(str(stage.folder / f"store.{self.started}"), stage.size)
                     backend = way.backend or "gloo"
                     stack.enter_context(process_group(backend, store, stage.rank, stage.size))
@@ -58,8 +61,8 @@ class Worker:
         self.weights.append(script.model.state_dict())
 
 
-def run_case(stage):
-    worker = Worker(stage)
+def run_case(stage, kind=Worker):
+    worker = kind(stage)
     case = worker.case
     try:
         with mock.patch.dict(os.environ), stage.listening():

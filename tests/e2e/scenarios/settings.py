@@ -36,7 +36,8 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     payload_threads""".split()
 """These act below all front ends."""
 OF_ONE_CALL = """behavior collectives compare differentiable drop_in gather_cache_bytes
-    compare_all divide_last nonblocking override_backend survivor_saves table_servers verify""".split()
+    compare_all divide_last nonblocking override_backend survivor_saves table_servers
+    verify""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
 OF_SERVICE = {
     "deterministic": True,
