@@ -240,6 +240,13 @@ def _list_training_rows() -> Iterator[Row]:
     )
     ours = replace(_VGG, front_end="cross_barrier")
     yield replace(_gloo("vgg", "scheduler alone: VGG-16 whose layers sleep", ours, 1.65), turns=2)
+    plain = _VGG.with_keys().with_settings(CONDENSE="0")
+    crossing = replace(plain, front_end="cross_barrier")
+    peers = {"FIFO": plain.with_settings(SCHEDULE="fifo"), "Gloo": plain.with_gloo()}
+    for peer, job in peers.items():
+        title = f"VGG-16 whose layers sleep, against {peer}"
+        row = _speedup(f"vgg-{peer.lower()}", title, {"gradsum": crossing, peer: job}, 3)
+        yield replace(row, group="vgg-fifo")
 
 
 def _list_ddp_rows() -> Iterator[Row]:

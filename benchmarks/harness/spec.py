@@ -68,6 +68,7 @@ class Spec:
     coordinator_flags: tuple[str, ...] = ()
     launched: bool = False  # whether ``gradsum run`` starts the ranks and the service; needs a lab
     fake_cuda: bool = False  # whether each rank has an emulated GPU; needs ``launched``
+    process_group: bool = True  # whether ranks with emulated GPUs create one
 
     mbit: float = 0.0  # rate of the shaped links; 0 is loopback
     timed_mbit: float = 0.0  # a lower rate for the rounds after the warm-up; needs ``fake_cuda``
@@ -100,7 +101,7 @@ class Spec:
 
     def with_nccl(self) -> Spec:
         """Return the job in which torchrun and NCCL do the same work."""
-        return replace(self.with_gloo(), system="nccl", launched=True)
+        return replace(self.with_gloo(), system="nccl", launched=True, process_group=True)
 
     def find_missing_packages(self) -> list[str]:
         """Return the packages that the job needs and that are not installed."""

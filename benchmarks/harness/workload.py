@@ -110,7 +110,8 @@ def join_job(spec: Spec, rank: int, folder: Path) -> None:
     if spec.fake_cuda:
         device = torch.device("cuda", rank % spec.per_machine)
         torch.cuda.set_device(device)
-        dist.init_process_group("nccl", device_id=device)
+        if spec.process_group:
+            dist.init_process_group("nccl", device_id=device)
         return
     if spec.launched:  # as in an unedited script, whose backend the launcher replaces
         dist.init_process_group("gloo")

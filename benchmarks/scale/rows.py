@@ -36,7 +36,13 @@ _GROUPS: Final[dict[str, dict[str, float | None]]] = {
 # The README's table, whose figures are also measured without any gain from payload threads.
 _README_MACHINES: Final = ("1x10", "4x40", "8x25", "8x100")
 _README_KINDS: Final = ("ddp", "fsdp", "zero2", "zero3")
-_VGG_TARGETS: Final = {"vgg-4+4": 1.4, "vgg-4+4-sums": 1.4}
+_VGG_TARGETS: Final = {
+    "vgg-4+4": 1.4,
+    "vgg-4+4-sums": 1.4,
+    "vgg-4+4-cross": 1.55,
+    "vggc-4+4-cross": 1.78,
+    "vgg-4+4-relay": 1.25,
+}
 
 # Slices and shares are fixed, since they would adapt to the fast link of the warm-up.
 _JOB: Final = Spec(
@@ -91,9 +97,12 @@ def _list_vgg_rows() -> Iterator[Row]:
         settings=(("PROBE_LINKS", "0"), ("PACK_BYTES", str(vgg.PACK_BYTES))),
     )
     relay = replace(group, front_end="cross_barrier")
+    crossing = replace(group, process_group=False).with_settings(NONBLOCKING="1")
     cases = (
         ("4+0", "4 + 0, group", group),
         ("4+4", "4 + 4, group", replace(group, servers=4)),
+        ("4+0-cross", "4 + 0, group with cross_barrier", crossing),
+        ("4+4-cross", "4 + 4, group with cross_barrier", replace(crossing, servers=4)),
         ("4+0-relay", "4 + 0, relay with cross_barrier", relay),
         ("4+4-relay", "4 + 4, relay with cross_barrier", replace(relay, servers=4)),
     )

@@ -44,8 +44,9 @@ class VggSteps(Workload):
     """Times a step in seconds of the full size. Its details have those of each resource.
 
     The front end ``optimizer`` sums as with ``local=group``, and ``cross_barrier`` as through the
-    relay. A round lasts from the end of one forward pass to that of the next. No sum is in flight
-    there, even with ``cross_barrier``, so nothing advances between the rounds.
+    relay. Without a process group, the former crosses the barrier too. A round lasts from the end
+    of one forward pass to that of the next. No sum is in flight there, even with
+    ``cross_barrier``, so nothing advances between the rounds.
     """
 
     traits = Traits(warmup_rounds=WARMUP_ROUNDS, deadline=900, repeats_nccl=True)
@@ -86,7 +87,7 @@ class VggSteps(Workload):
             return
         with sum_on_gpus(vgg.SCALE):
             self._optimizer = wrappers.DistributedOptimizer(
-                self._optimizer, self._model.named_parameters()
+                self._optimizer, model=self._model, cross_barrier=not self.spec.process_group
             )
 
     def _reduce_bucket(self, group, bucket):  # type: ignore[no-untyped-def]

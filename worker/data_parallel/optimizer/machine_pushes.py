@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence, Sized
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import torch
 
@@ -47,6 +47,13 @@ from gradsum.worker.tensors.sinks import Discard
 _ON_GPUS: Final = "GRADSUM_LOCAL=group on GPUs"
 
 
+class _Slot(NamedTuple):
+    """Where a gradient lies: the number of its bucket, and its position in it."""
+
+    bucket: int
+    position: int
+
+
 class BucketPushes(Pushes):
     """Pushes a step's gradients in hierarchically reduced buckets, or singly if not eligible."""
 
@@ -65,7 +72,7 @@ class BucketPushes(Pushes):
         self.waits = sums.waits or compression.stateful  # a commit must follow the encoding
         self._sums = sums
         self._buckets: list[MachineBucket] = []
-        self._positions: dict[int, tuple[int, int]] = {}  # index -> (bucket, position)
+        self._positions: dict[int, _Slot] = {}  # by the index of a parameter
         self._rounds: list[BucketRound] = []
         self._begun = 0
         self._frozen: set[int] = set()
@@ -110,7 +117,7 @@ class BucketPushes(Pushes):
         ]
         for bucket in assign_buckets(fresh, group, len(self._buckets)):
             for position, index in enumerate(bucket.parameters):
-                self._positions[index] = (len(self._buckets), position)
+                self._positions[index] = _Slot(len(self._buckets), position)
             self._buckets.append(bucket)
             self._rounds.append(BucketRound(bucket))
 
@@ -130,7 +137,7 @@ class BucketPushes(Pushes):
         grad = self._tracked[index].dense_grad()
         if self._tracked[index].coder is not None:
             self._compression.keep_local(self._tracked[index].parameter, grad)
-        self._rounds[self._positions[index][0]].add_gradient(index, grad)
+        self._rounds[self._positions[index].bucket].add_gradient(index, grad)
         self._enter(index, grad, wanted=True)
         if not self._overlapping:  # otherwise another optimizer may be the one that steps
             self._begin_complete()
@@ -147,7 +154,7 @@ class BucketPushes(Pushes):
             self._session.submit(clock.key, end.version, None, Discard())
         skipped = set(filter(self._is_skipped, range(len(self._buckets))))
         for index in end.absent:
-            if index in self._positions and self._positions[index][0] not in skipped:
+            if index in self._positions and self._positions[index].bucket not in skipped:
                 self._enter(index, None, wanted=wanted)
         try:
             while self._begun < len(self._rounds):
