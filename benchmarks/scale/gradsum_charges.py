@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.harness.errors import Failed
+from benchmarks.scale import vgg
 from benchmarks.scale.costs import BLOCK_BYTES, STAGING_BYTES, WINDOWS
 from benchmarks.scale.resources import Resources, precede_calls, wrap_calls
 from gradsum.worker.calls.chunked_sums import ChunkedSums
@@ -26,6 +27,7 @@ from gradsum.worker.data_parallel.sharded import pieces, windows
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.neighbors import Neighbors
 from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter
+from gradsum.worker.tensors import large_copies, staging
 from gradsum.worker.tensors.lanes import Lanes
 
 
@@ -40,6 +42,7 @@ def charge_gradsum(resources: Resources) -> None:
 
 def charge_optimizer(resources: Resources) -> None:
     """Wrap the functions that ``DistributedOptimizer`` uses, for the life of this process."""
+    _scale_portions(resources)
     _charge_bus(resources)
     # Packed gradients return to other device memory, but each sum arrives in its push's buffer.
     _charge_service(resources, lambda device, host: host.untyped_storage().data_ptr())
@@ -69,6 +72,21 @@ def sum_on_gpus(scale: float) -> Iterator[None]:
         patch.object(machine_buckets, "BUCKET_BYTES", machine_buckets.BUCKET_BYTES / scale),
     ):
         yield
+
+
+def _scale_portions(resources: Resources) -> None:
+    """Copy VGG-16's gradients in as many portions as at full size.
+
+    Through the relay, each GPU copies a whole gradient. Otherwise a rank's copy stands for the
+    shards of all GPUs, and its portion for one portion of each. Both kinds of row share a process.
+    """
+    scaled = int(large_copies.PORTION_BYTES / vgg.SCALE)
+
+    def set_size(nbytes: int) -> None:
+        uses_relay = resources.ledger is not None and "relay" in resources.ledger.costs
+        vars(large_copies)["PORTION_BYTES"] = scaled if uses_relay else scaled * vgg.MACHINE.gpus
+
+    precede_calls(staging, "is_large", set_size)
 
 
 def _charge_bus(resources: Resources) -> None:
@@ -125,16 +143,21 @@ def _charge_service(resources: Resources, find_address: Callable[[Tensor, Tensor
     At full size a tensor has hundreds of slices, so all three work beside each other and the link.
     The machines are equal, so this machine's servers stand for those of the others too.
     ``find_address`` gets both ends of a copy, and returns the same for a download and its uploads.
+    If a tensor is copied in portions, an upload waits for the work on all bytes up to its end.
     """
-    pending: dict[int, list[torch.cuda.Event]] = {}
+    # By that address, and then by the start of each download in host memory.
+    pending: dict[int, dict[int, list[torch.cuda.Event]]] = {}
 
     def copy(original: Callable[..., None], lanes: Lanes, target: Tensor, source: Tensor) -> None:
         if resources.ledger is None:
             original(lanes, target, source)
             return
         if target.is_cuda:
-            for event in pending[find_address(target, source)]:
-                event.synchronize()
+            end = source.data_ptr() + source.nbytes
+            for start, events in list(pending[find_address(target, source)].items()):
+                if start < end:
+                    for event in events:
+                        event.synchronize()
         whole = "whole upload" if target.is_cuda else "whole download"
         if whole in resources.ledger.costs:
             resources.delay_stream(whole, source.nbytes)
@@ -142,7 +165,8 @@ def _charge_service(resources: Resources, find_address: Callable[[Tensor, Tensor
         if source.is_cuda:
             charges = resources.ledger.costs.keys() & {"send", "relay", "serve"}
             streams = [resources.start_work(charge, source.nbytes) for charge in charges]
-            pending[find_address(source, target)] = [stream.record_event() for stream in streams]
+            downloads = pending.setdefault(find_address(source, target), {})
+            downloads[target.data_ptr()] = [stream.record_event() for stream in streams]
 
     wrap_calls(Lanes, "copy", copy)
 

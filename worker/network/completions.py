@@ -53,9 +53,9 @@ class Completions:
     def complete(self, op: Op) -> None:
         """Finish an operation's result and then its handle, on the completion thread if needed."""
         if op.sink is not None and op.present and op.sink.needs_completion:
-            self._submit(partial(self._finish_queued, op))
+            self.submit(partial(self._finish_queued, op))
         else:
-            self._finish(op, self._submit)
+            self._finish(op, self.submit)
 
     def check_stall(self, limit: float, now: float) -> None:
         """Raise StallTimeout if the thread has been in one piece of work for ``limit`` seconds."""
@@ -75,7 +75,8 @@ class Completions:
                 self._run(work)
         self._queue.put(None)
 
-    def _submit(self, work: Callable[[], None]) -> None:
+    def submit(self, work: Callable[[], None]) -> None:
+        """Queue work for the completion thread."""
         self._submitted += 1
         self._queue.put(work)
 

@@ -8,8 +8,8 @@ by the I/O thread only.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Callable, Collection
+from typing import Any, cast
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.shm.shared_memory import SharedMemory
@@ -27,7 +27,7 @@ from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol import events as protocol
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.rounds import Op, PartlyReady
 
 
 class StagedOps:
@@ -58,12 +58,23 @@ class StagedOps:
                 del self._queues[stream]
         return found
 
+    def list_advances(self) -> list[protocol.Staged]:
+        """Return an event for each unfinished copy of which further bytes have reached the host."""
+        found = []
+        for queue in self._queues.values():
+            op = queue[0]
+            if hasattr(op.ready, "count_ready"):  # isinstance() with a protocol class is slow
+                nbytes = cast(PartlyReady, op.ready).count_ready()
+                if nbytes > op.staged:
+                    found.append(protocol.Staged(op, nbytes))
+        return found
+
 
 class ServerIO:
     """Passes events to the protocol core and executes the resulting actions.
 
     ``staged`` holds the operations whose input is still being copied from a device. ``outcomes``
-    holds the finished ones whose sums the next poll writes.
+    holds the finished ones whose sums the next poll writes, and the work that sinks have returned.
     """
 
     def __init__(
@@ -81,7 +92,7 @@ class ServerIO:
         self.servers: ServerConnections | None = None
         self.staged = StagedOps()
         self._settings = settings
-        self.outcomes: deque[protocol.Complete | protocol.Fail] = deque()
+        self.outcomes: deque[protocol.Complete | protocol.Fail | Callable[[], None]] = deque()
         self._dialer = dialer
         self._poller = dialer.poller
         self._defer_writes = dialer.poller.defer_writes
@@ -113,6 +124,8 @@ class ServerIO:
         if self.staged:
             for op in self.staged.pop_ready():
                 self.feed(protocol.Staged(op), now)
+            for advance in self.staged.list_advances():
+                self.feed(advance, now)
         if self.servers is not None:
             self.servers.turn(events, now)
 
@@ -135,7 +148,11 @@ class ServerIO:
         for action in actions:
             if type(action) is protocol.Deliver:
                 sink, offset, payload = action.sink, action.offset, action.payload
-                self._defer_writes(sink.write, offset, payload, action.members, action.exponent)
+                work = self._defer_writes(
+                    sink.write, offset, payload, action.members, action.exponent
+                )
+                if work is not None:
+                    self.outcomes.append(work)
             elif type(action) is protocol.Complete or type(action) is protocol.Fail:
                 self.outcomes.append(action)
                 self.report_outcomes()
@@ -147,7 +164,8 @@ class ServerIO:
     def report_outcomes(self) -> None:
         """Complete or fail the handles of finished operations, unless sums remain to be written.
 
-        Until then callers neither read the memory nor push it again.
+        Until then callers neither read the memory nor push it again. The work of sinks reads that
+        memory, so it waits too.
         """
         while self.outcomes and self._poller.finish_writes():
             action = self.outcomes.popleft()
@@ -157,6 +175,8 @@ class ServerIO:
                 self._completions.complete(action.op)
             elif type(action) is protocol.Fail:
                 self._job.finish(action.op.handle, action.error)
+            elif callable(action):
+                self._completions.submit(action)
 
     def _begin(self) -> Core:
         welcome, settings = self._coordinator_protocol.welcome, self._settings

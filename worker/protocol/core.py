@@ -166,9 +166,15 @@ class Core:
             self._take(event.op, now)
 
     def _staged(self, event: Staged, now: float) -> None:
-        event.op.ready = None
-        self._open_round(event.op.key, now)
-        for part in event.op.parts if isinstance(event.op, PackedOp) else ():
+        op = event.op
+        if event.nbytes is None:
+            op.ready = None
+        else:
+            op.staged = event.nbytes
+        if op.staged:
+            self._sender.push_staged(op)
+        self._open_round(op.key, now)
+        for part in op.parts if isinstance(op, PackedOp) else ():
             self._staged(Staged(part), now)
 
     def _take(self, op: Op, now: float) -> None:

@@ -21,9 +21,13 @@ class Submit:
 
 @dataclass(slots=True)
 class Staged:
-    """Event: an operation's input has been copied from the device to host memory."""
+    """Event: an operation's input has been copied from the device to host memory.
+
+    If ``nbytes`` is given, only so many of its first bytes have been, and further events follow.
+    """
 
     op: Op
+    nbytes: int | None = None
 
 
 @dataclass(slots=True)

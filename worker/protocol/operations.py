@@ -300,13 +300,13 @@ class Operations:
     def gathered(self, stream: Stream, version: int) -> tuple[Op, ...]:
         """Return the operations of all tensors that share a buffer, for one of its sums.
 
-        Return an empty tuple until all of them are ready.
+        Return an empty tuple until all of them are ready. A single tensor need only be partly so.
         """
         first = self._ops.get(stream.unit.key, {}).get(version)
         if first is None:
             return ()
         if first.mask or len(stream.unit.members) == 1:
-            return (first,) if first.ready is None else ()
+            return (first,) if first.ready is None or first.staged else ()
         if not stream.gather(lambda key: self._is_submitted(key, version)):
             return ()
         return tuple(self._ops[member.key][version] for member in stream.unit.members)

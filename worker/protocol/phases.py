@@ -9,7 +9,7 @@ from typing import Final
 class Phase(enum.IntEnum):
     """The stage that a tensor slice has reached in being sent, summed and received."""
 
-    HELD = 0  # not started; on a relay, not all of its ranks have pushed
+    HELD = 0  # not started, or still on the device; on a relay, not all of its ranks have pushed
     QUEUED = 1  # waits for credit
     SENT = 2  # waits for the sum, or at the root of a broadcast for Stored
     AWAIT = 3  # a reader of a broadcast waits for the value

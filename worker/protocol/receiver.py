@@ -121,6 +121,12 @@ class Receiver:
             self._park(frame)
             return
         flight = round_.flights[index]
+        if flight.phase is Phase.HELD and self._delivery.immediate:
+            # The copy from the device would overwrite this sum.
+            raise ProtocolError(
+                f"the received frame {header} is the sum of a slice that this rank has not pushed",
+                tensor=operations.table.name(unit.key),
+            )
         if not flight.advance(Trigger.SUM):
             if flight.phase is Phase.FAILED and stream.broadcast:  # the root's relay still had it
                 self._sender.acknowledge(flight)

@@ -39,7 +39,7 @@ class Progress(NamedTuple):
 
     Attributes:
         unit: The key of its buffer.
-        slices: Slice counts by phase; "held" if blocked by an earlier version or a fence.
+        slices: Slice counts by phase; "held" if blocked by an earlier version, a fence or a copy.
         lacks: Tensors in the same buffer that this rank must submit before the round can start.
     """
 
@@ -58,6 +58,13 @@ class Ready(Protocol):
         """Block until the device has reached this event."""
 
 
+class PartlyReady(Ready, Protocol):
+    """The end of a copy from a device whose first bytes may be sent before the others arrive."""
+
+    def count_ready(self) -> int:
+        """Return how many of the first bytes are on the host, without blocking."""
+
+
 class Sink(Protocol):
     """Receives the sum of one tensor, slice by slice, on the I/O thread."""
 
@@ -68,10 +75,17 @@ class Sink(Protocol):
     def needs_completion(self) -> bool:
         """Whether ``mark_complete`` may release the GIL, and so runs on the completion thread."""
 
-    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+    def write(
+        self, offset: int, payload: memoryview, members: int, exponent: int
+    ) -> Callable[[], None] | None:
         """Write a slice of the sum, in wire format, at byte ``offset`` of the tensor.
 
         ``members`` is the divisor for the mean. Must not keep a reference to ``payload``.
+
+        Returns:
+            None, or work that can begin before the sum is complete. The caller may run it on the
+            completion thread, in order and after the deferred writes, or leave it to
+            ``mark_complete``.
         """
 
     def mark_complete(self) -> None:
@@ -83,6 +97,7 @@ class Op:
 
     ``source`` is None if this rank contributes nothing (ABSENT) or receives a broadcast. ``ready``
     is the event to wait for while ``source`` is being copied from a device, otherwise None.
+    Until then, only its first ``staged`` bytes are valid.
     """
 
     __slots__ = (
@@ -98,6 +113,7 @@ class Op:
         "sink",
         "since",
         "source",
+        "staged",
         "unseeded",
         "version",
     )
@@ -125,6 +141,7 @@ class Op:
         self.priority = priority
         self.handle = handle
         self.ready = ready
+        self.staged = 0
         self.since = 0.0
         self.present = False
         self.members = 0
@@ -188,6 +205,7 @@ class UnitRound:
         left: The number of slices whose sum has not arrived.
         unstable: The number of slices whose sum other ranks may still need.
         pull_due: When to ask the servers which ranks are missing.
+        released: The number of slices queued so far, if it opened during the copy of its source.
     """
 
     __slots__ = (
@@ -205,6 +223,7 @@ class UnitRound:
         "priority",
         "pull_due",
         "pull_wait",
+        "released",
         "source",
         "stream",
         "unstable",
@@ -229,6 +248,7 @@ class UnitRound:
         self.copied = False
         self.dense = False  # pushed as float32, because the relay compresses the machine's sum
         self.pull_due = self.pull_wait = 0.0
+        self.released = 0
 
     def build_push(self, slice_: Slice, epoch: int) -> Frame:
         """Return the data frame that sends this rank's contribution to a tensor slice."""

@@ -15,7 +15,7 @@ from gradsum.scheduler.transfer.links import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase, Trigger
-from gradsum.worker.protocol.rounds import Allocate, Flight, ReturnedSum, Stream, UnitRound
+from gradsum.worker.protocol.rounds import Allocate, Flight, Op, ReturnedSum, Stream, UnitRound
 from gradsum.worker.protocol.stall_scan import StallScan
 
 MIN_PRIORITY: Final = -(1 << 62)  # lower than any tensor's: sums that a server waits for go first
@@ -57,12 +57,30 @@ class Sender:
         round_.pull_due = now + PULL_FIRST
         if stream.writes:
             round_.pack(self._allocate)
+            if ops[0].ready is not None:
+                self.push_staged(ops[0])
+                return True
         for flight in round_.flights:
             if stream.writes:
                 self.enqueue(flight, Trigger.PUSH)
             else:
                 flight.advance(Trigger.READ)
         return True
+
+    def push_staged(self, op: Op) -> None:
+        """Queue the further slices of an operation that have reached the host, if it has a round.
+
+        The others stay ``HELD``, so neither a recovery nor a server's request sends them.
+        """
+        stream = self._operations.stream(op.key)
+        round_ = None if stream is None else stream.round
+        if round_ is None or op not in round_.ops:
+            return
+        for flight in round_.flights[round_.released :]:
+            if op.ready is not None and flight.slice.offset + flight.slice.length > op.staged:
+                return
+            round_.released += 1
+            self.enqueue(flight, Trigger.PUSH)
 
     def hasten(self, stream: Stream, index: int, version: int) -> None:
         """Let a slice pass the window, now or once it is queued: a server waits for it (F3)."""

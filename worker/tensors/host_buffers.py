@@ -1,7 +1,7 @@
 """Host buffers: pools of pinned memory, and the destinations to which sums are written.
 
 A contiguous CPU tensor receives its sum directly. On a device, the sum arrives in pinned memory
-and is copied to the device as soon as it is complete.
+and is copied to the device as soon as it is complete, or earlier if it is large (large_copies.py).
 
 - Pinned buffers are reused, since an allocation takes milliseconds. Each gradient or bucket has a
   ``Staging`` pool, which is freed with the optimizer. All other tensors use ``shared_staging()``,
@@ -19,7 +19,7 @@ import threading
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, Protocol
 
 import torch
@@ -292,12 +292,16 @@ class DeviceDestination:
             with lanes.inbound_stream():
                 target = target()
         data = target.data
-        end = lanes.run_inbound(lambda: lanes.copy(data, dense), [data], self._after)
+        end = lanes.run_inbound(partial(self._copy_sum, data, dense), [data], self._after)
         if pinned is not None:
             pinned.last_read = end
             self._staging.release(pinned)
         self._result = target, end
         return self._result
+
+    def _copy_sum(self, target: torch.Tensor, dense: torch.Tensor) -> None:
+        """Launch the copy of the complete sum. The inbound stream is the current one."""
+        self._lanes.copy(target, dense)
 
     def finish(self) -> torch.Tensor:
         target, end = self._copy_to_device()

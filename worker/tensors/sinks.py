@@ -97,7 +97,9 @@ class TensorSink:
         """Whether pieces remain to be converted, or the result must be copied to a device."""
         return bool(self._pieces) or self._destination.needs_completion
 
-    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+    def write(
+        self, offset: int, payload: memoryview, members: int, exponent: int
+    ) -> Callable[[], None] | None:
         """Write the piece of the sum that starts at byte ``offset`` of the tensor's payload."""
         array = self._array
         native, divisor = kernels.native, members if self.average else 1
@@ -118,6 +120,7 @@ class TensorSink:
             write_widened(piece, payload, self._wire, divisor)
         else:
             self._keep_piece(offset, payload, divisor, exponent)
+        return None
 
     def _keep_piece(self, offset: int, payload: memoryview, divisor: int, exponent: int) -> None:
         """Copy a piece for a later conversion: to the destination, if it has the same type."""
@@ -152,19 +155,20 @@ class TensorSink:
             dense = torch.asarray(to_dlpack(dense), device="cpu")
         self._array = dense.numpy().reshape(-1)
 
-    def _convert_pieces(self, flat: torch.Tensor) -> None:
+    def _convert_pieces(self, flat: torch.Tensor, pieces: list[Piece]) -> None:
         """Write the pieces that had no destination yet, or must be decoded, rescaled or cast."""
         wire = self._wire
         if (form := form_of(wire)) is not None:
-            for batch in batch_replies(self._take_pieces(), form.coding):
+            for batch in batch_replies(pieces, form.coding):
                 write_coded(flat[batch.start :], batch, form.coding)
             return
         size = WIRE[wire].itemsize
         if self._array is None:
             self._open()
-            for offset, _, divisor, exponent, data in merge_pieces(self._take_pieces(), size):
+            for offset, _, divisor, exponent, data in merge_pieces(pieces, size):
                 self.write(offset, memoryview(data or b""), divisor, exponent)
-        for offset, nbytes, divisor, exponent, data in merge_pieces(self._take_pieces(), size):
+            pieces = self._take_pieces()
+        for offset, nbytes, divisor, exponent, data in merge_pieces(pieces, size):
             payload = memoryview(data) if data else self._view_bytes()[offset : offset + nbytes]
             if self._same_type and not exponent and wire not in HALVES:
                 write_plain(np.frombuffer(payload, wire), payload, divisor)
@@ -172,21 +176,24 @@ class TensorSink:
                 piece = flat[offset // size : (offset + nbytes) // size]
                 write_halves(piece, payload, wire, divisor, exponent)
 
-    def _write_pieces(self) -> None:
+    def _write_pieces(self, pieces: list[Piece]) -> None:
+        flat = reals(self._destination.dense)  # a new tensor must not be an inference tensor
+        with torch.inference_mode():
+            self._convert_pieces(flat, pieces)
+
+    def _write_rest(self) -> None:
         if self._pieces:
-            flat = reals(self._destination.dense)  # a new tensor must not be an inference tensor
-            with torch.inference_mode():
-                self._convert_pieces(flat)
+            self._write_pieces(self._take_pieces())
 
     def mark_complete(self) -> None:
         """Write the remaining pieces, and start copying the result to its device, if any."""
-        self._write_pieces()
+        self._write_rest()
         self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
         """Return the tensor with the whole sum. Pieces that no rank has pushed are zero."""
         self.push = None
-        self._write_pieces()
+        self._write_rest()
         return self._destination.finish()
 
 

@@ -2,13 +2,14 @@
 
 A GPU tensor is copied to pinned memory after the kernels that compute it, and sent once the I/O
 thread sees that the copy has completed. Its sum arrives in the same memory. Casts and codings run
-on the device, so that fewer bytes cross the bus.
+on the device, so that fewer bytes cross the bus. A large tensor without a coding is copied in
+portions, while its slices are on the link (large_copies.py).
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -24,12 +25,17 @@ from gradsum.worker.tensors.coded_sink import CodedSink
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.host_buffers import (
     DeviceDestination,
-    Pinned,
     Staging,
     align_size,
     view_like,
 )
 from gradsum.worker.tensors.lanes import Lanes
+from gradsum.worker.tensors.large_copies import (
+    PortionedDestination,
+    PortionedDownload,
+    PortionedSink,
+    is_large,
+)
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import WIRE, is_zero_copy, source_bytes, wire_bytes
 
@@ -89,7 +95,13 @@ def stage_tensor(
     offset = 0 if cast is None else align_size(spec.nbytes)
     pinned = staging.acquire(lanes, offset + source.numel() * source.element_size())
     start = lanes.record_event()
-    push = _copy_to_host(lanes, source, cast, pinned, start)
+    host = view_like(pinned.host, source, cast)
+    after = [start] if pinned.last_read is None else [start, pinned.last_read]
+    if is_large(host.nbytes):
+        push = PushSource(wire_bytes(host), PortionedDownload(lanes, source, host, after))
+        portions = PortionedDestination(lanes, source, target, staging, [start], (pinned, offset))
+        return attach_push(PortionedSink(portions, spec.wire, average), push)
+    push = _copy_to_host(lanes, source, cast, host, after)
     destination = DeviceDestination(lanes, source, target, staging, [start], (pinned, offset))
     return attach_push(TensorSink(destination, spec.wire, average), push)
 
@@ -140,16 +152,18 @@ def _stage_coded(
 
 
 def _copy_to_host(
-    lanes: Lanes, source: torch.Tensor, cast: torch.dtype | None, pinned: Pinned, start: Ready
+    lanes: Lanes,
+    source: torch.Tensor,
+    cast: torch.dtype | None,
+    host: torch.Tensor,
+    after: Sequence[Ready],
 ) -> PushSource:
     """Start to copy a tensor to the host."""
-    host = view_like(pinned.host, source, cast)
 
     def work() -> None:
         dense = source.resolve_conj().resolve_neg()
         lanes.copy(host, dense if cast is None else dense.to(cast))
 
-    after = [start] if pinned.last_read is None else [start, pinned.last_read]
     return PushSource(wire_bytes(host), lanes.run_outbound(work, [source], after))
 
 
