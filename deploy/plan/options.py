@@ -101,7 +101,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="K",
         help="numbers of CPU servers, such "
         f"as 4 or 0..64 or 0,8,16 (default 0..N in at most {DEFAULT_ROWS} "
-        "steps)",
+        "steps); with --strategy ddp, hsdp or zero2, it also says how many CPU machines are worth "
+        "renting (default: none)",
     )
     parser.add_argument(
         "--step-ms",

@@ -24,6 +24,7 @@ from gradsum.deploy.plan.machine import estimate_machine
 from gradsum.deploy.plan.network import describe_network, estimate_network
 from gradsum.deploy.plan.network_options import describes_network, read_topology
 from gradsum.deploy.plan.options import DEFAULT_ROWS, LATENCY_US
+from gradsum.deploy.plan.relay_note import describe_relay
 from gradsum.deploy.plan.report import PlanReport, StepEstimate, ahead, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
@@ -215,6 +216,9 @@ def run(args: argparse.Namespace) -> int:
         return 0
     figure = _figure() if args.plot else None  # before minutes of work
     shape, step = _read_model(args)
+    costs = {each: _choose_processors(args, encrypted=each) for each in (False, True)}
+    if args.workers_per_machine > 1 and not args.json:
+        print("\n".join(describe_relay(args, shape, step)), flush=True)
     servers = args.servers or spread(args.workers)
     found = answer(
         shape,
@@ -223,7 +227,7 @@ def run(args: argparse.Namespace) -> int:
         servers,
         step,
         args.latency_us / 1e6,
-        {each: _choose_processors(args, encrypted=each) for each in (False, True)},
+        costs,
         args.workers_per_machine,
         encrypted=args.encrypted,
         encoding=Encoding(args.precision, args.compression, not args.no_condense, args.divide_last),

@@ -29,9 +29,10 @@ COMPUTE_SECONDS_PER_PARAMETER: Final = 5 / 8e9
 LOCAL_RATES: Final = {"pcie": 10.0, "nvlink": 200.0}
 """NCCL's assumed bus bandwidth within a machine in GB/s."""
 
+TIME_RANGE_MS: Final = (0.1, 86_400_000.0)
+LINK_RANGE_GBPS: Final = (0.001, 10_000.0)
+
 _MAX_LOCAL_RATES: Final = {"pcie": 64.0, "nvlink": 1800.0}  # the fastest generation's
-_TIME_RANGE_MS: Final = (0.1, 86_400_000.0)
-_LINK_RANGE_GBPS: Final = (0.001, 10_000.0)
 _TIMING_NOISE: Final = 0.1  # by which a step on several machines may seem faster than on one
 
 
@@ -106,7 +107,7 @@ def _read_training(args: argparse.Namespace, ranks: int) -> Training:
 def _read_seconds(flag: str, milliseconds: float | None) -> float | None:
     if milliseconds is None:
         return None
-    least, most = _TIME_RANGE_MS
+    least, most = TIME_RANGE_MS
     if not least <= milliseconds <= most:
         raise ConfigError(
             f"{flag} {milliseconds:g} is not a time from {least:g} ms to a day",
@@ -124,7 +125,7 @@ def _read_link(args: argparse.Namespace) -> float:
             hint="give the rate of the slowest link, such as 2.5",
         )
     link = rates[0]
-    least, most = _LINK_RANGE_GBPS
+    least, most = LINK_RANGE_GBPS
     for flag, rate in (("--gbps", link), ("--nccl-gbps", args.nccl_gbps or link)):
         if not least <= rate <= most:
             raise ConfigError(

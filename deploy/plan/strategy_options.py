@@ -9,7 +9,7 @@ from typing import Final
 from gradsum.deploy.plan import quantities
 from gradsum.deploy.plan.network_options import parse_count
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.collective_times import REPLICATED
+from gradsum.scheduler.estimator.collective_times import REPLICATED, SERVED
 
 # The default machines resemble two of AWS's g5.12xlarge.
 DEFAULT_MACHINES: Final = 2
@@ -27,6 +27,7 @@ _NEED_STRATEGY: Final = (
     "--lora",
     "--micro-batches",
     "--vcpus",
+    "--server-vcpus",
     "--memory",
     "--gather-cache-bytes",
     "--interconnect",
@@ -38,7 +39,6 @@ _NEED_STRATEGY: Final = (
 _OTHER_FORM: Final = "leave it out, or plan with --model or --profile"
 _PROCESSES: Final = "give a machine's cores with --vcpus; the plan divides them as gradsum run does"
 _REFUSED_WITH_STRATEGY: Final = {
-    "--servers": _OTHER_FORM,
     "--spare-gbps": _OTHER_FORM,
     "--sites": _OTHER_FORM,
     "--site-gbps": _OTHER_FORM,
@@ -84,6 +84,12 @@ def add_strategy_arguments(parser: argparse.ArgumentParser) -> None:
         type=partial(parse_count, most=4096),
         metavar="N",
         help=f"vCPUs of each machine (default: {VCPUS_PER_GPU} for each GPU)",
+    )
+    add(
+        "--server-vcpus",
+        type=partial(parse_count, most=4096),
+        metavar="N",
+        help="vCPUs of each CPU machine of --servers (default: as many as it needs)",
     )
     add(
         "--memory",
@@ -146,6 +152,7 @@ def refuse_unused_flags(args: argparse.Namespace) -> None:
         if flag in _REFUSED_WITH_STRATEGY:
             hint = _REFUSED_WITH_STRATEGY[flag]
             raise ConfigError(f"{flag} does not apply to --strategy", hint=hint)
+    _refuse_unused_servers(args)
     for first, second in (("--step-ms", "--compute-ms"), ("--nccl-step-ms", "--nccl-gbps")):
         if first in args.given and second in args.given:
             raise ConfigError(f"{first} cannot be combined with {second}", hint="give one of them")
@@ -162,3 +169,22 @@ def refuse_unused_flags(args: argparse.Namespace) -> None:
         if flag in args.given and args.workers == 1:
             hint = "raise --workers, or give the step on one machine with --step-ms"
             raise ConfigError(f"{flag} does not apply to --workers 1", hint=hint)
+
+
+def _refuse_unused_servers(args: argparse.Namespace) -> None:
+    if args.servers is None:
+        if args.server_vcpus is not None:
+            hint = "add the number of CPU machines, such as --servers 4"
+            raise ConfigError("--server-vcpus needs --servers", hint=hint)
+        return
+    if args.strategy not in SERVED:
+        raise ConfigError(
+            f"--servers does not apply to --strategy {args.strategy}, whose shards go directly "
+            "between the training machines",
+            hint="leave it out; CPU machines help only ddp, hsdp and zero2",
+        )
+    if args.workers == 1:
+        raise ConfigError(
+            "--servers does not apply to --workers 1, since no bytes leave a single machine",
+            hint="give the number of training machines with --workers, or leave out --servers",
+        )

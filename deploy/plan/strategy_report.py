@@ -17,6 +17,14 @@ from gradsum.deploy.plan.strategy_inputs import (
     Inputs,
     read_inputs,
 )
+from gradsum.deploy.plan.strategy_servers import (
+    MIN_GAIN,
+    TOLERANCE,
+    ServerAdvice,
+    ServerRow,
+    advise_servers,
+)
+from gradsum.proto.address import DEFAULT_PORT
 from gradsum.scheduler.estimator.collective_times import (
     REPLICATED,
     STRATEGIES,
@@ -39,6 +47,12 @@ _RESOURCES: Final = {
     "relay": "the relay's cores",
 }
 _INTERCONNECTS: Final = {"pcie": "PCIe", "nvlink": "NVLink", "measured": "as given"}
+_SERVER_ASSUMPTIONS: Final = (
+    "A CPU machine has the link of a training machine. The training machines' own servers sum the "
+    "bytes that the CPU machines do not.",
+    "With CPU machines, the formulas were checked only for VGG-16 in float32, on four training "
+    "machines and four CPU machines.",
+)
 _FAST_GBPS: Final = 25.0  # above which NCCL is reported not to fill a link
 _WIDTH: Final = 100
 
@@ -75,6 +89,7 @@ class Comparison:
         cache: None if no weights cross the link.
         advice: "gradsum" or "nccl".
         flags: Those of ``gradsum run`` that the estimate assumes, besides the keys and torchrun's.
+        servers: None without ``--servers``. The JSON then omits the field.
     """
 
     gradsum: Estimate
@@ -85,13 +100,17 @@ class Comparison:
     flags: tuple[str, ...]
     assumptions: tuple[str, ...]
     inputs: Inputs
+    servers: ServerAdvice | None = None
 
 
 def print_comparison(args: argparse.Namespace) -> None:
     """Print the answer. Raise ConfigError if the options contradict each other."""
     found = compare_steps(args)
     if args.json:
-        print(json.dumps(asdict(found), indent=2))
+        fields = asdict(found)
+        if found.servers is None:
+            del fields["servers"]
+        print(json.dumps(fields, indent=2))
     else:
         print("\n".join(_describe(found)))
 
@@ -101,10 +120,17 @@ def compare_steps(args: argparse.Namespace) -> Comparison:
     inputs = read_inputs(args)
     machines = inputs.machines
     training = inputs.training
-    ours = _summarize(estimate_gradsum(machines, training))
     nccl = _summarize(estimate_nccl(machines, training))
     if inputs.nccl_seconds is not None:
         nccl = Estimate(inputs.nccl_seconds, None, None)
+    servers = None
+    if args.servers is None:
+        step = estimate_gradsum(machines, training)
+    else:
+        step, servers = advise_servers(
+            inputs, args.servers, args.server_vcpus, nccl.seconds, MIN_SPEEDUP
+        )
+    ours = _summarize(step)
     cache = None
     if training.gathered_bytes and machines.count > 1:
         share = find_cached_share(machines, training)
@@ -113,12 +139,14 @@ def compare_steps(args: argparse.Namespace) -> Comparison:
     speedup = nccl.seconds / ours.seconds
     advice = "gradsum" if speedup >= MIN_SPEEDUP else "nccl"
     assumptions = (*_list_given_values(inputs, args), *_list_assumptions(inputs))
-    return Comparison(ours, nccl, speedup, cache, advice, _list_flags(inputs), assumptions, inputs)
+    if servers is not None:
+        assumptions += _SERVER_ASSUMPTIONS
+    flags = _list_flags(inputs)
+    return Comparison(ours, nccl, speedup, cache, advice, flags, assumptions, inputs, servers)
 
 
 def _summarize(step: Step) -> Estimate:
-    busy = step.busy._asdict()
-    return Estimate(step.seconds, max(busy, key=busy.__getitem__), busy)
+    return Estimate(step.seconds, step.busy.busiest, step.busy._asdict())
 
 
 def _list_flags(inputs: Inputs) -> tuple[str, ...]:
@@ -216,6 +244,8 @@ def _describe_nccl(inputs: Inputs) -> str:
 
 def _describe(found: Comparison) -> Iterator[str]:
     yield _describe_job(found.inputs)
+    if found.servers is not None:
+        yield f"with {_name_servers(found.servers.count, found.servers.vcpus)}"
     yield ""
     for name, estimate in (("gradsum", found.gradsum), ("NCCL", found.nccl)):
         limit = "as measured"
@@ -227,6 +257,8 @@ def _describe(found: Comparison) -> Iterator[str]:
     yield ""
     yield from _tabulate_resources(found)
     yield ""
+    if found.servers is not None:
+        yield from _describe_servers(found, found.servers)
     yield from _advise(found)
     yield ""
     yield "Assumptions:"
@@ -282,12 +314,108 @@ def _tabulate_resources(found: Comparison) -> Iterator[str]:
     yield "A step is longer than its busiest resource, since some work must wait for other work."
 
 
+def _describe_servers(found: Comparison, servers: ServerAdvice) -> Iterator[str]:
+    yield f"{'CPU machines':12}{'their share':>13}{'step':>10}{'speedup':>9}  transfer limited by"
+    for row in servers.rows:
+        cells = f"{row.servers:<12}{row.share:>13.0%}{_format_step(row.seconds):>10}"
+        yield f"{cells}{row.speedup:>9.2f}  {_RESOURCES[row.transfer_limited_by]}"
+    yield ""
+    if servers.recommended:
+        yield from _wrap(_describe_rental(found.inputs, servers), "")
+    else:
+        yield from _wrap(f"No CPU machine is worth renting. {_explain_none(found, servers)}", "")
+    yield ""
+    row = servers.get_row(servers.count)
+    if row.crossing_seconds is not None:
+        yield from _describe_crossing(found, row, row.crossing_seconds)
+        yield ""
+
+
+def _describe_rental(inputs: Inputs, servers: ServerAdvice) -> str:
+    row = servers.get_row(servers.recommended)
+    gain = servers.get_row(0).seconds / row.seconds
+    # A server keeps two copies of its share in float32.
+    memory = _format_gib(2 * 4 * inputs.training.trained * row.share / row.servers)
+    text = (
+        f"Rent {_name_servers(row.servers, servers.vcpus)} and {inputs.machines.link:g} Gbit/s. "
+        f"A step is then {gain:.2f} times as fast as with none, and "
+    )
+    further = row.seconds / servers.best_seconds - 1
+    if further < 0.001:
+        text += "further machines gain nothing."
+    else:
+        text += f"further machines gain at most {further:.1%}."
+    text += f" Each needs {memory} of memory for its sums, besides its buffers."
+    enough = _count(servers.recommended_vcpus, "vCPU")
+    if servers.vcpus > servers.recommended_vcpus:
+        text += f" A machine of {enough} would be enough."
+    elif servers.vcpus < servers.recommended_vcpus:
+        text += f" To keep up with a training machine, each would need {enough}."
+    return text
+
+
+def _explain_none(found: Comparison, servers: ServerAdvice) -> str:
+    alone = servers.get_row(0)
+    gain = alone.seconds / servers.best_seconds
+    if gain >= MIN_GAIN:
+        speedup = found.nccl.seconds / servers.best_seconds
+        return f"With any number of them, the speedup over NCCL is at most {speedup:.2f}."
+    text = f"They make a step at most {gain - 1:.1%} faster"
+    if gain < 1.001:
+        text = "They do not shorten the step"
+    if found.inputs.machines.count == 2 and alone.limited_by == "link":
+        return f"{text}, since they cannot relieve the links of only two training machines."
+    return f"{text}. Without them, it is limited by {_RESOURCES[alone.limited_by]}."
+
+
+def _describe_crossing(found: Comparison, row: ServerRow, seconds: float) -> Iterator[str]:
+    text = f"With {_name_servers(row.servers)}, cross_barrier "
+    gain = row.seconds / seconds
+    if gain < MIN_GAIN:
+        yield f"{text}would gain at most {max(gain - 1, 0.001):.1%}."
+        return
+    text += (
+        f"could shorten a step from {_format_step(row.seconds)} to {_format_step(seconds)} at "
+        f"best, which is a speedup of {found.nccl.seconds / seconds:.2f} over NCCL. It hides at "
+        "most one forward pass, and clipping or GradScaler removes that gain."
+    )
+    yield from _wrap(text, "")
+    yield "The script needs gradsum.DistributedOptimizer(..., cross_barrier=True) in place of DDP."
+    if found.inputs.machines.gpus > 1:
+        yield "It must have no process group, and the launcher needs --local group --nonblocking."
+
+
+def _needs_server_command(servers: ServerAdvice) -> bool:
+    """Return whether the recommended or the estimated job gains from CPU machines."""
+    gain = servers.get_row(0).seconds / servers.get_row(servers.count).seconds
+    return servers.recommended > 0 or gain > TOLERANCE
+
+
+def _name_servers(count: int, vcpus: int | None = None) -> str:
+    if count == 0:
+        return "no CPU machines"
+    if vcpus is None:
+        return _count(count, "CPU machine")
+    return f"{_count(count, 'CPU machine')} of {_count(vcpus, 'vCPU')}"
+
+
 def _advise(found: Comparison) -> Iterator[str]:
     machines = found.inputs.machines
     if machines.count == 1:
         yield "Stay with NCCL. On one machine, no bytes cross a link."
         return
-    if found.advice == "gradsum":
+    servers = found.servers
+    adds_servers = servers is not None and _needs_server_command(servers)
+    start = "Create keys with gradsum keygen keys, and run this on each training machine:"
+    if servers is not None and servers.recommended and found.advice == "nccl":
+        yield (
+            f"With {_name_servers(servers.count)}, stay with NCCL. With {servers.recommended}, "
+            "use gradsum."
+        )
+        yield start
+    elif adds_servers and found.advice == "gradsum":
+        yield f"Use gradsum. {start}"
+    elif found.advice == "gradsum":
         yield "Use gradsum. Create keys with gradsum keygen keys, and run this on each machine:"
     elif found.speedup >= 1 / MIN_SPEEDUP:
         yield "Stay with NCCL, since gradsum would be about as fast. To try it anyway:"
@@ -300,6 +428,9 @@ def _advise(found: Comparison) -> Iterator[str]:
     words = ["gradsum run", *found.flags, "--keys keys", f"--nnodes {machines.count}"]
     words += [f"--nproc-per-node {machines.gpus}", "--node-rank $NODE --master-addr $MASTER"]
     yield f"  {' '.join(words)} train.py"
+    if adds_servers:
+        yield "At the same time, run this on each CPU machine, with the same keys:"
+        yield f"  gradsum server --coordinator $MASTER:{DEFAULT_PORT} --shards auto --keys keys"
     yield "In a first run, add --compare-all to time both systems, and --verify to check values."
 
 
@@ -320,6 +451,13 @@ def _format_seconds(seconds: float) -> str:
     if seconds < 10:
         return f"{seconds:.2f} s"
     return f"{seconds:.1f} s"
+
+
+def _format_step(seconds: float) -> str:
+    """Return a time with three digits, since the steps of a table may differ by little."""
+    if seconds < 0.9995:
+        return f"{seconds * 1e3:.3g} ms"
+    return _format_seconds(seconds)
 
 
 def _format_count(count: int) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from gradsum.scheduler.estimator.link_bytes import Encoding, estimate_bits
+from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios, estimate_bits
 from gradsum.scheduler.estimator.rates import CORE_SECONDS, GOODPUT, THREADED_SHARE
 
 STRATEGIES: Final = {
@@ -23,6 +23,9 @@ STRATEGIES: Final = {
 
 REPLICATED: Final = ("ddp", "hsdp")
 """The strategies that only all-reduce between machines, and so gather nothing through gradsum."""
+
+SERVED: Final = ("ddp", "hsdp", "zero2")
+"""The strategies whose gradients the servers sum. The others send shards between the workers."""
 
 DIFFERENCE_RATIOS: Final = {"bf16": 0.095, "fp16": 0.2, "fp32": 0.5}
 """The bytes of an update's difference for each byte of weights, by their type."""
@@ -137,6 +140,11 @@ class Busy(NamedTuple):
     servers: float = 0.0
     relay: float = 0.0
 
+    @property
+    def busiest(self) -> str:
+        """The name of the resource with the most seconds."""
+        return self._fields[self.index(max(self))]
+
     def scale(self, factor: float) -> Busy:
         """Return the times of ``factor`` times as much work."""
         return Busy(*(factor * seconds for seconds in self))
@@ -198,7 +206,7 @@ def time_gather(machines: Machines, training: Training, *, is_updated: bool) -> 
     return Busy(
         down=copy / machines.count,
         host=work / _count_shard_cores(machines),
-        link=_time_link(machines, sent * remote),
+        link=time_link(machines, sent * remote),
         up=copy * remote,
         local=time_local_call(machines, gb),
     )
@@ -214,7 +222,7 @@ def time_scatter(machines: Machines, training: Training) -> Busy:
     return Busy(
         down=copy,
         host=work / _count_shard_cores(machines),
-        link=_time_link(machines, gb * remote * ratio),
+        link=time_link(machines, gb * remote * ratio),
         up=copy / machines.count,
         local=time_local_call(machines, gb),
     )
@@ -224,15 +232,11 @@ def time_sum(machines: Machines, training: Training) -> Busy:
     """Return the times of gradsum's all-reduce, without NCCL's calls before and after it."""
     gb = training.gradient_gb
     threads = machines.threads
-    summands = machines.gpus
-    if training.strategy == "ddp":  # the only one that accumulates before it sums
-        summands *= training.micro_batches
     # A machine pushes to the others' servers, and its own servers send their sums to the others.
-    ratio = _find_gradient_ratio(training, summands)
-    ratio += _find_gradient_ratio(training, summands * machines.count)
-    link = _time_link(machines, gb * (1 - 1 / machines.count) * ratio)
+    ratios = find_sum_ratios(machines, training)
+    link = time_link(machines, gb * (1 - 1 / machines.count) * (ratios.push + ratios.sum))
     threaded = gb / _find_gain(threads.for_sums)
-    servers = threaded * CORE_SECONDS["serve"] / threads.servers
+    servers = time_serving(gb, threads.servers, threads.for_sums)
     if training.strategy in REPLICATED or machines.gpus == 1:
         copy = _time_copy(machines, gb)
         host = threaded * CORE_SECONDS["send"] / machines.gpus
@@ -245,6 +249,20 @@ def time_sum(machines: Machines, training: Training) -> Busy:
     return Busy(down=copy, host=host, link=link, up=copy, servers=servers, relay=relay)
 
 
+def find_sum_ratios(machines: Machines, training: Training) -> Ratios:
+    """Return how a machine's push and the sum of all machines shrink on the link."""
+    summands = machines.gpus
+    if training.strategy == "ddp":  # the only one that accumulates before it sums
+        summands *= training.micro_batches
+    push = _find_gradient_ratio(training, summands)
+    return Ratios(push, _find_gradient_ratio(training, summands * machines.count))
+
+
+def time_serving(gb: float, servers: int, threads: int) -> float:
+    """Return the seconds in which a machine's servers sum pushes, each with so many threads."""
+    return gb / _find_gain(threads) * CORE_SECONDS["serve"] / servers
+
+
 def _find_nccl_rate(machines: Machines) -> float:
     """Return NCCL's GB/s between machines."""
     gbps = machines.link * GOODPUT
@@ -253,7 +271,8 @@ def _find_nccl_rate(machines: Machines) -> float:
     return gbps / 8
 
 
-def _time_link(machines: Machines, gb: float) -> float:
+def time_link(machines: Machines, gb: float) -> float:
+    """Return the seconds in which a machine's link carries so many GB in one direction."""
     return gb * 8 / (machines.link * GOODPUT)
 
 

@@ -63,19 +63,33 @@ def estimate_nccl(machines: Machines, training: Training) -> Step:
     return _accumulate(training, batch, batch)
 
 
-def estimate_gradsum(machines: Machines, training: Training) -> Step:
-    """Return a step under ``gradsum run``, which carries all collectives between the machines."""
+def estimate_gradsum(machines: Machines, training: Training, sums: Busy | None = None) -> Step:
+    """Return a step under ``gradsum run``, which carries all collectives between the machines.
+
+    ``sums`` replaces the times of the all-reduce, for a job with CPU machines.
+    """
     if machines.count == 1:
         return estimate_nccl(machines, training)
+    if sums is None:
+        sums = time_sum(machines, training)
     if training.strategy == "ddp":
-        return _estimate_ddp(machines, training)
+        return _estimate_ddp(machines, training, sums)
     if training.strategy == "hsdp":
-        return _estimate_hsdp(machines, training, time_sum(machines, training))
+        return _estimate_hsdp(machines, training, sums)
     if training.strategy == "zero2":
-        return _estimate_zero2(machines, training)
+        return _estimate_zero2(machines, training, sums)
     first = _estimate_sharded_batch(machines, training, is_updated=True)
     later = _estimate_sharded_batch(machines, training, is_updated=False)
     return _accumulate(training, first, later)
+
+
+def bound_crossing(training: Training, step: Step) -> float:
+    """Return the least seconds to which ``cross_barrier`` could shorten a step of DDP.
+
+    The sums then also overlap with the next forward pass, but no resource has less work.
+    """
+    forward, _ = _split_compute(training)
+    return max(step.seconds - forward, *step.busy)
 
 
 def time_one_machine(machines: Machines, training: Training, compute: float) -> float:
@@ -99,10 +113,9 @@ def find_compute(machines: Machines, training: Training, step: float) -> float:
     return high
 
 
-def _estimate_ddp(machines: Machines, training: Training) -> Step:
+def _estimate_ddp(machines: Machines, training: Training, sums: Busy) -> Step:
     """The GPUs scatter each bucket before it is sent, and gather all at the end of the pass."""
     forward, backward = _split_compute(training)
-    sums = time_sum(machines, training)
     local = time_local_call(machines, training.gradient_gb)
     pipeline = _overlap(LAYERS, backward, local, sums.down, _time_service(sums), sums.up, local)
     scatters_then_gathers = _overlap(LAYERS, backward, local) + local
@@ -122,10 +135,9 @@ def _estimate_hsdp(machines: Machines, training: Training, sums: Busy) -> Step:
     return _accumulate(training, batch, batch)
 
 
-def _estimate_zero2(machines: Machines, training: Training) -> Step:
+def _estimate_zero2(machines: Machines, training: Training, sums: Busy) -> Step:
     """Each all-reduce blocks the backward pass, and one gather follows the update."""
     forward, backward = _split_compute(training)
-    sums = time_sum(machines, training)
     # Only a bucket's upload runs beside the computation of the next one.
     seconds = forward + sums.down + _time_service(sums) + _overlap(LAYERS, backward, sums.up)
     batch = Step(seconds, sums)

@@ -53,7 +53,7 @@ def read_refusal(capsys, words):
 
 def read_published_rows():
     for row in json.loads((DOCS / "results.json").read_text())["rows"]:
-        # --strategy knows neither spare machines nor DistributedOptimizer, as VGG-16's rows use.
+        # test_plan_servers.py has the rows of VGG-16.
         if row["name"].startswith("scale-") and not row["name"].startswith("scale-vgg"):
             job = row["contenders"]["gradsum"][0]
             busy = {name: spread["median"] for name, spread in job["spread"].items()}
