@@ -317,7 +317,7 @@ def _tabulate_resources(found: Comparison) -> Iterator[str]:
 def _describe_servers(found: Comparison, servers: ServerAdvice) -> Iterator[str]:
     yield f"{'CPU machines':12}{'their share':>13}{'step':>10}{'speedup':>9}  transfer limited by"
     for row in servers.rows:
-        cells = f"{row.servers:<12}{row.share:>13.0%}{_format_step(row.seconds):>10}"
+        cells = f"{row.servers:<12}{row.share:>13.0%} {_format_step(row.seconds):>9}"
         yield f"{cells}{row.speedup:>9.2f}  {_RESOURCES[row.transfer_limited_by]}"
     yield ""
     if servers.recommended:

@@ -11,6 +11,7 @@ from typing import Final
 from gradsum.deploy.plan.network_options import MAX_MACHINES
 from gradsum.deploy.plan.options import DEFAULT_ROWS
 from gradsum.deploy.plan.strategy_inputs import Inputs
+from gradsum.scheduler.estimator.collective_times import Busy
 from gradsum.scheduler.estimator.spare_machines import (
     SpareMachine,
     divide_sum,
@@ -116,7 +117,7 @@ def advise_servers(
             speedup=nccl / step.seconds,
             share=divided.share,
             limited_by=step.busy.busiest,
-            transfer_limited_by=step.busy._replace(gpu=0.0).busiest,
+            transfer_limited_by=_find_transfer_limit(step.busy),
             crossing_seconds=crossing,
         )
 
@@ -157,6 +158,17 @@ def _count_useful(inputs: Inputs, spare: SpareMachine) -> int:
     """Return a number of CPU machines beyond which neither their links nor their cores gain."""
     slowness = time_spare(inputs.training, spare) / time_pushing(inputs.machines, inputs.training)
     return min(math.ceil(inputs.machines.count * max(slowness, 1.0)), MAX_MACHINES)
+
+
+def _find_transfer_limit(busy: Busy) -> str:
+    """Return the busiest resource apart from the GPU.
+
+    Servers that lack cores leave bytes to other machines, until a link is as busy as they are.
+    """
+    transfer = busy._replace(gpu=0.0)
+    if math.isclose(transfer.servers, max(transfer), rel_tol=1e-6):
+        return "servers"
+    return transfer.busiest
 
 
 def _select_evenly(counts: Sequence[int], most: int) -> Sequence[int]:

@@ -144,7 +144,8 @@ def test_the_text_and_the_json_say_what_to_rent(words, count, recommended, said,
 
 def test_small_cpu_machines_are_limited_by_their_cores():
     small = plan(f"{VGG} --step-ms 170 --servers 4 --server-vcpus 4")
-    assert small.servers.get_row(4).transfer_limited_by in ("servers", "link")
+    limits = [small.servers.get_row(count).transfer_limited_by for count in range(5)]
+    assert limits == ["link", "servers", "servers", "servers", "servers"]
     assert small.gradsum.busy["servers"] == pytest.approx(small.gradsum.busy["link"])
     assert 0.5 < small.servers.get_row(4).share < 0.9
     assert small.gradsum.seconds > 1.1 * plan(f"{VGG} --step-ms 170 --servers 4").gradsum.seconds
