@@ -259,8 +259,9 @@ class Connection:
             return []
         self.open, self.local = True, channel.local
         self._opened, self.due, self._timeouts = now, now + self._silence, 0
-        self._memory.active |= channel.local
-        if not channel.local:
+        if channel.local:
+            self._memory.active = True
+        else:
             raise_dynamic_thresholds()
         return [Connected(self.info.number, channel.local, channel.condensing)]
 

@@ -51,7 +51,11 @@ class Recorder(FlightRecorder):
         """
         kind = type(event)
         if kind is Frame:
-            self._events.append((monotonic(), "sum", *event.header[2:5], event.peer, ""))
+            header = event.header
+            # For speed, this appends what note() would, without a Python call for each slice.
+            self._events.append(
+                (monotonic(), "sum", header.key, header.slice, header.version, event.peer, "")
+            )
         elif kind is Records:
             for record in event.records:
                 name = RECORDS.get(type(record))
@@ -75,8 +79,11 @@ class Recorder(FlightRecorder):
     def record_frames(self, frames: Sequence[Frame]) -> None:
         """Add an event to the in-memory flight record for each data frame sent to a server."""
         for frame in frames:
+            header = frame.header
+            kind = PUSHES[header.kind]
+            # For speed, this appends what note() would, without a Python call for each slice.
             self._events.append(
-                (monotonic(), PUSHES[frame.header.kind], *frame.header[2:5], frame.peer, "")
+                (monotonic(), kind, header.key, header.slice, header.version, frame.peer, "")
             )
 
     def _record_rare_event(self, event: Any) -> None:

@@ -95,7 +95,7 @@ class ServerIO:
         self.outcomes: deque[protocol.Complete | protocol.Fail | Callable[[], None]] = deque()
         self._dialer = dialer
         self._poller = dialer.poller
-        self._defer_writes = dialer.poller.defer_writes
+        self._defer_writes = dialer.poller.defer_writes  # for speed, looked up only once
         self._memory_limit = machine_limits.memory().total // max(settings.local_size, 1)
         self._memory = memory
         self._coordinator_protocol = coordinator_protocol
@@ -145,7 +145,7 @@ class ServerIO:
         """Pass an event to the transfer state machine, and execute the actions that it returns."""
         actions = (self.core or self._begin()).step(event, now)
         self._recorder.record_event(event, actions)
-        for action in actions:
+        for action in actions:  # for speed, types are compared instead of using ``match``
             if type(action) is protocol.Deliver:
                 sink, offset, payload = action.sink, action.offset, action.payload
                 work = self._defer_writes(

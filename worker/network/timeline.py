@@ -75,7 +75,14 @@ class Timeline:
     def _identify(self, frame: Frame, direction: str) -> tuple[SliceArgs, str]:
         header, rank, plan = frame.header, self._core.rank, self._core.plan
         args = SliceArgs(
-            *header[2:5], rank, header.length, header.priority, frame.peer, header.epoch
+            key=header.key,
+            slice=header.slice,
+            version=header.version,
+            rank=rank,
+            bytes=header.length,
+            priority=header.priority,
+            server=frame.peer,
+            epoch=header.epoch,
         )
         run = "" if plan is None else plan.message.coordinator
         return args, arrow(run, self._incarnation, args, rank, direction)

@@ -125,7 +125,7 @@ class Core:
 
     def step(self, event: Any, now: float) -> list[Action]:
         """Process one event and return the actions that the caller must execute, in order."""
-        self._handlers[type(event)](event, now)
+        self._handlers[type(event)](event, now)  # for speed, a table instead of ``match``
         actions = self._actions[:]
         self._actions.clear()
         return actions

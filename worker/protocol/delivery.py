@@ -27,7 +27,8 @@ class Delivery:
             return scatter(flight, header, payload)
         op = flight.round.ops[0]
         op.members = header.members
-        op.present |= header.present > 0
+        if header.present > 0:
+            op.present = True
         if op.sink is None or payload is None:
             return ()
         return (Deliver(op.sink, flight.slice.offset, payload, header.members, header.exponent),)

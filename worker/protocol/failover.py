@@ -84,7 +84,8 @@ class Failover:
         for round_ in filter(None, (stream.last, stream.round) if stream else ()):
             phase = round_.flights[index].phase
             if phase >= Phase.RECEIVED and not round_.abandoned:
-                version, used = round_.version, round_.version - (phase is Phase.RECEIVED)
+                version = round_.version
+                used = version - 1 if phase is Phase.RECEIVED else version
         if unit.policy.op == STATE:
             version = used = newest(stream, index)[1]
         self._owners[place] = slice_.server

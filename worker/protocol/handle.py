@@ -127,7 +127,9 @@ class Handle:
     @property
     def summed(self) -> int:
         """A bitmask, valid after ``wait``: bit i is set if any rank pushed tensor i."""
-        return self.op.summed if isinstance(self.op, PackedOp) else int(self.op.present)
+        if isinstance(self.op, PackedOp):
+            return self.op.summed
+        return 1 if self.op.present else 0
 
     def finish(
         self,

@@ -89,8 +89,9 @@ class PartOp(Op):
         """
         parent = self.parent
         parent.members = self.members
-        parent.present |= self.present
-        parent.summed |= self.present << self._index
+        if self.present:
+            parent.present = True
+            parent.summed |= 1 << self._index
         parent.parts.remove(self)
         return not parent.parts
 

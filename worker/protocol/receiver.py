@@ -75,6 +75,7 @@ class Receiver:
             return
         stream = None
         if header.epoch == operations.epoch:
+            # For speed, the dictionary is read first. The call creates a stream that is missing.
             stream = operations.streams.get(header.key) or operations.stream(header.key)
         if stream is None:
             self._actions.append(FetchPlan(len(operations.table)))

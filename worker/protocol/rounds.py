@@ -235,10 +235,12 @@ class UnitRound:
         self.awaits_sums = not stream.broadcast  # so its pushes count in the window (F7)
         self.version = version
         self.ops = ops
-        self.priority, self.average = ops[0].priority if ops else 0, True
+        self.priority = ops[0].priority if ops else 0
+        self.average = True
         for op in ops:
             self.priority = min(self.priority, op.priority)
-            self.average &= op.sink is None or bool(op.sink.average)
+            if op.sink is not None and not op.sink.average:
+                self.average = False
         self.mask = b""
         self.source: memoryview | None = None
         self.flights = [Flight(self, slice_) for slice_ in stream.unit.slices]
@@ -252,32 +254,42 @@ class UnitRound:
 
     def build_push(self, slice_: Slice, epoch: int) -> Frame:
         """Return the data frame that sends this rank's contribution to a tensor slice."""
-        stream, (index, start, length, server, _) = self.stream, slice_
-        kind, encoding, payload = data.PUSH, stream.encoding, None
+        stream = self.stream
+        start = slice_.offset
+        length = slice_.length
+        encoding = stream.encoding
         if self.dense:
-            start, length = dense(stream.unit.wire, start), dense(stream.unit.wire, length)
+            start = dense(stream.unit.wire, start)
+            length = dense(stream.unit.wire, length)
             encoding = CODES["float32"]
         if self.source is None:
-            kind, length = data.ABSENT, 0
+            kind = data.ABSENT
+            payload = None
+            length = 0
         else:
+            kind = data.PUSH
             payload = self.source[start : start + length]
+        exponent = 0
+        members = 1 if self.average else 0  # 0 asks for the sum itself
+        present = 0 if payload is None else 1
+        # For speed, the fields are given in order: Header() would be a Python call for each slice.
         header = new_header(
             (
                 kind,
                 epoch,
                 stream.unit.key,
-                index,
+                slice_.number,
                 self.version,
                 self.priority,
                 encoding,
-                0,
+                exponent,
                 length,
-                int(self.average),
-                int(payload is not None),
+                members,
+                present,
                 self.mask,
             )
         )
-        return Frame(server, header, payload)
+        return Frame(slice_.server, header, payload)
 
     def release_source(self) -> None:
         """Drop the references to the caller's memory, since the sum is complete (E5)."""

@@ -98,8 +98,8 @@ class Sender:
             round_, queue = flight.round, self.links.queue
             stream = round_.stream
             passes = stream.group != self._group and not self._join_window(flight)
-            if stream.awaited:
-                passes |= stream.awaited.pop(flight.slice.number, None) == round_.version
+            if stream.awaited and stream.awaited.pop(flight.slice.number, None) == round_.version:
+                passes = True
             queue.push(flight.slice.server, round_.priority, flight)
             if passes:
                 queue.expedite(flight.slice.server, round_.priority, flight)
@@ -115,7 +115,10 @@ class Sender:
             self._group = flight.round.stream.group
             return True
         heap = queue.lanes[flight.slice.server].heap
-        return bool(heap) and heap[0][0] < flight.round.priority
+        if not heap:
+            return False
+        first_priority, _, _ = heap[0]
+        return first_priority < flight.round.priority
 
     def forget_pushes(self, round_: UnitRound) -> None:
         """Remove the pushes of a round from the window, since their sums will never arrive (F7)."""
@@ -179,7 +182,8 @@ class Sender:
         if round_.stream.round is not round_ or not item.advance(Trigger.SEND):
             return None
         self._counters["pushes"] += 1
-        self._counters["resends"] += item.pushed
+        if item.pushed:
+            self._counters["resends"] += 1
         item.pushed = True
         frame = round_.build_push(item.slice, epoch)
         frame.origin, frame.awaits_sum = item, round_.awaits_sums

@@ -71,7 +71,8 @@ class UsedServers:
         shard = parse_shard_route(unit.policy.route)
         if shard is not None and not isinstance(unit.policy, StripePolicy):
             links = self._links.by_peer
-            shares = {server: shard[1] * self._weights[server] for server in servers}
+            _, shard_count = shard
+            shares = {server: shard_count * self._weights[server] for server in servers}
             raised = {s: share for s, share in shares.items() if share > links[s].lane.share}
             if raised:
                 self._links.set_shares(raised)

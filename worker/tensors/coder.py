@@ -272,8 +272,9 @@ class _EncodingPass:
         for elements, span in self._split(len(gradient)):
             parts = [slice(max(k.start, elements.start), min(k.stop, elements.stop)) for k in kept]
             views = [state[p] for state in self._states for p in parts if p.start < p.stop]
-            copies = [view * 1 for view in views]
-            before = [] if undo is None else [(s[elements], s[elements] * 1) for s in self._states]
+            copies = [_copy_values(view) for view in views]
+            undone = [] if undo is None else [state[elements] for state in self._states]
+            before = [(view, _copy_values(view)) for view in undone]
             self._correct(gradient[elements], elements, in_place=True)
             self._subtract_sent(coded[span], elements)
             for view, copy in before:
@@ -319,6 +320,11 @@ class _EncodingPass:
             self._ops.subtract_sent(coded, self._residual[elements], momentum, self._scale)
         for state in self._states:
             self._ops.zero_nonfinite(state[elements])
+
+
+def _copy_values(values: Values) -> Values:
+    """Return a copy of a numpy array or of a tensor."""
+    return values.clone() if isinstance(values, torch.Tensor) else values.copy()
 
 
 def make_seed(name: str, step: int) -> int:
