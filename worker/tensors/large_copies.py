@@ -111,7 +111,8 @@ class PortionedDestination(DeviceDestination):
     def upload_start(self, nbytes: int) -> None:
         """Start to upload the first ``nbytes`` of ``dense``, apart from those of earlier calls."""
         if self._scratch is None and not self._is_short_of_memory:
-            self._scratch = _allocate_scratch(self._lanes, self.dense.nbytes)
+            with self._lanes.inbound_stream():
+                self._scratch = _allocate_scratch(self._lanes.device, self.dense.nbytes)
             self._is_short_of_memory = self._scratch is None
         if (scratch := self._scratch) is not None:
             self._lanes.run_inbound(lambda: self._copy_portion(scratch, nbytes), (), ())
@@ -135,9 +136,8 @@ class PortionedDestination(DeviceDestination):
         target.copy_(view_like(scratch, dense))
 
 
-def _allocate_scratch(lanes: Lanes, nbytes: int) -> torch.Tensor | None:
+def _allocate_scratch(device: torch.device, nbytes: int) -> torch.Tensor | None:
     """Return uninitialized bytes on a device, or None if the program may need the memory."""
-    device = lanes.device
     if device in _full_devices:
         return None
     free, total = accelerators.read_memory(device)
@@ -145,8 +145,7 @@ def _allocate_scratch(lanes: Lanes, nbytes: int) -> torch.Tensor | None:
     if free < SCRATCH_HEADROOM * nbytes or taken + nbytes > SCRATCH_SHARE * total:
         return None
     try:
-        with lanes.inbound_stream():
-            scratch = torch.empty(nbytes, dtype=torch.uint8, device=device)
+        scratch = torch.empty(nbytes, dtype=torch.uint8, device=device)
     except torch.cuda.OutOfMemoryError:  # as under torch.cuda.set_per_process_memory_fraction()
         _full_devices.add(device)  # each further attempt would empty torch's cache
         return None
