@@ -64,7 +64,7 @@ def test_the_gradients_are_dense_and_use_all_bits_of_float32():
 
 def test_only_the_rows_that_say_so_condense():
     rows = [row for row in SCALE_ROWS if row.name.startswith("scale-vgg")]
-    assert len(rows) == 9
+    assert len(rows) == 13
     for row in rows:
         ours, nccl = row.contenders.values()
         assert (("CONDENSE", "0") not in ours.settings) == ("condensed" in row.title)

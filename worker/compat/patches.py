@@ -25,7 +25,7 @@ class On(Enum):
     STATE = "state that gradsum keeps in an optimizer's state dict, or a split model"
     STEPS = "a wrapped optimizer, or another feature that follows steps"
     WRAP = "`DistributedOptimizer`"
-    NONBLOCKING = "`cross_barrier` with `--local group --nonblocking` on GPUs"
+    GROUPS = "`import torch` with `--override-backend`, or `cross_barrier` with `--nonblocking`"
     DRIFT = "`attach()`, or the backend's first group"
     LOCAL_STEPS = "`LocalSGD`, `DiLoCo` or `slack`"
     SPLIT = "a split model"
@@ -58,8 +58,9 @@ BACKEND_PLUGINS = Patch(
 )
 CREATE_GROUP = Patch(
     f"{_C10D}:_new_process_group_helper",
-    On.OVERRIDE,
-    "replaces NCCL and Gloo, also if `init_process_group` was imported by name",
+    On.GROUPS,
+    "replaces NCCL and Gloo, or first waits for a machine's pending all-gathers, also if "
+    "`init_process_group` was imported by name",
 )
 RENDEZVOUS = Patch(f"{_C10D}:rendezvous", On.OVERRIDE, "refuses a late worker of an elastic job")
 
@@ -68,12 +69,6 @@ GROUP_DEFAULT_DEVICE = Patch(
     On.NCCL,
     "the added Gloo backend would make checkpoints load meta tensors onto the CPU",
     since="2.4",
-)
-
-NEW_GROUP = Patch(
-    f"{_C10D}:_new_process_group_helper",
-    On.NONBLOCKING,
-    "the pending all-gathers of a machine must precede the calls of a new process group",
 )
 
 SYNCHRONIZE = Patch(
@@ -322,7 +317,7 @@ Need(
 ).add_patches(
     INJECT_ADAPTER, UNLOAD_ADAPTERS, LORA_CREATE, LORA_DELTA, LORA_FACTORS, MISMATCHED_KEYS
 )
-Need("cross_barrier with nonblocking", is_essential=True).add_patches(NEW_GROUP)  # step() waits
+Need("cross_barrier with nonblocking", is_essential=True).add_patches(CREATE_GROUP)  # it waits
 
 # These warn: only a check is lost, or a public function that programs cannot call either.
 Need("the drift check of DDP").add_patches(DDP_BEGIN_STEP)

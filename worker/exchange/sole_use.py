@@ -63,7 +63,7 @@ def claim_process(communicator: object, wait_for_calls: Callable[[], None]) -> C
         _claim.end(PROCESS_GROUP)
         return _claim
     try:
-        patches.NEW_GROUP.install(_create_group)
+        patches.CREATE_GROUP.install(_create_group)
     except UsageError:
         _claim.end(_UNKNOWN_TORCH)
     return _claim

@@ -157,7 +157,7 @@ def test_a_step_that_waits_for_all_buckets_lets_none_overtake_another(
     monkeypatch: pytest.MonkeyPatch, waits: bool, priorities: list[int]
 ) -> None:
     monkeypatch.setattr(buckets, "BUCKET_BYTES", 8)
-    sums = Mock(wraps=Sums(), waits=waits)
+    sums = Mock(wraps=Sums(), waits=waits, ranks=Mock(nonblocking=False))
     session: Any = LocalSession(load({}, {}))
     rows = [tracked(key, 2) for key in range(3)]
     for each in rows:
