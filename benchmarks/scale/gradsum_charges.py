@@ -65,7 +65,14 @@ def sum_on_gpus(scale: float) -> Iterator[None]:
     def connect_rank(client: Client, device: torch.device) -> TwoLevelSums:
         rows = tuple((rank,) for rank in range(client.session.size))
         token = f"scale model {client.turn('optimizers of the scale model')}"
-        return sums_of(client, MachineRanks(rows, client.session.rank, token), device)
+        ranks = MachineRanks(
+            rows,
+            client.session.rank,
+            token,
+            has_group=torch.distributed.is_initialized(),
+            nonblocking=client.session.settings.nonblocking,
+        )
+        return sums_of(client, ranks, device)
 
     with (
         patch.object(gradients, "sums_by_machine", connect_rank),

@@ -6,6 +6,7 @@ from tests.cuda import jobs
 from tests.support.polling import until
 
 FLAGS = "--local group --nonblocking"
+SLICES = {"GRADSUM_SLICE_BYTES": "1024"}  # several for each shard
 ALL = [True] * 3
 NONE = [False] * 3
 OTHER = "GRADSUM_LOCAL=group on GPUs beside another optimizer or model that uses NCCL"
@@ -21,6 +22,8 @@ CASES = {
     "refused_join": (ALL, None, EXACT),
     "discarded_pass": (ALL, None, EXACT),
     "bfloat16": (ALL, None, 0.01),
+    "portions": (ALL, None, EXACT),
+    "bfloat16_portions": (ALL, None, 0.01),
     "compression": (ALL, None, 0.002),
     "error_feedback": (NONE, "+ef or +nesterov", 0.002),
     "clipping": ([True, False, True], "clipping", None),
@@ -33,7 +36,7 @@ CASES = {
 
 def run(folder, names, flags=FLAGS):
     cases = [f"crossing.{name}" for name in names]
-    return jobs.run_job(folder, "gradsum", cases, backend=None, flags=flags)
+    return jobs.run_job(folder, "gradsum", cases, backend=None, flags=flags, variables=SLICES)
 
 
 @pytest.fixture(scope="module")

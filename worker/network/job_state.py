@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
-from gradsum.proto.plans import IMMEDIATE, PlanMessage, ServerInfo
+from gradsum.proto.plans import IMMEDIATE, PlanMessage
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
@@ -45,7 +45,6 @@ class JobState:
         self.roster = JobRanks(0, (), ())
         self.pack_bytes = 0
         self.plan: PlanMessage | None = None  # as the coordinator has sent it
-        self.servers: tuple[ServerInfo, ...] = ()  # of the job, also behind a relay
         self.clocks: dict[int, int] = {}  # tensor versions when this rank joined a running job
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
         self.failure: GradsumError | None = None
@@ -101,7 +100,6 @@ class JobState:
             self.rank = self._coordinator_protocol.welcome.rank
         self.ranks = tuple(rank for rank, _ in plan.members)
         self.plan = plan
-        self.servers = plan.servers
         self.size = len(self.ranks)
         # Ranks pass an immediate fence at different points of the program, so it must not show.
         if (plan.fence != self.roster.fence and plan.step != IMMEDIATE) or not self.roster.ranks:

@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import torch
 from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
@@ -25,21 +25,29 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.tensors.foreign import read_values
 
-SUMMABLE: Final[Mapping[torch.dtype, tuple[str, str]]] = {
-    torch.float64: ("float64", "float64"),
-    torch.float32: ("float32", "float32"),
-    torch.float16: ("float16", "float16"),
-    torch.bfloat16: ("bfloat16", "bfloat16"),
-    torch.int8: ("int8", "int8"),
-    torch.uint8: ("uint8", "uint8"),
-    torch.int16: ("int16", "int16"),
-    torch.int32: ("int32", "int32"),
-    torch.int64: ("int64", "int64"),
-    torch.complex32: ("complex32", "float16"),
-    torch.complex64: ("complex64", "float32"),
-    torch.complex128: ("complex128", "float64"),
+
+class DtypeNames(NamedTuple):
+    """The name of a dtype in the tensor table, and that of the element type that is sent."""
+
+    table: str
+    wire: str
+
+
+SUMMABLE: Final[Mapping[torch.dtype, DtypeNames]] = {
+    torch.float64: DtypeNames("float64", "float64"),
+    torch.float32: DtypeNames("float32", "float32"),
+    torch.float16: DtypeNames("float16", "float16"),
+    torch.bfloat16: DtypeNames("bfloat16", "bfloat16"),
+    torch.int8: DtypeNames("int8", "int8"),
+    torch.uint8: DtypeNames("uint8", "uint8"),
+    torch.int16: DtypeNames("int16", "int16"),
+    torch.int32: DtypeNames("int32", "int32"),
+    torch.int64: DtypeNames("int64", "int64"),
+    torch.complex32: DtypeNames("complex32", "float16"),
+    torch.complex64: DtypeNames("complex64", "float32"),
+    torch.complex128: DtypeNames("complex128", "float64"),
 }
-"""Dtypes that can be summed -> (name in the tensor table, element type that is sent)."""
+"""The dtypes that can be summed."""
 
 WIRE: Final[Mapping[str, torch.dtype]] = {
     name: dtype for dtype, (name, wire) in SUMMABLE.items() if name == wire

@@ -23,6 +23,7 @@ import gradsum
 from gradsum.errors import UsageError
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums
 from gradsum.worker.data_parallel.optimizer import machine_buckets
+from gradsum.worker.tensors import large_copies
 from tests.cuda.cases.common import DEVICE, RANK, SIZE, compute_loss
 from tests.support.polling import until
 
@@ -229,6 +230,31 @@ def bfloat16():
         dtype = torch.bfloat16
 
     return _compare(Narrow)
+
+
+def _compare_portions(dtype):
+    """Copy the shards in portions, but only in the run that crosses."""
+
+    class Portioned(Delayed):
+        def take_step(self, step):
+            if self.crosses:
+                large_copies.PORTION_BYTES = 1024
+            return super().take_step(step)
+
+        def mark(self, rank):
+            return Path(f"{dtype}-{rank}")
+
+    Portioned.dtype = dtype
+    with mock.patch.object(large_copies, "PORTION_BYTES", large_copies.PORTION_BYTES):
+        return _compare(Portioned)
+
+
+def portions():
+    return _compare_portions(torch.float32)
+
+
+def bfloat16_portions():
+    return _compare_portions(torch.bfloat16)
 
 
 def compression():

@@ -233,7 +233,8 @@ class TwoLevelSums(Component):
         prepare: Prepare | None = None,
     ) -> Sum:
         """Start reducing a dense tensor in place, through a padded flat copy if necessary."""
-        length, own = tensor.numel(), SUMMABLE[tensor.dtype][1]
+        length = tensor.numel()
+        own = SUMMABLE[tensor.dtype].wire
         even = length % self._machine.size == 0
         if even and tensor.is_contiguous() and not (own in HALVES or tensor.is_inference()):
             flat = tensor.detach().view(-1)
@@ -254,7 +255,7 @@ class TwoLevelSums(Component):
 
     def allocate_padded(self, length: int, dtype: torch.dtype) -> torch.Tensor:
         """Allocate a flat buffer of ``length`` elements, zero-padded to split into equal shards."""
-        wide = torch.float32 if SUMMABLE[dtype][1] in HALVES else dtype
+        wide = torch.float32 if SUMMABLE[dtype].wire in HALVES else dtype
         padded = -(-length // self._machine.size) * self._machine.size
         with torch.inference_mode(False), torch.no_grad():  # other threads write to it
             flat = torch.empty(padded, dtype=wide, device=self._machine.device)
@@ -673,9 +674,11 @@ class ShardSink:
         """Whether the wrapped sink has work left when all pieces have been written."""
         return self._sink.needs_completion
 
-    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+    def write(
+        self, offset: int, payload: memoryview, members: int, exponent: int
+    ) -> Callable[[], None] | None:
         """Write one slice of a shard that has been summed over ``members`` machines."""
-        self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
+        return self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
 
     def mark_complete(self) -> None:
         """Notify the wrapped sink that all pieces have been written."""

@@ -296,7 +296,7 @@ class Gradients(Component):
     def _replace(self, tracked: Tracked, parameter: torch.Tensor) -> None:
         if (
             parameter.shape != tracked.spec.shape
-            or SUMMABLE[parameter.dtype][0] != tracked.spec.dtype
+            or SUMMABLE[parameter.dtype].table != tracked.spec.dtype
         ):
             raise UsageError(
                 f"parameter {tracked.spec.name!r} was replaced by one of another shape or dtype",
