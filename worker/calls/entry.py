@@ -71,6 +71,7 @@ class Entry:
         priority: int,
         staging: Staging | None = None,
         through: Through | None = None,
+        is_atomic: bool = False,
     ) -> Sum:
         """Start the next sum of this tensor name.
 
@@ -78,6 +79,7 @@ class Entry:
             target: Receives the sum or mean.
             staging: The pool of pinned memory; defaults to that of the entry.
             through: A function that wraps the sink, for example to rescale the sum.
+            is_atomic: Leave a target on a device unchanged if the sum fails.
         """
         sink, (source, ready) = stage_tensor(
             tensor,
@@ -88,6 +90,7 @@ class Entry:
             self.coder,
             self._count + 1,
             relayed=self.coder is not None and session.relayed,
+            is_atomic=is_atomic,
         )
         wrapped = sink if through is None else through(sink)
         return Sum(target, sink, self.submit(session, source, wrapped, priority, ready))

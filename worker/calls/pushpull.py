@@ -187,7 +187,12 @@ class _PushPullCall(NamedTuple):
         )
         watch = VersionGuard(tensor)
         started = entry.sum(
-            self.client.session, tensor, target, average=self.average, priority=self.priority
+            self.client.session,
+            tensor,
+            target,
+            average=self.average,
+            priority=self.priority,
+            is_atomic=self.inplace,
         )
         self.client.memory.add(entry.spec.name, tensor, self.inplace, started.handle)
         return _Part(position, tensor, watch, started)

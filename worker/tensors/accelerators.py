@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -82,17 +82,6 @@ def synchronize_device(device: torch.device) -> None:
 def is_own_synchronization() -> bool:
     """Return whether this thread is in ``synchronize_device``."""
     return _is_own_synchronization.get()
-
-
-def read_memory(device: torch.device) -> tuple[int, int]:
-    """Return the bytes of a device that no process has reserved, and all its bytes.
-
-    Both are 0 if the device cannot tell.
-    """
-    with suppress(AttributeError, RuntimeError):
-        free, total = get_module(device.type).mem_get_info(device)
-        return free, total
-    return 0, 0
 
 
 def get_rng_state(device: torch.device) -> torch.Tensor | None:

@@ -6,24 +6,23 @@ change neither the slices nor any bit.
 
 - All copies to the host are launched at once, with an event after each. The I/O thread polls these,
   and sends the slices that they cover. The sum of a slice therefore never meets its download.
-- The completion thread uploads the sum to a scratch tensor. The target is written by one copy
-  within the device when the sum is complete, so a round that fails leaves it unchanged.
-- The scratch tensor takes only memory that the program has left unused. If there is too little, the
-  sum is uploaded when it is complete, like that of a small tensor.
+- The completion thread uploads the sum straight to its target, which takes no further device
+  memory. A portion overwrites only bytes that have reached the host, since their sum has arrived.
+- A round that fails leaves a part of its sum in the target, as it does on a CPU. A caller that must
+  avoid that has the sum uploaded when it is complete, like that of a small tensor.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
-from weakref import WeakValueDictionary
+from functools import partial
+from typing import Final, NamedTuple, cast
 
 import torch
 
 from gradsum.worker.protocol.rounds import Ready
-from gradsum.worker.tensors import accelerators
-from gradsum.worker.tensors.host_buffers import DeviceDestination, view_like
+from gradsum.worker.tensors.host_buffers import DeviceDestination
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.pieces import Piece
 from gradsum.worker.tensors.sinks import TensorSink
@@ -33,16 +32,6 @@ PORTION_BYTES: Final = 16 << 20
 """The size of a portion on the wire. A bus of 6 to 25 GB/s copies it in 0.7 to 2.8 ms. That is
 long beside the launch of a copy, and the I/O thread looks at the device only once per millisecond,
 so smaller portions would gain little."""
-
-SCRATCH_HEADROOM: Final = 2
-"""A scratch tensor is allocated only if the device has so many times its size free."""
-
-SCRATCH_SHARE: Final = 1 / 16
-"""The part of a device's memory that all scratch tensors may take together. More urgent sums
-interrupt others, so many can be incomplete at once."""
-
-_scratches: Final[WeakValueDictionary[int, torch.Tensor]] = WeakValueDictionary()
-_full_devices: Final[set[torch.device]] = set()
 
 
 def is_large(nbytes: int) -> bool:
@@ -101,56 +90,38 @@ class PortionedDownload:
         self._end.wait()
 
 
-class PortionedDestination(DeviceDestination):
-    """A DeviceDestination that can upload the start of a sum before the rest has arrived."""
+def can_upload_early(target: object) -> bool:
+    """Return whether a target exists, and its bytes have the order and meaning of the sum's."""
+    if not isinstance(target, torch.Tensor):
+        return False
+    return target.is_contiguous() and not (target.is_conj() or target.is_neg())
 
-    _scratch: torch.Tensor | None = None  # bytes; allocated and used on the inbound stream only
-    _uploaded = 0  # bytes
-    _is_short_of_memory = False
+
+class PortionedDestination(DeviceDestination):
+    """A DeviceDestination that can upload the start of a sum before the rest has arrived.
+
+    Its target must pass ``can_upload_early``.
+    """
+
+    _uploaded = 0  # elements
 
     def upload_start(self, nbytes: int) -> None:
         """Start to upload the first ``nbytes`` of ``dense``, apart from those of earlier calls."""
-        if self._scratch is None and not self._is_short_of_memory:
-            with self._lanes.inbound_stream():
-                self._scratch = _allocate_scratch(self._lanes.device, self.dense.nbytes)
-            self._is_short_of_memory = self._scratch is None
-        if (scratch := self._scratch) is not None:
-            self._lanes.run_inbound(lambda: self._copy_portion(scratch, nbytes), (), ())
+        target = cast(torch.Tensor, self._target).data
+        stop = nbytes // target.element_size()
+        self._lanes.run_inbound(partial(self._copy_portion, target, stop), [target], self._after)
 
     def forget_uploads(self) -> None:
         """Make the next upload begin at the first byte again."""
         self._uploaded = 0
 
-    def _copy_portion(self, scratch: torch.Tensor, stop: int) -> None:
-        host = reals(self.dense).view(torch.uint8)
-        self._lanes.copy(scratch[self._uploaded : stop], host[self._uploaded : stop])
+    def _copy_portion(self, target: torch.Tensor, stop: int) -> None:
+        portion = slice(self._uploaded, stop)
+        self._lanes.copy(target.view(-1)[portion], self.dense.view(-1)[portion])
         self._uploaded = stop
 
     def _copy_sum(self, target: torch.Tensor, dense: torch.Tensor) -> None:
-        scratch = self._scratch
-        if scratch is None:
-            super()._copy_sum(target, dense)
-            return
-        self._scratch = None
-        self._copy_portion(scratch, dense.nbytes)
-        target.copy_(view_like(scratch, dense))
-
-
-def _allocate_scratch(device: torch.device, nbytes: int) -> torch.Tensor | None:
-    """Return uninitialized bytes on a device, or None if the program may need the memory."""
-    if device in _full_devices:
-        return None
-    free, total = accelerators.read_memory(device)
-    taken = sum(each.nbytes for each in _scratches.values() if each.device == device)
-    if free < SCRATCH_HEADROOM * nbytes or taken + nbytes > SCRATCH_SHARE * total:
-        return None
-    try:
-        scratch = torch.empty(nbytes, dtype=torch.uint8, device=device)
-    except torch.cuda.OutOfMemoryError:  # as under torch.cuda.set_per_process_memory_fraction()
-        _full_devices.add(device)  # each further attempt would empty torch's cache
-        return None
-    _scratches[id(scratch)] = scratch
-    return scratch
+        self._copy_portion(target, dense.numel())
 
 
 class _Arrival(NamedTuple):

@@ -34,6 +34,7 @@ from gradsum.worker.tensors.large_copies import (
     PortionedDestination,
     PortionedDownload,
     PortionedSink,
+    can_upload_early,
     is_large,
 )
 from gradsum.worker.tensors.sinks import TensorSink
@@ -69,6 +70,7 @@ def stage_tensor(
     version: int = 0,
     *,
     relayed: bool = False,
+    is_atomic: bool = False,
 ) -> tuple[TensorSink, PushSource]:
     """Prepare a tensor for a push, and return the sink for its sum and the bytes to send.
 
@@ -78,6 +80,7 @@ def stage_tensor(
         staging: The pool of pinned memory.
         coder: The tensor's encoder, if it is compressed.
         relayed: Send float32, because a relay compresses the machine's sum.
+        is_atomic: Leave a target on a device unchanged until the whole sum has arrived.
     """
     lanes = devices.lanes_of(tensor.device)
     if lanes is not None:
@@ -99,9 +102,11 @@ def stage_tensor(
     after = [start] if pinned.last_read is None else [start, pinned.last_read]
     if is_large(host.nbytes):
         push = PushSource(wire_bytes(host), PortionedDownload(lanes, source, host, after))
+    else:
+        push = _copy_to_host(lanes, source, cast, host, after)
+    if is_large(host.nbytes) and can_upload_early(target) and not is_atomic:
         portions = PortionedDestination(lanes, source, target, staging, [start], (pinned, offset))
         return attach_push(PortionedSink(portions, spec.wire, average), push)
-    push = _copy_to_host(lanes, source, cast, host, after)
     destination = DeviceDestination(lanes, source, target, staging, [start], (pinned, offset))
     return attach_push(TensorSink(destination, spec.wire, average), push)
 

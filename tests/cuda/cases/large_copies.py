@@ -19,7 +19,7 @@ def _draw(step, rank):
 def sums_behind_slow_kernels():
     """Return for each of two sums whether its bits are right, and its copies in each direction."""
     found = []
-    for step in range(2):  # the second reuses the pinned memory and the scratch tensor
+    for step in range(2):  # the second reuses the pinned memory
         values = _draw(step, RANK).to(DEVICE)
         torch.cuda._sleep(100_000_000)
         tensor = values * 2

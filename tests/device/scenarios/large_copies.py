@@ -116,7 +116,7 @@ def large_tensors_of_every_kind(run):
         results += [gradsum.push_pull(draw(8), name=it, compression=it) for it in ("fp16", "bf16")]
     if bus:
         assert max(bus.sent) == PORTION
-        assert len(bus.received) >= 2 * len(results)
+        assert len(bus.received) >= 2 * (len(results) - len(tensors)) + len(tensors)
     return [torch.view_as_real(it.resolve_conj()) if it.is_complex() else it for it in results]
 
 

@@ -1,13 +1,12 @@
-"""The sum of a large tensor is uploaded in portions, and reaches its target only when complete."""
+"""The sum of a large tensor is uploaded in portions, while its further slices are on the link."""
 
-import gc
 import random
 
 import pytest
 import torch
 
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.worker.tensors import accelerators, large_copies
+from gradsum.worker.tensors import large_copies
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.staging import stage_tensor
 from gradsum.worker.tensors.wire_bytes import WIRE, spec_of, wire_bytes
@@ -22,14 +21,12 @@ LENGTH = 9001
 @pytest.fixture(autouse=True)
 def _small_portions(monkeypatch):
     monkeypatch.setattr(large_copies, "PORTION_BYTES", PORTION)
-    monkeypatch.setattr(large_copies, "_full_devices", set())
-    gc.collect()  # the scratch tensors of sums that other tests have left incomplete
 
 
-def stage(tensor, wire=None):
+def stage(tensor, wire=None, **options):
     """Return the sink of a mean in place, whose push has reached the host."""
     spec = spec_of("x", tensor, Policy(), wire=wire)
-    sink, push = stage_tensor(tensor, spec, tensor, True, Staging())
+    sink, push = stage_tensor(tensor, spec, tensor, True, Staging(), **options)
     push.ready.wait()
     return sink
 
@@ -103,11 +100,11 @@ def test_portions_have_the_bits_of_one_copy(lanes, monkeypatch, dtype, wire, exp
     assert found.tolist() == whole.finish().tolist()
 
 
-def test_an_incomplete_sum_leaves_its_target_unchanged(lanes):
+def test_an_incomplete_atomic_sum_leaves_its_target_unchanged(lanes):
     tensor = torch.arange(float(LENGTH))
-    sink = stage(tensor)
+    sink = stage(tensor, is_atomic=True)
     deliver(sink, cut(-tensor)[:-1])
-    assert sum(lanes.received) > tensor.nbytes - 2 * PORTION
+    assert len(lanes.sent) > 2
     torch.cuda.synchronize()
     assert tensor.tolist() == list(range(LENGTH))
 
@@ -124,50 +121,18 @@ def test_a_slice_without_a_sum_keeps_the_push(lanes):
 def test_a_slice_that_is_written_twice_is_uploaded_again(lanes):
     tensor = torch.ones(LENGTH)
     sink = stage(tensor)
+    second = cut(3 * tensor)
     deliver(sink, cut(2 * tensor)[:6])
     torch.cuda.synchronize()
-    deliver(sink, cut(3 * tensor))
+    deliver(sink, second)
     assert sink.finish().tolist() == [3] * LENGTH
 
 
-def test_the_scratch_tensor_is_freed_with_the_last_copy(lanes):
+def test_portions_take_no_device_memory(lanes):
     tensor = torch.ones(LENGTH)
     slices = cut(2 * tensor)
     before = torch.cuda.memory_allocated()
     sink = stage(tensor)
     deliver(sink, slices)
-    assert torch.cuda.memory_allocated() == before + tensor.nbytes
-    sink.mark_complete()
+    assert len(lanes.received) > 2
     assert torch.cuda.memory_allocated() == before
-
-
-@pytest.mark.parametrize(
-    ("free", "total", "overlapped"),
-    [(2, 32, [True, True]), (1.9, 32, [False, False]), (16, 16, [True, False]), (0, 0, [False])],
-)
-def test_scratch_tensors_take_only_spare_memory(lanes, monkeypatch, free, total, overlapped):
-    slices = cut(torch.full((LENGTH,), 2.0))
-    memory = free * 4 * LENGTH, total * 4 * LENGTH
-    monkeypatch.setattr(accelerators, "read_memory", lambda device: memory)
-    sinks = [stage(torch.ones(LENGTH)) for _ in overlapped]
-    for sink, expected in zip(sinks, overlapped, strict=True):
-        lanes.received.clear()
-        deliver(sink, slices)
-        assert bool(lanes.received) == expected
-    assert [sink.finish().tolist() for sink in sinks] == [[2] * LENGTH] * len(sinks)
-
-
-def test_a_failed_allocation_is_not_repeated(lanes, monkeypatch):
-    attempts = []
-
-    def refuse(*args, **options):
-        attempts.append(args)
-        raise torch.cuda.OutOfMemoryError("out of memory")
-
-    slices = cut(torch.full((LENGTH,), 2.0))
-    sinks = [stage(torch.ones(LENGTH)) for _ in range(2)]
-    monkeypatch.setattr(torch, "empty", refuse)
-    for sink in sinks:
-        deliver(sink, slices)
-        assert sink.finish().tolist() == [2] * LENGTH
-    assert len(attempts) == 1
