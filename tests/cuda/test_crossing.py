@@ -1,5 +1,7 @@
 """With ``--local group --nonblocking``, ``cross_barrier`` crosses on GPUs and keeps the bits."""
 
+import json
+
 import pytest
 
 from tests.cuda import jobs
@@ -34,9 +36,11 @@ CASES = {
 }
 
 
-def run(folder, names, flags=FLAGS):
+def run(folder, names, flags=FLAGS, **variables):
     cases = [f"crossing.{name}" for name in names]
-    return jobs.run_job(folder, "gradsum", cases, backend=None, flags=flags, variables=SLICES)
+    return jobs.run_job(
+        folder, "gradsum", cases, backend=None, flags=flags, variables=SLICES | variables
+    )
 
 
 @pytest.fixture(scope="module")
@@ -102,6 +106,20 @@ def test_a_lost_neighbor_ends_the_job(tmp_path):
     assert "Timeout (" not in job.log, f"a rank has waited until rank.py ended it{job.tail}"
     assert "Segmentation fault" not in job.log, job.tail
     assert "rank 1" in job.logs[1], job.tail
+
+
+@pytest.mark.long
+def test_flush_raises_if_a_neighbor_has_not_gathered(tmp_path):
+    job = run(tmp_path, ["flush_without_a_neighbor"])
+    record = json.loads((tmp_path / "crossing.flush_without_a_neighbor.0.json").read_text())
+    assert record.get("value") == "raised", f"{record}{job.tail}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("crosses", "01")
+def test_shutdown_warns_if_it_aborts_a_gather(tmp_path, crosses):
+    job = run(tmp_path, ["shutdown_without_a_neighbor"], CROSSES=crosses)
+    assert "rank 0 has aborted the last sum on its GPU" in job.logs[0], job.tail
 
 
 @pytest.mark.long

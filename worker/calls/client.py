@@ -86,6 +86,7 @@ class Client:
     def close(self) -> None:
         """Apply all delayed optimizer steps, then leave the job."""
         last: list[Resource] = []
+        spoiled_by: GradsumError | None = None
         try:
             self.apply_delayed_steps()
             self.session.check()
@@ -96,7 +97,9 @@ class Client:
                     last.append(resource)
                 else:
                     resource.close()
-        except GradsumError:  # the failure has been reported already
+        except GradsumError as error:  # the failure has been reported already
+            if any(resource.is_writing for resource in self.features.select(Resource)):
+                spoiled_by = error
             self._abort_resources()
         except SystemExit:  # the job has released this rank, as after a drain
             self._abort_resources()
@@ -105,6 +108,14 @@ class Client:
         self.session.close()
         for resource in last:
             resource.close()
+        if spoiled_by is not None:
+            strict.warn_of_result(
+                _LOG,
+                "rank %d has aborted the last sum on its GPU, so its weights and gradients are "
+                "probably wrong: %s; do not save them, and resume from the last checkpoint",
+                self.session.rank,
+                spoiled_by.message,
+            )
 
     def _abort_resources(self) -> None:
         for resource in self.features.select(Resource):

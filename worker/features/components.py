@@ -74,6 +74,11 @@ class Resource(Component, ABC):
     closes_last = False
     """Whether ``close`` may wait for other ranks, so that this one must leave the job first."""
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a device still writes a result that the script has, which ``abort`` spoils."""
+        return False
+
     @abstractmethod
     def close(self) -> None:
         """Finish its work and release it, by default before this process leaves the job."""

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 import gradsum
-from gradsum.errors import UsageError
+from gradsum.errors import PeerLost, UsageError
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums
 from gradsum.worker.data_parallel.optimizer import machine_buckets
 from gradsum.worker.tensors import large_copies
@@ -357,6 +357,46 @@ def lost_server():
             super().after_step(step)
 
     return _compare(Losing)
+
+
+def _lose_last_gather(crosses):
+    """Train, but rank 1 dies in place of its first all-gather of the last step."""
+    is_last = False
+
+    def gather(sums, pending, original=TwoLevelSums._gather):
+        if is_last and RANK == 1:
+            until(Path("launched").exists, LIMIT, "rank 0 launches its all-gathers")
+            os._exit(0)  # the launcher would stop the others after a signal
+        original(sums, pending)
+        if is_last and RANK == 0 and pending.priority == 3:
+            Path("launched").touch()
+
+    TwoLevelSums._gather = gather
+    torch.cuda.set_device(DEVICE)
+    gradsum.init()
+    script = Script(crosses)
+    script.take_step(0)
+    script.finish()
+    gradsum.barrier()
+    is_last = True
+    script.take_step(1)
+    return script
+
+
+def flush_without_a_neighbor():
+    script = _lose_last_gather(crosses=True)
+    if RANK == 0:
+        with pytest.raises(PeerLost, match="rank 1"):
+            script.optimizer.flush()
+        return "raised"
+
+
+def shutdown_without_a_neighbor():
+    script = _lose_last_gather(crosses=os.environ["CROSSES"] == "1")
+    with pytest.raises(PeerLost):
+        gradsum.barrier()
+    gradsum.shutdown()
+    del script  # freeing it earlier would wait for the GPU
 
 
 def lost_neighbor():

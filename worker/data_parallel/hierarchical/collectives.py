@@ -30,7 +30,13 @@ from gradsum.worker.exchange import gloo
 from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.exchange.sole_use import Claim, claim_process
 from gradsum.worker.features.components import Resource
-from gradsum.worker.tensors.accelerators import get_module, synchronize_device, use_stream
+from gradsum.worker.polling import poll
+from gradsum.worker.tensors.accelerators import (
+    get_module,
+    is_capturing,
+    synchronize_device,
+    use_stream,
+)
 
 _LOOPBACK = "127.0.0.1"
 _ALIGNMENT = 16
@@ -70,6 +76,9 @@ class Collectives(Resource):
         name = f"gradsum {ranks.token} {device.type} {ranks.here[0]}"
         self._store = store or get_default_store()  # torch would not keep one of Python alive
         prefixed = PrefixStore(name, self._store)
+        self._last_gather: Any = None  # an event on the GPU after it
+        self.is_spoiled = False
+        """Whether an abort may have interrupted an all-gather without the script's knowledge."""
         self._check_job = check_job
         self._fail_job = fail_job
         self._sums = self._results = self._open(PrefixStore("sums", prefixed), timeout)
@@ -101,6 +110,14 @@ class Collectives(Resource):
         """Whether NCCL has been told to abort."""
         return self._sums.is_aborted
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether an all-gather on the GPU has been launched, and has not completed intact."""
+        if self.is_spoiled:
+            return True
+        event = self._last_gather
+        return event is not None and not self.is_aborted and not event.query()
+
     def claim_process(self, wait_for_calls: Callable[[], None]) -> Claim:
         """Claim this process for NCCL's communicator; see sole_use.py."""
         return claim_process(self._sums, wait_for_calls)
@@ -110,6 +127,13 @@ class Collectives(Resource):
         if self.device.type != "cuda":
             for communicator in self._sums, self._results:
                 gloo.set_timeout(communicator.backend, seconds)
+
+    def prepare_to_leave(self, timeout: float) -> None:
+        """Wait for the last all-gather while the job can still report a lost neighbor."""
+        for _ in poll(timeout):
+            if not self.is_writing:
+                return
+            self._check_job()
 
     def close(self) -> None:
         """Finish NCCL's running calls, which the other ranks need, and end its process group."""
@@ -187,7 +211,14 @@ class Collectives(Resource):
 
     def gather(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
         """Start an in-place all-gather of the local ranks' shards."""
-        return self._start_gather(flat).get_future()  # type: ignore[no-any-return]
+        gathered: torch.futures.Future[Any] = self._start_gather(flat).get_future()
+        if flat.is_cuda and not is_capturing(self.device):
+            gathered.add_done_callback(self._record_gather)
+        return gathered
+
+    def _record_gather(self, _: object) -> None:
+        # The stream of a callback waits for the call. Keeping the Work would keep its tensors.
+        self._last_gather = get_module("cuda").current_stream(self.device).record_event()
 
     def _start_gather(self, flat: torch.Tensor) -> Any:
         return self._run_aligned(self._launch_gather, flat)

@@ -344,6 +344,37 @@ class TwoLevelSums(Component):
             self.fail(error)
             raise
 
+    def confirm_gathers(self) -> None:
+        """Block until the postponed all-gathers have completed on the GPU, or raise.
+
+        A sum ends when its all-gather is launched. If a neighbor never launches its own, a script
+        that reads the result would block until NCCL's watchdog ends the process.
+        """
+        if self.claim is None:
+            return
+        self._wait_for_gathers()
+        session = self._client.session
+        limit = session.settings.stall_timeout + _GRACE
+        for _ in poll(limit):
+            if self._failure is not None:
+                raise self._failure.renew()
+            if not self._machine.is_writing:
+                return
+            try:
+                session.check()
+            except GradsumError as error:
+                self.fail(error)
+                raise
+        others = [rank for rank in self.ranks.here if rank != self.ranks.rank]
+        neighbors = f"rank {format_ranges(others)}"
+        late = StallTimeout(
+            f"the gradients of the last step are not gathered after {limit:g} s: waiting for "
+            f"{neighbors} of this machine",
+            peer=neighbors,
+            hint="all ranks must make the same steps: see the output of that rank",
+        )
+        raise self.fail(late)
+
     def prepare_to_leave(self, timeout: float) -> None:
         if self.postpones:  # the neighbors need them, even if this rank has dropped its optimizer
             self._wait_for_gathers()
@@ -470,6 +501,8 @@ class TwoLevelSums(Component):
         # interrupt that kernel, so the sum must count as failed before the abort begins.
         for pending in list(self._postponed):
             pending.revoke(error)
+        if self.claim is not None:
+            self._machine.is_spoiled = True
         self._machine.start_abort()
         for pending in list(self._open):
             self._end(pending, error)

@@ -102,9 +102,16 @@ class DelayedSteps:
         self._step_groups = step_groups
         self._pending: dict[int, DelayedStep] = {}
         self._writes = StaleWrites()
+        self._confirm_sums: Callable[[], None] | None = None
 
-    def defer(self, rounds: Iterable[GradientRound], groups: list[Group]) -> None:
-        """Queue a parameter update for each gradient in flight, highest priority first."""
+    def defer(
+        self, rounds: Iterable[GradientRound], groups: list[Group], confirm_sums: Callable[[], None]
+    ) -> None:
+        """Queue a parameter update for each gradient in flight, highest priority first.
+
+        ``apply_all`` calls ``confirm_sums`` first, since the script may then read the weights.
+        """
+        self._confirm_sums = confirm_sums
         options = {id(p): kept for kept in map(GroupSnapshot, groups) for p in kept.live["params"]}
         for round_ in sorted(rounds, key=lambda r: r.urgency):
             key = id(round_.tracked.parameter)
@@ -127,6 +134,10 @@ class DelayedSteps:
 
     def apply_all(self) -> None:
         """Apply all pending updates, waiting for their averaged gradients."""
+        confirm_sums = self._confirm_sums
+        self._confirm_sums = None
+        if confirm_sums is not None:
+            confirm_sums()
         while self._pending:
             self._await(next(iter(self._pending)))
             self._finish([key for key, due in self._pending.items() if due.round.done])

@@ -125,7 +125,8 @@ class Distributed(WrappedOptimizer):
         groups = self.param_groups
         self._gradients.drift.begin_step()
         if self._delayed is not None and self._may_delay(closure):
-            self._delayed.defer(self._gradients.close_async(groups), groups)
+            rounds = self._gradients.close_async(groups)
+            self._delayed.defer(rounds, groups, self._gradients.pushes.confirm_sums)
             self._end_distributed_step()
             return True
         if closure is None and self._skipping and self._gradients.touched:
@@ -305,7 +306,7 @@ class Distributed(WrappedOptimizer):
             "hooks on the optimizer's step": has_step_hooks(self),
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
-        reason = reason or self._gradients.find_barrier()
+        reason = reason or self._gradients.pushes.find_barrier()
         if reason is not None and reason not in self._reasons_to_wait:
             self._reasons_to_wait.add(reason)
             _log.warning("cross_barrier: step() waits for all sums, because of %s", reason)

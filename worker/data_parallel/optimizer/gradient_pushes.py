@@ -78,6 +78,13 @@ class Pushes:
     def grow(self, count: int, group: str) -> None:
         """Prepare for ``count`` parameters newly added to the optimizer named ``group``."""
 
+    def find_barrier(self) -> str | None:
+        """Return why closing a window blocks until all sums have arrived, or None."""
+        return None
+
+    def confirm_sums(self) -> None:
+        """Block until the sums of a delayed step no longer depend on other ranks, or raise."""
+
     def mark_frozen(self, indices: set[int]) -> None:
         """Record which parameters are frozen on all ranks."""
 

@@ -454,11 +454,10 @@ class Gradients(Component):
         """Whether the gradients have been averaged, with no backward pass or step since."""
         return self._window.synchronized
 
-    def find_barrier(self) -> str | None:
-        """Return why closing a window blocks until all sums have arrived, or None."""
-        if isinstance(self._pushes, BucketPushes):
-            return self._pushes.find_barrier()
-        return None
+    @property
+    def pushes(self) -> Pushes:
+        """What sends the gradients."""
+        return self._pushes
 
     @property
     def shares_parameters(self) -> bool:

@@ -82,7 +82,6 @@ class BucketPushes(Pushes):
             sums.claim_process()
 
     def find_barrier(self) -> str | None:
-        """Return why closing a window blocks until all sums have arrived, or None."""
         sums = self._sums
         if self._compression.stateful:
             return "+ef or +nesterov with GRADSUM_LOCAL=group"
@@ -93,6 +92,9 @@ class BucketPushes(Pushes):
         if torch.distributed.is_initialized() or sums.ranks.has_group:
             return f"{_ON_GPUS} beside a process group, also with --nonblocking"
         return f"{_ON_GPUS}; pass --nonblocking to all launchers, or set GRADSUM_NONBLOCKING=1"
+
+    def confirm_sums(self) -> None:
+        self._sums.confirm_gathers()
 
     def _in_bucket(self, parameter: torch.Tensor) -> bool:
         return parameter.requires_grad and self._sums.supports(parameter)
