@@ -55,20 +55,34 @@ class Hello(NamedTuple):
     restart: int  # the launcher's restart count; 0 for a process that was a member before
     # A server or relay adds one to ``restart`` for each job that it drops (E9).
     data: str  # server: tcp://host:port of its data socket, else ""
-    control: str  # server: the same for its control socket, else ""
+    control: str  # server: the same for its control socket; worker: see ``owner``
     token: bytes  # b"" at first
     home: str = ""  # identifies the processes it can share memory with, "" for none
     launcher: str = ""  # id of the launcher that started this worker, "" for none
     machine: str = ""  # distinguishes machines with the same host name
     memory: int = 0  # server: bytes that it may use, 0 if unknown
     pulse: bytes = b""  # routing id of the connection that answers even if Python is busy
-    local: str = ""  # worker: its setting of that name, "" for auto
+    local: str = ""  # worker: its setting of that name, "" for auto; others: see ``owner``
     run: str = ""  # ID shared by the workers and relays of one start of a job, "" if unknown
     unnamed: bool = False  # ``job`` is a fallback, not the user's choice
     node_rank: int = 0  # worker: its index among the workers of its launcher
     node_size: int = 0  # worker: their number, 0 if unknown
     auto_relay: bool = False  # worker: ``local`` is "relay" only because auto has chosen that
     site: str = ""  # the name of the machines with which it shares a slow uplink, "" for none
+
+    @property
+    def owner(self) -> str:
+        """The ID of the launcher whose servers and relays serve only its own workers' job (E15).
+
+        It takes a field that the role has no other use for, so a coordinator of 0.8 ignores it.
+        """
+        return self.control if self.role == "worker" else self.local
+
+    def with_owner(self, owner: str | None) -> Hello:
+        """Return a copy with this ``owner``."""
+        if self.role == "worker":
+            return self._replace(control=owner or "")
+        return self._replace(local=owner or "")
 
 
 class Welcome(NamedTuple):
@@ -392,6 +406,9 @@ class StatusQuery(NamedTuple):
 
 ORIGIN: Final = "\0origin"
 """The ``job`` of a StatusQuery that asks only whether a launcher has started the coordinator."""
+
+OWN_JOB: Final = "\0owner "
+"""Followed by a launcher's ID, the ``job`` of a StatusQuery for the job of that launcher."""
 
 NODE: Final = "node"
 """The key under which the status shows the ranks of a worker's node."""

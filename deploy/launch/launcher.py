@@ -53,6 +53,7 @@ from gradsum.deploy.launch.leader_wait import Verdict
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.own_job import fetch_own_status
 from gradsum.deploy.launch.planning import make_relay_variables
 from gradsum.deploy.launch.serve import agree_on_network
 from gradsum.deploy.launch.service import (
@@ -61,7 +62,6 @@ from gradsum.deploy.launch.service import (
     TABLE,
     Service,
     ServicePlan,
-    fetch_status,
 )
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.control import Ending, EndingReport
@@ -577,7 +577,7 @@ class Launcher:
         from gradsum.deploy.launch.summary import describe_launch  # it is slow to import
 
         try:
-            status = fetch_status(launch.settings, address, STATUS_TIMEOUT)
+            status = fetch_own_status(launch.settings, address, self._service.plan, STATUS_TIMEOUT)
         except GradsumError:  # a hint must not change the exit code
             return
         for line in describe_launch(status, launch.job):
@@ -765,7 +765,7 @@ class Launcher:
                 self._service.announce_stop()
             if time.monotonic() >= (grace_deadline if monitor.signals else deadline):
                 return
-            status = fetch_status(settings, address)
+            status = fetch_own_status(settings, address, self._service.plan)
             is_here = any(child.label == COORDINATOR for child in monitor.running(daemons=True))
             is_running = is_here if status is None else status.get("state") == "running"
             if is_running:

@@ -13,6 +13,7 @@ from gradsum.deploy.launch.idle_relays import offer_threads
 from gradsum.deploy.launch.launcher import Launcher
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.own_job import add_owner
 from gradsum.deploy.launch.planning import count_listeners
 from gradsum.deploy.launch.serve import plan_failover, plan_service
 from gradsum.deploy.launch.service import ServicePlan
@@ -60,7 +61,7 @@ def run(launch: Launch, *notes: str) -> int:
     elif launch.serve and launch.failover:
         launch, plan, listing = plan_failover(launch, launch.serve, plan, console.note)
     elif launch.serve:
-        launch, plan = plan_service(launch, launch.serve, plan, console.note)
+        launch, plan = plan_service(launch, launch.serve, add_owner(plan), console.note)
     elif launch.site_settings:
         plan = replace(plan, bind=choose_site_address(launch.site_settings))
     require_ports(launch.port_range, count_listeners(plan))

@@ -35,6 +35,7 @@ from gradsum.deploy.launch import (
 from gradsum.deploy.launch.addresses import LOOPBACK
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.own_job import add_owner, fetch_own_status
 from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
@@ -135,6 +136,7 @@ class _LocalMachine:
         self._choice: network.Choice | None = None
         self._launchers: set[str] = set()  # of the round that has made that choice
         self._other_ranks: set[int] = set()  # for which this machine keeps its daemons
+        self._is_separate = False  # the coordinator serves other jobs too
         self._readers: set[str] = set()  # other hosts that ask this machine's coordinator
 
     @property
@@ -215,6 +217,7 @@ class _LocalMachine:
             settings.local, own.workers, has_other_machines=is_spread, site=site
         )
         plan = ServicePlan(relays=int(relays), verbose=self._verbose, site=site)
+        plan = add_owner(plan, self._id)
         is_new = self._launchers != {each.launcher for each in machines}
         choice = self._choose_network(meeting, bind)
         plan = choice.apply(plan, own.workers, settings, is_given=self._bind is not None)
@@ -241,7 +244,8 @@ class _LocalMachine:
             host, address = self._place_coordinator(meeting, hosting, places, bind, timeout)
         first = sum(each.workers for each in machines[: meeting.rank])
         others = {*range(first), *range(first + own.workers, workers)}
-        self._other_ranks = set() if host is None else others  # None: it serves other jobs too
+        self._other_ranks = others
+        self._is_separate = host is None
         self._readers = {each.host for each in machines if host == meeting.rank} - {own.host}
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
@@ -420,7 +424,7 @@ class _LocalMachine:
             keeper = self._keeper = Keeper(plan, self._env, self._folder)
         return keeper
 
-    def _wait_for_others(self, has_finished: bool) -> dict[str, Any] | None:
+    def _wait_for_others(self, plan: ServicePlan, has_finished: bool) -> dict[str, Any] | None:
         """Wait until the job has ended, and return its last status.
 
         torchrun's exit barrier gives up after 300 s, and lets the other machines go on. So if this
@@ -429,10 +433,13 @@ class _LocalMachine:
         settings, start, has_said = self._settings, time.monotonic(), False
         deadline = start + LINGER
         while True:
-            status, now = fetch_status(settings, self._coordinator), time.monotonic()
+            status = fetch_own_status(settings, self._coordinator, plan)
+            now = time.monotonic()
             if status is None or status.get("state") != "running":
                 return status
-            if has_finished and self._other_ranks & _find_live_ranks(status, settings.lease):
+            is_own = status.get("is_own") or not self._is_separate  # one of 0.8 does not say
+            live_ranks = _find_live_ranks(status, settings.lease) if is_own else set()
+            if has_finished and self._other_ranks & live_ranks:
                 deadline = now + LINGER
                 if not has_said and now - start > settings.stall_warning:
                     _note("the workers here have exited; serving the rest of the job")
@@ -446,7 +453,7 @@ class _LocalMachine:
         if self._keeper is None or not self._coordinator:
             return
         try:
-            status = self._wait_for_others(has_finished)
+            status = self._wait_for_others(self._keeper.plan, has_finished)
             if has_finished and status is not None and self._readers:
                 fetch = partial(fetch_status, self._settings, self._coordinator)
                 wait_for_readers(fetch, self._readers)

@@ -46,6 +46,7 @@ from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
 from gradsum.scheduler.coordinator.journal_diff import JournalDiff, journal_error
+from gradsum.scheduler.coordinator.loans import Loans
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.coordinator.status import DETAILED, describe
 from gradsum.scheduler.members.admission import refuse_protocol
@@ -65,9 +66,10 @@ from gradsum.scheduler.members.events import (
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import Member, MemberState
+from gradsum.scheduler.members.member import WORKER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.owned_daemons import OwnedDaemons
 from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
 from gradsum.scheduler.members.spare_servers import explain_eviction
@@ -113,6 +115,8 @@ class CoordinatorCore:
             config, members, outbox, self._phases, self._departures, make_token
         )
         self.left_out = self._detector.left_out
+        self.loans = Loans(config, members, outbox, self._phases, self._resync)
+        self._owned = OwnedDaemons(config, members, outbox)
         self._layout_check = LayoutCheck(members, outbox)
         self._now = 0.0
         self._next_dump = 0.0
@@ -251,7 +255,20 @@ class CoordinatorCore:
         self._next_advance = None
         if self.job is not None:
             self.job.publish_registrations()
+        if self.phase is JobPhase.WAITING and self._knows_its_workers():
+            for daemon in self._owned.list_foreign():
+                self._resync.refuse(daemon.peer)
+                self._phases.depart(daemon, MemberState.LOST, self._now)
         self._phases.advance(self._now)
+
+    def _knows_its_workers(self) -> bool:
+        """Return whether the workers with which a job starts are there."""
+        if self.phase is not JobPhase.WAITING:
+            return self.phase is not JobPhase.IDLE
+        if len(self.members.workers) >= self.members.size:
+            return True
+        # With --failover, asking for the starters would commit the launchers to them.
+        return self._launchers is None and bool(self._rendezvous.choose_starters(self._now))
 
     def preview_registration(self, event: Event) -> Named | None:
         """Return the journal record for a tensor registration without applying it.
@@ -340,6 +357,8 @@ class CoordinatorCore:
 
         The sender has reconnected, has left, or never registered.
         """
+        if isinstance(message, Leave):
+            self._owned.forget(peer)
         if self._resync.dismiss(peer, gone, message):
             return
         if isinstance(message, Leave):  # of a relay that stood by, or overtaken by its disconnect
@@ -362,6 +381,7 @@ class CoordinatorCore:
     def _on_disconnect(self, peer: bytes) -> None:
         self._rendezvous.forget(peer)
         self.left_out.forget_server(peer)
+        self._owned.forget(peer)
         member = self.members.close(peer, self._now)
         if member is None:
             return
@@ -377,6 +397,8 @@ class CoordinatorCore:
         self._detector.check_liveness(due, self._now)
         self._departures.check_timeouts(self._now)
         self._departures.release_drained(self._now)
+        if self._config.one_job:
+            self.loans.advance(self._now)
         self._phases.resend_if_due(self._now)
         if self.phase is JobPhase.RUNNING:
             if not self.left_out.hellos:  # else the cause has been named
@@ -420,6 +442,11 @@ class CoordinatorCore:
     def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
         self._departures.evict_dropped(peer, hello, self._now)
+        if hello.role != WORKER and hello.owner:
+            if self._knows_its_workers() and self._owned.hold_back(peer, hello):
+                self._rendezvous.forget(peer)
+                return
+            self._owned.forget(peer)
         if self._detector.spares.is_delayed(hello, self._now):
             self._outbox.peer(peer, Waiting(explain_eviction(hello)))
             return
@@ -432,6 +459,9 @@ class CoordinatorCore:
             return
         self._detector.record_message(member, self._now)
         self._rendezvous.welcome(member)
+        if member.is_worker and not self._config.one_job:  # else the service has them
+            for daemon, greeting in self._owned.take_held(hello.owner):
+                self._on_hello(daemon, greeting)
         if self.phase not in (JobPhase.IDLE, JobPhase.WAITING):
             if not self._phases.admit(member, self._now):
                 self._resync.remind(member)

@@ -34,6 +34,7 @@ from gradsum.proto.address import Address, is_loopback
 from gradsum.proto.control import (
     CONTROL,
     ORIGIN,
+    OWN_JOB,
     Dump,
     Ending,
     EndingReport,
@@ -77,6 +78,7 @@ from gradsum.scheduler.coordinator.journaled_core import (
 )
 from gradsum.scheduler.coordinator.meetings import Meetings
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
+from gradsum.scheduler.coordinator.own_status import OwnStatus
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.admission import decode, require_role
 from gradsum.scheduler.members.events import (
@@ -132,6 +134,7 @@ def run(
     outlives_job: bool = False,
     stands_by: bool = False,
     other_hosts: Sequence[str] = (),
+    min_servers: int = 0,
 ) -> int:
     """Run the coordinator until it receives a signal.
 
@@ -152,6 +155,7 @@ def run(
         outlives_job: On SIGTERM, wait for the end of a running job.
         stands_by: Run a job only while the launcher that has started this process says so.
         other_hosts: Further numeric addresses to listen on, with the same port.
+        min_servers: Servers with which a job starts if the others are late, or 0 for all.
 
     Returns:
         The exit code: 0, 1 for a failed or interrupted job, or 130 for SIGINT.
@@ -172,11 +176,11 @@ def run(
     tune_file = TuneFile(Path(settings.tune_file)) if settings.tune and settings.tune_file else None
     learnt = tune_file.records if tune_file else {}
     least = max(1, *elastic) if jobs else 0  # for a service, this only checks the options
-    config = config_of(settings, workers or least, servers, elastic, learnt)
+    config = config_of(settings, workers or least, servers, elastic, learnt, min_servers)
     file = None if journal is None else JournalFile(journal)
     service = None
     if jobs:
-        terms = ServiceLimits(jobs, servers, workers, config.elastic)
+        terms = ServiceLimits(jobs, servers, workers, config.elastic, min_servers)
         service = _create_service(settings, terms, elastic, learnt, journal, file, shares)
     elif journal is not None and file is not None:
         require_no_hosted_job(journal)
@@ -207,7 +211,7 @@ def _create_service(
     def configure(workers: int) -> Config:
         least, most = elastic
         bounds = min(least, workers), max(most, workers) if most else 0
-        return config_of(settings, workers, terms.servers, bounds, learnt)
+        return config_of(settings, workers, terms.servers, bounds, learnt, terms.min_servers)
 
     now, name = time.monotonic(), secrets.token_hex(8)
     holder = f"pid {os.getpid()} on {socket.gethostname()}"
@@ -303,6 +307,7 @@ class CoordinatorDaemon:
         core = self._core
         self._view = view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
         self._monitoring = CoordinatorMonitoring(http, view, self._tables)
+        self._own_status = OwnStatus(view, self._monitoring.extend, is_launched=config.is_launched)
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0
         self._turned_away = 0
@@ -486,8 +491,9 @@ class CoordinatorDaemon:
                         self._tune_file.keep(record)
                     case Dump(reason):
                         self._dump(reason)
-                    case JobOver(failed, outcome):
+                    case JobOver(failed, outcome, owners):
                         self._monitoring.finish(outcome)
+                        self._own_status.record_end(owners)
                         if self._once:
                             self._exit(int(failed))
 
@@ -504,6 +510,10 @@ class CoordinatorDaemon:
             if isinstance(event.message, StatusQuery) and event.message.job == ORIGIN:
                 origin = StatusReply(event.message.req, {"launched": bool(self._origin)})
                 self._send(event.peer, CONTROL.encode(origin))
+                return []
+            if isinstance(event.message, StatusQuery) and event.message.job.startswith(OWN_JOB):
+                status = self._own_status.describe(event.message.job.removeprefix(OWN_JOB))
+                self._send(event.peer, CONTROL.encode(StatusReply(event.message.req, status)))
                 return []
             tables = isinstance(event.message, table_directory.MESSAGES)
             return self._step_core(self._tables.step if tables else self._step, event)

@@ -71,7 +71,7 @@ class Departures:
     def release_drained(self, now: float) -> None:
         """Tell each draining server to exit if the job has stopped using it, or never will."""
         phases = self._phases
-        for server in [each for each in self._members.servers.values() if each.is_draining]:
+        for server in [each for each in self._members.servers.values() if each.report.drains]:
             job = phases.job if phases.phase is JobPhase.RUNNING else None
             if job is None:
                 if phases.phase is not JobPhase.PLANNING:

@@ -57,7 +57,7 @@ class RunningJob:
             config.max_tensors,
             config.max_job_bytes,
             config.places,
-            lambda: room(server.hello for server in members.servers.values()),
+            self._find_room,
             lambda: relay_room(relay.hello for relay in members.relays.members.values()),
             lambda: self.plans.proposal or self.plans.current,
             lambda fresh: self.plans.route.bypasses_relays(self.plans.current, fresh),
@@ -95,6 +95,13 @@ class RunningJob:
             Enter: self.plans.enter,
             ChooseRoute: self.plans.route.request,
         }
+
+    def _find_room(self) -> int:
+        """Return the capacity of the job's servers, without those that it may have to return."""
+        servers = self._members.servers.values()
+        borrowed = self._members.list_borrowed() if self._config.one_job else []
+        indices = {server.rank for server in borrowed}
+        return room(server.hello for server in servers if server.rank not in indices)
 
     def resume(self, durable: DurableState) -> None:
         """Restore the job after a coordinator restart.

@@ -31,7 +31,7 @@ class ServerProcess(NamedTuple):
     def of(cls, member: Member, agent: str, *, serving: bool) -> ServerProcess:
         """Describe a server that is a member of a job, or waits at a single-job coordinator."""
         responds = member.closed is None and member.told != "silent"
-        return cls(member.hello, agent, member.heard, responds, serving, member.is_draining)
+        return cls(member.hello, agent, member.heard, responds, serving, member.report.drains)
 
     @classmethod
     def waiting(cls, entry: WaitingProcess, now: float) -> ServerProcess:

@@ -20,6 +20,7 @@ from gradsum.proto.codec import unpack
 from gradsum.proto.control import (
     CONTROL,
     ORIGIN,
+    OWN_JOB,
     EndingReport,
     Hello,
     Left,
@@ -103,13 +104,13 @@ def require_role(role: str, message: Any, *, several: bool = False) -> None:
     """Raise ProtocolError if a key of ``role`` is not authorized to send ``message``.
 
     In a multi-job service (``several``), status queries also require the admin key, except that
-    for ``ORIGIN``, whose reply names no job.
+    for ``ORIGIN``, whose reply names no job, and a launcher's for its own job.
     """
     own = {Hello: getattr(message, "role", role), Replan: "admin", StopJob: "admin"}
     own |= {Restarting: WORKER, Meet: WORKER, EndingReport: WORKER}
     own |= {TableServerReport: SERVER, ListTableServers: role if role == "admin" else WORKER}
     if several and isinstance(message, StatusQuery) and message.job != ORIGIN:
-        own[StatusQuery] = "admin"
+        own[StatusQuery] = WORKER if message.job.startswith(OWN_JOB) else "admin"
     wanted = own.get(type(message), role)
     if wanted == RELAY:  # it is started with the workers, by their launcher
         wanted = WORKER

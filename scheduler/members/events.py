@@ -98,6 +98,7 @@ class JobOver(NamedTuple):
 
     failed: bool
     outcome: JobOutcome
+    owners: frozenset[str] = frozenset()  # the launchers of its workers (E15)
 
 
 class SaveTuning(NamedTuple):

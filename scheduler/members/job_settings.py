@@ -59,6 +59,9 @@ class Config:
     is_lease_given: bool = False  # by the user, so workers cannot extend it
     needs_all_to_start: bool = False  # even an elastic job, as up to release 0.3
     probe_links: bool = True  # otherwise all links count as equal
+    min_servers: int = 0  # with which a job starts if the others are late; 0: it needs all
+    is_launched: bool = False  # a launcher has started the coordinator for its own job
+    reclaim_after: float = 0.0  # seconds after which a silent job makes way; 0: never
     # returns the most processes that have been members at once, with relays and further servers
     count_members: Callable[[], int] = field(default=int, compare=False, repr=False)
 
@@ -106,6 +109,11 @@ class Config:
         return self.beat + 0.25
 
     @property
+    def server_wait(self) -> float:
+        """Seconds for which a job that has ``min_servers`` waits for the others."""
+        return min(self.lease, self.start_timeout / 2)
+
+    @property
     def busy(self) -> float:
         """Seconds that a member may go without heartbeats while it still answers liveness
         probes.
@@ -119,6 +127,7 @@ def config_of(
     servers: int,
     elastic: tuple[int, int] = (0, 0),
     learnt: Mapping[str, TuneRecord] = MappingProxyType({}),
+    min_servers: int = 0,
 ) -> Config:
     """Build a coordinator's configuration, or raise ConfigError for invalid member counts.
 
@@ -141,6 +150,11 @@ def config_of(
             raise ConfigError(
                 f"--{name} {value} is out of range", hint=f"it must be at most {MAX_RANKS}"
             )
+    if not 0 <= min_servers <= servers:
+        raise ConfigError(
+            f"--min-servers {min_servers} is out of range",
+            hint=f"it must be from 1 to --servers ({servers})",
+        )
     wait = (settings.min_workers_wait or 0.0) if least else 0.0
     if wait >= settings.stall_timeout:
         raise ConfigError(
@@ -174,4 +188,7 @@ def config_of(
         replacement=settings.connect_timeout,
         max_tensors=settings.max_tensors,
         max_job_bytes=settings.max_job_bytes,
+        min_servers=min_servers,
+        is_launched=bool(settings.launcher),
+        reclaim_after=settings.reclaim_after or 0.0,
     )

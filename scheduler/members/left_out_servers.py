@@ -105,6 +105,10 @@ class LeftOutServers:
                 server.token, server.is_reached = b"", message.rate > 0
                 self._probe_ends = -math.inf
 
+    def holds(self, peer: bytes) -> bool:
+        """Return whether the server with this routing ID is, or was, left out of the job."""
+        return peer in self._servers
+
     def forget_server(self, peer: bytes) -> None:
         """Forget a server whose connection has closed."""
         self._servers.pop(peer, None)

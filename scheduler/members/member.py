@@ -65,6 +65,7 @@ class Member:
     ready: bool = False  # JOINING, and waits for the next fence
     is_drained: bool = False  # it has LEFT without having finished its script
     eviction: Failed | None = None  # the error for a worker that an elastic job has evicted
+    recalled: float | None = None  # when the service asked for this server back (E16)
     step: int = 0
     epoch: int = 0
     table: int = 0
@@ -168,8 +169,8 @@ class Member:
 
     @property
     def is_draining(self) -> bool:
-        """Whether this is a server that has asked to hand over its slices and leave."""
-        return self.hello.role == SERVER and self.report.drains
+        """Whether this is a server that hands over its slices, to leave or for another job."""
+        return self.hello.role == SERVER and (self.report.drains or self.recalled is not None)
 
     @property
     def is_interrupted(self) -> bool:

@@ -51,6 +51,8 @@ class Membership:
         self.size = workers
         self.places = places
         self.server_count = servers
+        self.needed_servers = servers  # to start; fewer once ``--min-servers`` applies
+        self.is_gathering = False  # the service is handing over servers, so the start must wait
         self.peak = 0  # the most members at any one time
         self._outdated: list[bytes] = []  # tokens of restored members of another protocol
         self.job: str | None = None
@@ -92,6 +94,15 @@ class Membership:
     def list_working(self) -> list[Member]:
         """Return all current members, apart from relays that stand by (L6d)."""
         return [m for m in self.everyone() if not (m.is_relay and self.relays.stand_by)]
+
+    def list_owners(self) -> set[str]:
+        """Return the IDs of the launchers that have started the job's workers (E15)."""
+        return {worker.hello.owner for worker in self.workers.values()} - {""}
+
+    def list_borrowed(self) -> list[Member]:
+        """Return the operator's servers beyond the first ``server_count`` of them (E16)."""
+        shared = [server for _, server in sorted(self.servers.items()) if not server.hello.owner]
+        return shared[self.server_count :]
 
     def describe_network(self) -> dict[str, float] | None:
         """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""
@@ -155,9 +166,14 @@ class Membership:
         return {index for index, server in self.servers.items() if not server.is_draining}
 
     @property
+    def has_enough_servers(self) -> bool:
+        """Whether the job has the servers that it needs to start."""
+        return len(self.servers) >= self.needed_servers and not self.is_gathering
+
+    @property
     def complete(self) -> bool:
         """Whether all workers, servers and relays needed to start the job are connected."""
-        if len(self.workers) != self.size or len(self.servers) < self.server_count:
+        if len(self.workers) != self.size or not self.has_enough_servers:
             return False
         return (
             not self._closed()

@@ -42,11 +42,15 @@ class Rendezvous:
         self._cached_text = (0.0, "")
         self._repeat = 0.0
         self._deadline = 0.0
+        self._servers_due = math.inf  # from then on, ``min_servers`` are enough
         self.is_resumed = False  # the wait began under an earlier coordinator process
 
     def open(self, now: float) -> None:
         """Start the timeout within which all members of a job must register."""
         self._deadline = now + self._config.start_timeout
+        self._members.needed_servers = self._config.servers
+        if self._config.min_servers:
+            self._servers_due = now + self._config.server_wait
         self.is_resumed = False
         self._repeat = now
         self._last = ""
@@ -58,6 +62,8 @@ class Rendezvous:
         has_minimum = 0 < config.min_workers <= len(self._members.workers) < config.workers
         if has_minimum and not config.needs_all_to_start:
             text += f"; after {config.start_timeout:g} s (start_timeout), --min-workers are enough"
+        if 0 < config.min_servers <= len(self._members.servers) < self._members.needed_servers:
+            text += f"; after {config.server_wait:g} s, --min-servers are enough"
         return text
 
     def _recent_text(self, now: float) -> str:
@@ -76,11 +82,13 @@ class Rendezvous:
     def choose_starters(self, now: float) -> list[Member]:
         """Return the workers with which the job starts now, in rank order, or none."""
         members, config = self._members, self._config
+        if now >= self._servers_due:
+            members.needed_servers = config.min_servers
         if members.complete:
             return [worker for _, worker in sorted(members.workers.items())]
         if not config.elastic or config.needs_all_to_start:
             return []
-        if len(members.servers) < members.server_count:
+        if not members.has_enough_servers:
             return []
         if self.is_resumed:  # the workers' own timeouts have not begun again
             now += max(0.0, self._deadline - self._find_first_arrival() - config.start_timeout)

@@ -175,7 +175,7 @@ class Shard:
             run=settings.run.id if is_relay and settings.launcher else "",
             unnamed=is_relay and settings.unnamed,
             site=settings.site or "",
-        )
+        ).with_owner(settings.owner)
         may_be_early = not is_relay and settings.origin("connect_timeout") == "default"
         self._protocol = ServerProtocol(
             hello,

@@ -74,7 +74,7 @@ IGNORED: Final[dict[Feature, dict[str, str]]] = {
 
 _OF_COORDINATOR: Final = """
     deterministic evict_after max_job_bytes max_tensors min_workers_wait pack_bytes slice_bytes
-    probe_links tune tune_file
+    probe_links reclaim_after tune tune_file
 """.split()
 _OF_SERVERS: Final = ("drain_timeout", "park_bytes", "skew_bytes")
 

@@ -115,7 +115,7 @@ class Session:
             node_size=settings.ranks_per_node,
             auto_relay=settings.has_auto_relay and not settings.site,
             site=settings.site or "",
-        )
+        ).with_owner(settings.owner)
         require_sendable(hello, "this worker's job name, rank or world size")
         self.protocol = WorkerProtocol(
             hello,

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError
-from gradsum.proto.control import Dump
+from gradsum.proto.control import Dump, Hello
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
@@ -30,7 +30,7 @@ from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.durable_state import DurableState, Service
 from gradsum.scheduler.members.events import Action, Event, Log, Received
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import WORKER
+from gradsum.scheduler.members.member import SERVER, WORKER
 
 Step = Callable[[Event, float], list[Action]]
 
@@ -63,6 +63,7 @@ class HostedJob:
         0.0  # no Tick before this time, so that a faulty core cannot starve others
     )
     run: str = ""  # the job's run ID
+    short_since: float | None = None  # since when it has lacked a server that it could use
 
     def take(self, event: Event, now: float) -> list[Action]:
         """Pass an event to the job's state machine and return its actions. Log any exception."""
@@ -86,9 +87,14 @@ class HostedJob:
         return math.inf if due is None else max(due, self.backoff_until)
 
     @property
+    def is_open(self) -> bool:
+        """Whether the job has begun, and has neither failed nor ended."""
+        return not self.over and self.core.phase not in (JobPhase.IDLE, JobPhase.FAILED)
+
+    @property
     def missing_servers(self) -> int:
         """How many servers the job still needs, also to replace those that are draining."""
-        if self.over or self.core.phase in (JobPhase.IDLE, JobPhase.FAILED):
+        if not self.is_open:
             return 0
         return max(0, self.core.config.servers - len(self.core.members.staying_servers))
 
@@ -97,6 +103,22 @@ class HostedJob:
         """The IDs of the agents (``gradsum server --jobs``) that started this job's servers."""
         hellos = [server.hello for server in self.core.members.servers.values()]
         return {hello.launcher for hello in hellos + self.core.left_out.hellos} - {""}
+
+    def may_use(self, server: Hello) -> bool:
+        """Return whether the job may get a server, given who has started that."""
+        if server.owner:
+            return server.owner in self.core.members.list_owners()
+        return server.launcher not in self.agents
+
+    def has_worker_on(self, machine: str) -> bool:
+        """Return whether one of the job's workers runs on a machine."""
+        return any(worker.machine == machine for worker in self.core.members.workers.values())
+
+    def has_released(self, peer: bytes, hello: Hello) -> bool:
+        """Return whether a Hello comes from a server that is no longer the job's."""
+        if hello.role != SERVER or self.core.left_out.holds(peer):
+            return False
+        return self.core.members.find_process(peer, hello) is None
 
     def server_peers(self) -> Iterator[bytes]:
         """Yield the ZeroMQ routing IDs of the job's servers and relays."""

@@ -3,8 +3,8 @@
 - Each job has its own CoordinatorCore for its lifetime.
 - A routing ID belongs to one job, determined by its Hello or, after a reconnect, by its token. No
   message reaches another job's core.
-- Idle servers are assigned to jobs that need them. When a job ends, its servers are told that they
-  are unknown; those that keep running register again for the next job.
+- Idle servers are assigned to jobs as server_choice.py decides. When a job ends or gives one back,
+  it is told that it is unknown; if it keeps running, it registers again for the next job.
 - A finished job's core keeps replying to its workers until the job's name is reused.
 """
 
@@ -37,6 +37,12 @@ from gradsum.scheduler.coordinator.jobs.names import (
     identify_run,
     make_suffix,
     resolve_name,
+)
+from gradsum.scheduler.coordinator.jobs.server_choice import (
+    RECALL_DELAY,
+    choose_job,
+    count_coming,
+    find_lender,
 )
 from gradsum.scheduler.coordinator.jobs.service_limits import (
     UNIQUE_NAME_HINT,
@@ -169,7 +175,7 @@ class ServiceCore:
                     return
             case Pulse():
                 hosted = next((each for each in self.active if peer in each.pulses), None)
-            case Hello() if hosted is None or hosted.over:
+            case Hello() if hosted is None or hosted.over or hosted.has_released(peer, message):
                 self._unbind(peer)
                 yield from self._on_hello(peer, message, now)
                 return
@@ -233,8 +239,8 @@ class ServiceCore:
             return
         if hello.role == SERVER:  # the reply tells the server that this is a multi-job service
             yield Send(peer, Waiting("this server waits for a job"))
-            for needy in self.active:
-                yield from self._assign_servers(needy, now)
+            if (chosen := choose_job(hello, self.active)) is not None:
+                yield from self._hand_over(chosen, peer, hello, now)
             return
         if name is None:  # a relay: its launcher ends it once the workers have been refused
             yield Send(peer, Waiting(NEEDS_NAME.message))
@@ -299,10 +305,24 @@ class ServiceCore:
             ):  # its workers may be restarted
                 self._jobs.setdefault(past.job + make_suffix(past.run), past)
             self._jobs[hello.job] = hosted
-        yield from self._hand_over(hosted, peer, hello, now)
+        yield from self._hand_over_with_servers(hosted, peer, hello, now)
         for other, waiting in self._room.awaiting():
             if not hosted.over and resolve_name(waiting, self._jobs) == hosted.job:
                 yield from self._hand_over(hosted, other, waiting, now)
+
+    def _hand_over_with_servers(
+        self, hosted: HostedJob, peer: bytes, hello: Hello, now: float
+    ) -> Iterator[Action]:
+        """Pass a process to a job. If the job admits it, its launcher's servers follow."""
+        idle = self._room.list_live_servers(now) if hello.owner else []
+        own = [(other, server) for other, server in idle if server.owner == hello.owner]
+        members = hosted.core.members
+        members.is_gathering = bool(own)  # so that the first plan has all of them
+        yield from self._hand_over(hosted, peer, hello, now)
+        for other, server in own:
+            if other in self._room.entries and hosted.is_open and hosted.may_use(server):
+                yield from self._hand_over(hosted, other, server, now)
+        members.is_gathering = False
 
     def _hand_over(
         self, hosted: HostedJob, peer: bytes, hello: Hello, now: float
@@ -314,15 +334,18 @@ class ServiceCore:
     def _scope_hello(self, hosted: HostedJob, hello: Hello) -> Hello:
         """Adapt a process's registration request for one job of a multi-job service.
 
-        The reported memory is divided by the maximum number of jobs, which share it. The ID of the
-        liveness probe connection is cleared if it could belong to another job.
+        The reported memory is divided by the maximum number of jobs, which share it, except for a
+        launcher's server. The ID of the liveness probe connection is cleared if it could belong to
+        another job.
         """
         taken = any(hello.pulse in other.pulses for other in self.active if other is not hosted)
         pulse = b"" if taken or not hello.pulse.startswith(PULSE_PREFIX) else hello.pulse
         hosted.pulses.add(pulse)
         if hello.role != SERVER:
             hello = identify_run(hello)._replace(job=hosted.job)
-        return hello._replace(pulse=pulse, memory=hello.memory // self.terms.jobs)
+        if hello.role != SERVER or not hello.owner:
+            hello = hello._replace(memory=hello.memory // self.terms.jobs)
+        return hello._replace(pulse=pulse)
 
     # -- the jobs ------------------------------------------------------------------------------
 
@@ -349,11 +372,33 @@ class ServiceCore:
 
     def _assign_servers(self, hosted: HostedJob, now: float) -> Iterator[Action]:
         """Assign idle servers to a job until it has enough or none is available."""
-        found = self._room.server(hosted.agents, now) if hosted.missing_servers else None
-        if found is not None:
-            yield from self._hand_over(hosted, *found, now)  # recurses for the next server
+        idle = self._room.list_live_servers(now) if hosted.missing_servers else []
+        usable = [(peer, hello) for peer, hello in idle if hosted.may_use(hello)]
+        if usable:
+            own = [(peer, hello) for peer, hello in usable if hello.owner]
+            yield from self._hand_over(hosted, *(own or usable)[0], now)  # recurses for the next
+        self._recall_server(hosted, now)
         members = hosted.core.members
-        members.expects_server = not members.staying_servers and self._has_other_agent(hosted)
+        members.expects_server = not members.staying_servers and (
+            self._has_other_agent(hosted)
+            or count_coming(hosted, self.active) > 0
+            or find_lender(hosted, self.active) is not None
+        )
+
+    def _recall_server(self, needy: HostedJob, now: float) -> None:
+        """Make another job give back a server, if this one has lacked it for a moment."""
+        members = needy.core.members
+        # Until all workers are there, their launchers may still bring the missing servers.
+        awaits_workers = len(members.workers) < members.size and not members.places
+        if not needy.missing_servers or awaits_workers:
+            needy.short_since = None
+        elif needy.short_since is None:
+            needy.short_since = now
+        elif now - needy.short_since >= RECALL_DELAY:
+            found = find_lender(needy, self.active)
+            if found is not None and count_coming(needy, self.active) < needy.missing_servers:
+                lender, server = found
+                lender.core.loans.recall(server, "another job needs it", now)
 
     def _has_other_agent(self, hosted: HostedJob) -> bool:
         """Return whether an agent that is not draining serves other jobs, but not this one.

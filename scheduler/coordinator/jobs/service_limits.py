@@ -21,6 +21,7 @@ class ServiceLimits(NamedTuple):
     servers: int
     workers: int = 0
     elastic: bool = False
+    min_servers: int = 0
 
     def size(self, hello: Hello) -> int:
         """Return the world size of the job that this registration request (Hello) starts, or 0

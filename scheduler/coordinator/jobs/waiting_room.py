@@ -1,7 +1,6 @@
 """Processes that have contacted a multi-job service but are not assigned to a job yet.
 
-- Servers wait for any job. A job gets at most one server per agent (``gradsum server --jobs``), so
-  that its load is spread over the machines.
+- Servers wait for a job that may use them; see server_choice.py.
 - Relays and workers without a rank wait for a job of a certain name.
 - All of them resend their Hello every second. A server that has stopped doing so is not given to a
   job.
@@ -9,7 +8,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
 from dataclasses import dataclass
 from typing import Final
 
@@ -51,20 +49,10 @@ class WaitingRoom:
         """Remove a process from the list of those awaiting admission."""
         self.entries.pop(peer, None)
 
-    def server(self, agents: Container[str], now: float) -> tuple[bytes, Hello] | None:
-        """Return the live server that has waited longest for a job, or None.
-
-        Servers started by one of ``agents`` (``gradsum server --jobs`` supervisors) are skipped.
-        """
-        for peer, entry in self.entries.items():
-            hello = entry.hello
-            if (
-                hello.role == SERVER
-                and now - entry.heard < HELLO_TIMEOUT
-                and hello.launcher not in agents
-            ):
-                return peer, hello
-        return None
+    def list_live_servers(self, now: float) -> list[tuple[bytes, Hello]]:
+        """Return the servers that still send their Hello, with the longest waiting first."""
+        entries = self.servers().items()
+        return [(peer, each.hello) for peer, each in entries if now - each.heard < HELLO_TIMEOUT]
 
     def servers(self) -> dict[bytes, WaitingProcess]:
         """Return the servers that are waiting for a job."""

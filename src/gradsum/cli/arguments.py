@@ -334,6 +334,14 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--servers", type=number, required=True, metavar="K", help="number of servers to wait for"
     )
+    parser.add_argument(
+        "--min-servers",
+        type=number,
+        default=0,
+        metavar="N",
+        help="start a job with N servers if the others have not come within a lease; they get "
+        "their share when they do (default: wait for all of --servers)",
+    )
     add_elastic(parser)
     add_share(parser)
     add_jobs(
@@ -356,7 +364,7 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
         help="set by gradsum launch --failover: run the job only if this machine is elected",
     )
     parser.add_argument("--also-bind", action="append", default=[], help=argparse.SUPPRESS)
-    add_settings(parser, (*TUNING, *DAEMON, *STALLS, *MONITORING))
+    add_settings(parser, (*TUNING, *DAEMON, *STALLS, "reclaim_after", *MONITORING))
 
 
 def _server_options(parser: argparse.ArgumentParser) -> None:

@@ -387,6 +387,15 @@ class Settings:
         "with local=group on GPUs, step() of cross_barrier does not wait for the sums, as long as "
         "the script has no process group",
     )
+    owner: str | None = _option(
+        None, TEXT, "set by launchers: an ID by which their servers find the job of their workers"
+    )
+    reclaim_after: float | None = _option(
+        None,
+        seconds(),
+        "seconds of silence of all its workers after which a job is ended if another needs its "
+        "place; default: it is never ended for that",
+    )
 
     @property
     def compares_times(self) -> bool:

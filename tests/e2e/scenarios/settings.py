@@ -33,7 +33,7 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     node_size keys encrypt cipher transport connections io_threads credit_bytes heartbeat suspect
     lease connect_timeout start_timeout stall_warning stall_timeout request_timeout shutdown_timeout
     log_level log_format flight condense extend_lease auto_relay staging_bytes site
-    payload_threads""".split()
+    payload_threads owner""".split()
 """These act below all front ends."""
 OF_ONE_CALL = """behavior collectives compare differentiable drop_in gather_cache_bytes
     compare_all divide_last nonblocking override_backend survivor_saves table_servers
@@ -49,6 +49,7 @@ OF_SERVICE = {
     "pack_bytes": 7,
     "park_bytes": 7,
     "probe_links": False,
+    "reclaim_after": 7,
     "skew_bytes": 7,
     "slice_bytes": 7,
     "tune": True,

@@ -1,0 +1,52 @@
+"""Decides which job of a multi-job service gets an idle server, and which must return one.
+
+- A job that lacks some of its ``--servers`` comes first, the oldest job before the others.
+- A launcher's server goes only to a job of that launcher, which gets all of them (E15).
+- Any other server is lent to the job that has the fewest, and recalled if another lacks one (E16).
+- A job gets at most one server of each agent, so that its load is spread over the machines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from gradsum.proto.control import Hello
+from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
+from gradsum.scheduler.members.member import Member
+
+RECALL_DELAY: Final = 1.5
+"""Seconds for which a job lacks a server before one is recalled. An agent may be starting one."""
+
+
+def choose_job(hello: Hello, jobs: Sequence[HostedJob]) -> HostedJob | None:
+    """Return the job that gets an idle server, or None if it stays idle."""
+    allowed = [job for job in jobs if job.may_use(hello)]
+    for job in allowed:
+        if job.missing_servers:
+            return job
+    if hello.owner:
+        return next((job for job in allowed if job.is_open), None)
+    borrowers = [job for job in allowed if job.core.loans.can_borrow()]
+    if not hello.launcher:  # a launcher of 0.8 does not say that the server is its own
+        hosts = [job for job in jobs if job.has_worker_on(hello.machine or hello.host)]
+        borrowers = [job for job in borrowers if not hosts or job in hosts]
+    return min(borrowers, key=lambda job: len(job.core.members.servers), default=None)
+
+
+def find_lender(needy: HostedJob, jobs: Sequence[HostedJob]) -> tuple[HostedJob, Member] | None:
+    """Return a job and the server that it should give back for ``needy``, or None."""
+    others = [job for job in jobs if job is not needy]
+    others.sort(key=lambda job: -len(job.core.members.staying_servers))
+    for job in others:
+        for server in job.core.loans.list_returnable():
+            if needy.may_use(server.hello):
+                return job, server
+    return None
+
+
+def count_coming(needy: HostedJob, jobs: Sequence[HostedJob]) -> int:
+    """Return how many of the servers that other jobs are giving back ``needy`` could use."""
+    others = (job for job in jobs if job is not needy)
+    recalled = [server for job in others for server in job.core.loans.list_recalled()]
+    return len([server for server in recalled if needy.may_use(server.hello)])

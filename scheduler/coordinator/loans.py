@@ -1,0 +1,132 @@
+"""Lends a job servers beyond ``--servers``, and takes them back for other jobs (E16).
+
+- A job borrows only if it passes fences, at which slices can move, and has no running value.
+- A recalled server drains. If the job reaches no fence within a lease, the server's slices move in
+  a forced epoch, as after its loss. That keeps all sums, since the workers push them again.
+- A job that registers a running value returns its surplus at once. After a rank's departure, the
+  server could have the only copy of that rank's pushes (R3), and would have to stay.
+- The limit on a job's bytes does not count borrowed servers, so it always fits on the others.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from gradsum.errors import PeerLost
+from gradsum.proto.control import JobEnd
+from gradsum.scheduler.changes.next_plan import frozen_reason
+from gradsum.scheduler.changes.registry import room
+from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
+from gradsum.scheduler.coordinator.resync import Resync
+from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.member import Member, MemberState
+from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.members.outbox import Outbox
+
+_NO_SERVER: Final = "no server of the job is left"
+
+
+class Loans:
+    """The servers that one job of a multi-job service has beyond those that it needs."""
+
+    def __init__(
+        self, config: Config, members: Membership, outbox: Outbox, phases: JobPhases, resync: Resync
+    ) -> None:
+        self._config = config
+        self._members = members
+        self._outbox = outbox
+        self._phases = phases
+        self._resync = resync
+
+    def can_borrow(self) -> bool:
+        """Return whether the job can use a further server now, and return it later."""
+        job = self._phases.job
+        if job is None or self._phases.phase is not JobPhase.RUNNING:
+            return False
+        members = self._members
+        if frozen_reason(job.registry.table) or self.list_recalled():
+            return False
+        if members.left and not self._config.elastic:  # the job is ending
+            return False
+        workers = [members.workers[rank] for rank in members.training_ranks]
+        return bool(workers) and (job.plans.fences.stepless or all(each.step for each in workers))
+
+    def list_recalled(self) -> list[Member]:
+        """Return the servers that are on their way back to the service."""
+        return [each for each in self._members.servers.values() if each.recalled is not None]
+
+    def list_returnable(self) -> list[Member]:
+        """Return the servers of which the job could give back any one, the newest first."""
+        members = self._members
+        staying = [members.servers[index] for index in sorted(members.staying_servers)]
+        if len(staying) <= members.server_count or self._phases.phase is JobPhase.FAILED:
+            return []
+        return [server for server in reversed(staying) if self._can_spare(server, staying)]
+
+    def _can_spare(self, server: Member, staying: list[Member]) -> bool:
+        job = self._phases.job
+        if server.closed is not None:
+            return False
+        if job is None or not job.plans.needs(server):
+            return True
+        if self._may_have_only_copy(job):
+            return False
+        rest = room(other.hello for other in staying if other is not server)
+        return bool(self._config.max_job_bytes) or not rest or job.registry.nbytes <= rest
+
+    def _may_have_only_copy(self, job: RunningJob) -> bool:
+        workers = self._members.workers.values()
+        return bool(job.registry.table.running) and not all(each.present for each in workers)
+
+    def recall(self, server: Member, reason: str, now: float) -> None:
+        """Begin to give back one of ``list_returnable``."""
+        server.recalled = now
+        self._outbox.log("info", f"{server.title} is given back, since {reason}")
+
+    def advance(self, now: float) -> None:
+        """Release each recalled server that the job has stopped using, or must stop using now."""
+        job = self._phases.job
+        if job is not None and (reason := frozen_reason(job.registry.table)):
+            lent = [server for server in self.list_returnable() if not server.hello.owner]
+            if lent:
+                self.recall(lent[0], reason, now)
+        for server in self.list_recalled():
+            if len(self._members.staying_servers) < self._members.server_count:
+                server.recalled = None  # the job has lost another one meanwhile
+            elif self._phases.phase is JobPhase.WAITING:
+                self._release(server, now)
+            elif job is not None and self._phases.phase is JobPhase.RUNNING:
+                self._take_back(job, server, now)
+
+    def _take_back(self, job: RunningJob, server: Member, now: float) -> None:
+        members = self._members
+        if not job.plans.needs(server):
+            workers = (members.workers[rank] for rank in members.training_ranks)
+            if all(worker.epoch >= job.plans.current.epoch for worker in workers):
+                self._release(server, now)
+        elif self._may_have_only_copy(job):
+            server.recalled = None
+        elif self._must_force(job, server, now):
+            self._release(server, now)
+            job.plans.reassign_lost_servers(now, PeerLost(_NO_SERVER, hint="start another one"))
+            self._phases.propose(job, now)
+
+    def _must_force(self, job: RunningJob, server: Member, now: float) -> bool:
+        """Return whether a recalled server's slices must move without a fence."""
+        if job.plans.proposal is not None or server.recalled is None:
+            return False
+        if frozen_reason(job.registry.table):
+            return True
+        if now - server.recalled < self._config.lease:
+            return False
+        # A rank that has left cannot push again, so none of its sums may be open.
+        present = (worker for worker in self._members.workers.values() if worker.present)
+        is_ending = bool(self._members.left) and not self._config.elastic
+        return not (is_ending and any(worker.report.waits for worker in present))
+
+    def _release(self, server: Member, now: float) -> None:
+        """Tell a server that its job is over, and that it must register again for the next."""
+        self._outbox.peer(server.peer, JobEnd(self._phases.name, failed=False))
+        self._resync.refuse(server.peer)
+        self._phases.depart(server, MemberState.LOST, now)

@@ -1,0 +1,73 @@
+"""Keeps the servers and relays of a launcher out of every job but its own (E15).
+
+- A launcher gives its ID to its workers and its daemons. A job owns a daemon if one of its workers
+  has the daemon's ID.
+- Until all workers of a job are there, nobody knows which daemons it owns. So any daemon may
+  register then, and the foreign ones are dismissed before the first plan.
+- A foreign daemon that comes later is held back. It repeats its Hello, and is admitted together
+  with the first worker of its launcher.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from gradsum.proto.control import Hello, Waiting
+from gradsum.scheduler.members.admission import refuse_malformed
+from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.member import WORKER, Member
+from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.members.outbox import Outbox
+
+WAITS_FOR_OWNER: Final = "this process serves only the job of its launcher, and waits for that"
+MAX_HELD: Final = 4096  # further daemons are admitted at their next Hello instead
+
+
+class OwnedDaemons:
+    """Finds the daemons that belong to other jobs, and holds them back."""
+
+    def __init__(self, config: Config, members: Membership, outbox: Outbox) -> None:
+        self._config = config
+        self._members = members
+        self._outbox = outbox
+        self._held: dict[bytes, Hello] = {}  # by routing ID
+
+    def _is_foreign(self, hello: Hello, owners: set[str]) -> bool:
+        if hello.role == WORKER or not hello.owner:
+            return False
+        # A command may hide the launcher's ID from its workers, as a container does. A coordinator
+        # that a launcher has started then has no other servers.
+        if self._config.is_launched and not owners:
+            return False
+        return hello.owner not in owners
+
+    def list_foreign(self) -> list[Member]:
+        """Return the members that the job does not own. Its workers must be there."""
+        owners = self._members.list_owners()
+        return [each for each in self._members.everyone() if self._is_foreign(each.hello, owners)]
+
+    def hold_back(self, peer: bytes, hello: Hello) -> bool:
+        """Answer a Hello and return True if it is that of a new daemon that the job does not own.
+
+        The job's workers must be there.
+        """
+        members = self._members
+        if not self._is_foreign(hello, members.list_owners()):
+            return False
+        if members.known(peer, hello) or refuse_malformed(hello):
+            return False
+        if len(self._held) < MAX_HELD:
+            self._held[peer] = hello
+        self._outbox.peer(peer, Waiting(WAITS_FOR_OWNER))
+        return True
+
+    def take_held(self, owner: str) -> list[tuple[bytes, Hello]]:
+        """Return the routing ID and the Hello of each daemon of a launcher that was held back."""
+        found = [(peer, hello) for peer, hello in self._held.items() if hello.owner == owner]
+        for peer, _ in found:
+            del self._held[peer]
+        return found
+
+    def forget(self, peer: bytes) -> None:
+        """Forget a daemon that has registered, or whose connection has closed."""
+        self._held.pop(peer, None)
