@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
@@ -13,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from gradsum.errors import ConfigError
+from gradsum.errors import ConfigError, GradsumError, Unreachable
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.shard_limits import SIZED_VARIABLE, count_shards, require_ports
-from gradsum.server.agent import LISTENS, Agent, Tell
+from gradsum.server.agent import LISTENS, RETIRE, UNANSWERED, Agent, Tell, describe_exit
 from gradsum.server.network.shard import Shard
 from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.protocol.link_share import LinkShare
@@ -27,6 +28,7 @@ from gradsum.system.parent_death import end_with_parent
 from gradsum.system.payload_threads import count_payload_threads
 from gradsum.system.service_notify import ChildReports, notify
 
+_LOG = logging.getLogger("gradsum.server")
 _GRACE: Final = 5.0  # seconds for a child to exit before it is killed
 
 
@@ -86,7 +88,7 @@ def run(
     threads = count_payload_threads(settings, is_worker=False, shards=shards * max(jobs, 1))
     settings = replace(settings, payload_threads=threads)
     if processes > 1:
-        return _supervise(shards, settings, relay=relay, spread=spread)
+        return _supervise(shards, settings, relay=relay, spread=spread, has_agents=jobs > 0)
     keep_freed_memory()
     open_files.raise_soft_limit()
     if jobs:
@@ -95,7 +97,11 @@ def run(
         def serve(tell: Tell, link: LinkShare) -> int:
             server = Shard(one, once=True, tell=tell, link=link)
             tell(LISTENS)
-            return _serve(server)
+            try:
+                return _serve(server)
+            except Unreachable:
+                tell(UNANSWERED)
+                raise
 
         return Agent(serve, jobs, settings.drain_timeout).run()
     if shard is None:
@@ -140,9 +146,17 @@ def _serve(
 
 
 def _supervise(
-    shards: int, settings: Settings, *, relay: bool, spread: tuple[str, ...] = ()
+    shards: int,
+    settings: Settings,
+    *,
+    relay: bool,
+    spread: tuple[str, ...] = (),
+    has_agents: bool = False,
 ) -> int:
-    """Run ``shards`` server or relay processes and return an exit code. If one fails, stop all."""
+    """Run ``shards`` server or relay processes and return an exit code.
+
+    If one fails, all are stopped. If an agent gives up, the others first finish their jobs.
+    """
     command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
     command += ["--payload-threads", str(settings.payload_threads)]  # a shard knows no others
     addresses = [monitoring_address(settings.http, shard) for shard in range(shards)]
@@ -156,9 +170,20 @@ def _supervise(
         env = dict(reports.environment)
         if shard > 0 or _prepare_advice(shards) is None:  # the first one speaks for all
             env[SIZED_VARIABLE] = "1"
-        children.append(subprocess.Popen(words, env=env, preexec_fn=follow))
+        try:
+            children.append(subprocess.Popen(words, env=env, preexec_fn=follow))
+        except OSError as error:
+            _terminate(children, _GRACE)
+            raise GradsumError(
+                f"shard {shard} of {shards} cannot start: {error.strerror}",
+                hint="use fewer --shards, or raise the limits of processes and memory",
+            ) from None
+
+    is_stopping = False
 
     def forward(number: int, frame: object) -> None:
+        nonlocal is_stopping
+        is_stopping = is_stopping or number in (signal.SIGTERM, signal.SIGINT)
         for child in children:
             child.send_signal(number)
 
@@ -172,10 +197,20 @@ def _supervise(
             is_ready = True
             notify("READY=1", f"{shards} shards")
         time.sleep(0.1)
+    for shard, child in enumerate(children):
+        if child.returncode and not is_stopping:
+            cause = describe_exit(child.returncode)
+            _LOG.error("shard %d of %d has failed (%s): stopping the others", shard, shards, cause)
+    if has_agents and max(codes) > 0 and not is_stopping:
+        forward(RETIRE, None)
+        while not is_stopping and any(child.poll() is None for child in children):
+            reports.count_ready()  # or the agents would wait to send their reports
+            time.sleep(0.1)  # for as long as their jobs run
     notify("STOPPING=1")
     _terminate(children, settings.drain_timeout + _GRACE)
     reports.close()
-    return max((abs(child.returncode) for child in children), default=0)
+    # An agent that was still starting had no handler for RETIRE.
+    return max((abs(c.returncode) for c in children if c.returncode != -RETIRE), default=0)
 
 
 def monitoring_address(http: str | None, shard: int) -> str:

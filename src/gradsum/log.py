@@ -21,6 +21,7 @@ from typing import Final, TextIO
 
 from gradsum.advice import adapt_advice
 from gradsum.long_text import MAX_MESSAGE, shorten
+from gradsum.system.daemon_output import take_lost_lines
 
 ROOT = "gradsum"
 
@@ -116,6 +117,12 @@ class _Stderr(logging.StreamHandler[TextIO]):
     @property
     def stream(self) -> TextIO:  # type: ignore[override]
         return sys.stderr
+
+    def emit(self, record: logging.LogRecord) -> None:
+        super().emit(record)
+        if lost := take_lost_lines():
+            text = f"{lost} earlier lines of this log were dropped: its disk or pipe was full"
+            super().emit(logging.LogRecord(f"{ROOT}.log", logging.WARNING, "", 0, text, (), None))
 
 
 def setup(level: str, fmt: str, prefix: str) -> logging.Logger:
