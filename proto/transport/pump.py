@@ -136,7 +136,7 @@ class NativePoller(Poller):
             return
         if mode is not None:
             self._inboxes[source] = []
-            if mode & (Mode.ROUTED | Mode.FRAMES):
+            if mode is Mode.LOSSY or mode & (Mode.ROUTED | Mode.FRAMES):
                 self._descriptors[source] = {}
         self._indices[source] = self._pump.watch(
             source,

@@ -60,6 +60,7 @@ from gradsum.proto.transport.sockets import (
     read_descriptor,
 )
 from gradsum.scheduler.coordinator import recorder, table_directory
+from gradsum.scheduler.coordinator.connections import Connections
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.endings import Endings
 from gradsum.scheduler.coordinator.job_phases import JobPhase
@@ -85,7 +86,6 @@ from gradsum.scheduler.members.events import (
     Action,
     Closing,
     ConnectionsRefused,
-    Disconnected,
     Event,
     InvalidMessage,
     JobOver,
@@ -315,6 +315,7 @@ class CoordinatorDaemon:
         self._overdue_batches = 0  # batches that began after the next deadline
         self._senders: set[bytes] = set()  # of those batches
         self._reading_since = 0.0  # when the first of them began
+        self._connections = Connections()
         self._events: list[Event] = []
         self._deflated: dict[bytes, bytes] = {}  # the long messages of the current event
         self._timer: asyncio.TimerHandle | None = None
@@ -380,7 +381,7 @@ class CoordinatorDaemon:
             self._reading_since = time.monotonic()
         emptied = not all(self._receive() for _ in range(BATCH_SIZE))
         self._full_batches = 0 if emptied else self._full_batches + 1
-        self._events += [Disconnected(peer) for peer in self._disconnects.take()]
+        self._events += [self._connections.close(peer) for peer in self._disconnects.take()]
         if self._authenticator is not None and self._authenticator.refused != self._turned_away:
             self._turned_away = self._authenticator.refused
             self._events.append(ConnectionsRefused(self._turned_away))
@@ -455,7 +456,7 @@ class CoordinatorDaemon:
                 require_role(role, message, several=limits is not None)
                 if isinstance(message, LauncherReport) and role != WORKER:
                     raise ProtocolError(f"LauncherReport requires the worker key, not the {role}'s")
-            self._events.append(Received(peer, message))
+            self._events += self._connections.receive(peer, message)
         except ProtocolError as error:
             self._log_junk(peer, error.message)
         self._process_events()
@@ -551,7 +552,7 @@ class CoordinatorDaemon:
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            self._events.append(Disconnected(peer))
+            self._events.append(self._connections.close(peer))
 
     def _is_current_member(self, peer: bytes) -> bool:
         """Return whether a peer is a member with this protocol. Commands may be older."""
