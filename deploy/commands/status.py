@@ -14,6 +14,7 @@ from gradsum.deploy.terminal_text import format_count, join_printable
 from gradsum.errors import GradsumError, ProtocolError, Unreachable, UsageError
 from gradsum.proto.address import parse_address, parse_addresses
 from gradsum.proto.control import NODE, Failed, Moved, StatusQuery, StatusReply
+from gradsum.proto.releases import UNKNOWN
 from gradsum.proto.transport.client import KeysRefused, request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import format_bytes, format_ranges, named
@@ -98,6 +99,48 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
         yield from _describe_pool(service)
     if status.get("table_servers"):
         yield from _describe_table_servers(status["table_servers"])
+    if "release" in status:  # a coordinator of 0.8 knows none
+        yield ""
+        yield from _describe_releases(status)
+
+
+def _describe_releases(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a table of the processes by role and release."""
+    service = status.get("service") or {}
+    groups = {
+        "worker": status["members"],
+        "relay": status.get("relays", ()),
+        "server": service["pool"] if service and "jobs" in status else status["servers"],
+        "table server": status.get("table_servers", ()),
+    }
+    rows: list[Row] = [("coordinator", status["release"], "")]
+    for role, members in groups.items():
+        by_release: dict[str, list[Mapping[str, Any]]] = {}
+        for member in members:
+            release = member.get("release") or status["worker_release"]
+            by_release.setdefault(release, []).append(member)
+        for release, found in by_release.items():
+            if role == "worker":
+                who = named("rank", [member["rank"] for member in found])
+            else:
+                who = ", ".join(dict.fromkeys(member["host"] for member in found))
+            rows.append((role, _format_release(release), who))
+    if len(status.get("jobs", ())) > 1:
+        jobs = status["jobs"]
+        rows += [("worker", _format_release(job["release"]), f"job {job['job']}") for job in jobs]
+    yield from columns(("role", "release", "who"), rows)
+
+
+def _format_release(release: str) -> str:
+    return f"{UNKNOWN} (0.8.0 or earlier)" if release == UNKNOWN else release
+
+
+def _describe_journal(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield whether the journal can be written, if there is one."""
+    if status.get("unkept"):
+        yield f"journal  cannot be written: {status['unkept']}; new tensors are refused"
+    elif (status.get("service") or {}).get("journal"):
+        yield "journal  can be written"
 
 
 def _describe_pool(service: Mapping[str, Any]) -> Iterator[str]:
@@ -161,6 +204,7 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
         yield from format_jobs(status["jobs"])
         yield ""
         yield "--job NAME shows the members of a job"
+        yield from _describe_journal(status)
         return
     if status.get("failover"):
         yield f"failover in progress: {status['failover']}"
@@ -177,8 +221,7 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"waiting  {status['missing'].replace(' and for ', ' and ')}"
     if status.get("failure"):
         yield f"failed   {status['failure']}"
-    if status.get("unkept"):
-        yield f"journal  cannot be written: {status['unkept']}; new tensors are refused"
+    yield from _describe_journal(status)
     if status.get("turned_away"):
         yield (
             f"refused  {status['turned_away']} connections without the right keys, or that ended "

@@ -21,6 +21,7 @@ from typing import Final
 import zmq
 
 from gradsum.proto.address import Address
+from gradsum.proto.releases import PULSE_BYTES, RELEASE
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
@@ -38,8 +39,8 @@ log = logging.getLogger("gradsum.pulse")
 
 def new_name() -> bytes:
     """Return a random routing ID, so that no other process can answer this one's liveness
-    probes."""
-    return _PREFIX + secrets.token_bytes(16)
+    probes. It ends with this process's release."""
+    return _PREFIX + secrets.token_bytes(PULSE_BYTES - len(_PREFIX)) + RELEASE.encode()
 
 
 def is_greeting(name: bytes, parts: Sequence[Sized]) -> bool:

@@ -81,6 +81,7 @@ from gradsum.scheduler.coordinator.meetings import Meetings
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.own_status import OwnStatus
 from gradsum.scheduler.journal.file import JournalFile
+from gradsum.scheduler.journal.health import JournalHealth
 from gradsum.scheduler.members.admission import decode, require_role
 from gradsum.scheduler.members.events import (
     Action,
@@ -306,7 +307,8 @@ class CoordinatorDaemon:
         self._recorder = FlightRecorder("coordinator", settings.flight)
         core = self._core
         self._view = view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
-        self._monitoring = CoordinatorMonitoring(http, view, self._tables)
+        health = None if journal is None else JournalHealth(journal)
+        self._monitoring = CoordinatorMonitoring(http, view, self._tables, health)
         self._own_status = OwnStatus(view, self._monitoring.extend, is_launched=config.is_launched)
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0

@@ -15,6 +15,7 @@ from typing import Any, Final
 from gradsum.proto.expert_counts import EXPERTS, sum_counts
 from gradsum.proto.http.request import PAGE, Answer
 from gradsum.proto.http.server import HttpServer, Route
+from gradsum.proto.releases import RELEASE, UNKNOWN
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_history import JobHistory
 from gradsum.scheduler.coordinator.job_phases import JobPhase
@@ -24,6 +25,7 @@ from gradsum.scheduler.coordinator.jobs.service_status import summary
 from gradsum.scheduler.coordinator.server_pool import ServerProcess, describe_pool
 from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
+from gradsum.scheduler.journal.health import JournalHealth
 from gradsum.scheduler.members.events import JobOutcome
 from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.progress import is_waiting_known
@@ -39,8 +41,13 @@ class CoordinatorMonitoring:
     """
 
     def __init__(
-        self, server: HttpServer | None, view: JobView | ServiceView, tables: TableDirectory
+        self,
+        server: HttpServer | None,
+        view: JobView | ServiceView,
+        tables: TableDirectory,
+        journal: JournalHealth | None = None,
     ) -> None:
+        self._journal = journal
         self._view = view
         self._tables = tables
         self._server = server
@@ -81,7 +88,11 @@ class CoordinatorMonitoring:
 
     def extend(self, status: Mapping[str, Any]) -> dict[str, Any]:
         """Return a core's status with the job's bottleneck, the service and the table servers."""
-        return self._with_bottleneck(status) | {"service": self._service()} | self._table_servers()
+        service = self._service()
+        added = {"release": RELEASE, "service": service}
+        if service["journal"] is not None:  # a core knows only of its own writes
+            added["unkept"] = service["journal"]["error"]
+        return self._with_bottleneck(status) | added | self._table_servers()
 
     def close(self) -> None:
         """Stop sampling and close the HTTP server."""
@@ -95,6 +106,8 @@ class CoordinatorMonitoring:
     def _sample(self) -> None:
         if self._loop is not None:
             self._timer = self._loop.call_later(SAMPLE_INTERVAL, self._sample)
+        if self._journal is not None:
+            self._journal.repair(time.monotonic())
         cores = {core.members.job or "": core for core in self._view.cores}
         self._history.keep_only(cores)
         self._tensors = {core: self._tensors.get(core) or TensorList() for core in cores.values()}
@@ -128,19 +141,31 @@ class CoordinatorMonitoring:
             "slow_link": None if link is None else link._asdict(),
         }
 
-    def _service(self, *, with_events: bool = False) -> dict[str, Any]:
+    def _service(self, *, with_events: bool = False, complete: bool = False) -> dict[str, Any]:
         """Return the server pool and all jobs, whichever job the rest of a status describes."""
         statuses = [core.status(0) for core in self._view.cores if core.members.job]
         return {
             **self._view.limits(),
-            **describe_pool(self._view.server_processes(), time.monotonic()),
+            **describe_pool(self._view.server_processes(), time.monotonic(), complete=complete),
+            "release": RELEASE,
+            "journal": self._describe_journal(statuses),
             "running": [self._with_bottleneck(summary(status)) for status in statuses],
             "finished": self._history.finished(with_events=with_events),
             "finished_counts": dict(self._history.totals),
         }
 
+    def _describe_journal(self, jobs: list[dict[str, Any]]) -> dict[str, Any] | None:
+        """Return whether all journals can be written and a new one started, or None without any."""
+        if self._journal is None:
+            return None
+        error = self._journal.find_error(time.monotonic())
+        if isinstance(self._view, ServiceView):
+            error = next((job["unkept"] for job in jobs if job["unkept"]), error)
+        return {"writable": not error, "error": error}
+
     def _table_servers(self, *, complete: bool = False) -> dict[str, Any]:
-        return {"table_servers": self._tables.status(time.monotonic(), complete=complete)}
+        entries = self._tables.status(time.monotonic(), complete=complete)
+        return {"table_servers": [{"release": UNKNOWN} | entry for entry in entries]}
 
     def _status(self) -> dict[str, Any]:
         return self.extend(self._view.status())
@@ -148,7 +173,8 @@ class CoordinatorMonitoring:
     def _snapshots(self) -> list[dict[str, Any]]:
         """Return the data for metrics. Only the first job has what all jobs share."""
         first, *others = map(self._with_bottleneck, self._view.snapshots(MAX_DETAILED_MEMBERS))
-        return [first | self._table_servers(complete=True) | {"service": self._service()}, *others]
+        service = self._service(complete=True)
+        return [first | self._table_servers(complete=True) | {"service": service}, *others]
 
     def _live(self) -> dict[str, Any]:
         """Return the data for the live page. An idle service reports its own status instead."""
@@ -225,7 +251,13 @@ class JobView:
 
     def limits(self) -> dict[str, Any]:
         """Return how many jobs may run, and how many servers each needs."""
-        return {"multi_job": False, "most_jobs": 1, "servers_per_job": self._core.config.servers}
+        config = self._core.config
+        return {
+            "multi_job": False,
+            "most_jobs": 1,
+            "servers_per_job": config.servers,
+            "min_servers": config.min_servers or config.servers,
+        }
 
     def server_processes(self) -> Iterator[ServerProcess]:
         """Yield all registered servers."""
@@ -269,13 +301,20 @@ class ServiceView:
     def limits(self) -> dict[str, Any]:
         """Return how many jobs may run, and how many servers each needs."""
         terms = self._service.terms
-        return {"multi_job": True, "most_jobs": terms.jobs, "servers_per_job": terms.servers}
+        return {
+            "multi_job": True,
+            "most_jobs": terms.jobs,
+            "servers_per_job": terms.servers,
+            "min_servers": terms.min_servers or terms.servers,
+        }
 
     def server_processes(self) -> Iterator[ServerProcess]:
         """Yield the server processes of all jobs, then the idle ones."""
         for core in self.cores:
+            lent = {server.rank for server in core.loans.list_returnable()}
             for member in core.members.servers.values():
-                yield ServerProcess.of(member, member.hello.launcher, serving=True)
+                is_lent = member.rank in lent
+                yield ServerProcess.of(member, member.hello.launcher, serving=True, is_lent=is_lent)
         for idle in self._service.idle_servers:
             yield ServerProcess.waiting(idle, time.monotonic())
 

@@ -1,6 +1,7 @@
 """The summation servers of a coordinator, whether or not they serve a job.
 
 ``gradsum server --jobs`` runs one process per job and an idle one. Together they are one server.
+A *shared* server is one of the operator's, and not one that a launcher has started for its job.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from gradsum.proto.control import Hello
+from gradsum.proto.releases import read_member_release
 from gradsum.scheduler.coordinator.jobs.waiting_room import HELLO_TIMEOUT, WaitingProcess
 from gradsum.scheduler.members.member import Member
 
@@ -26,12 +28,16 @@ class ServerProcess(NamedTuple):
     responds: bool
     serving: bool
     draining: bool = False
+    is_lent: bool = False  # its job would give it back for another one (E16)
 
     @classmethod
-    def of(cls, member: Member, agent: str, *, serving: bool) -> ServerProcess:
+    def of(
+        cls, member: Member, agent: str, *, serving: bool, is_lent: bool = False
+    ) -> ServerProcess:
         """Describe a server that is a member of a job, or waits at a single-job coordinator."""
         responds = member.closed is None and member.told != "silent"
-        return cls(member.hello, agent, member.heard, responds, serving, member.report.drains)
+        drains = member.report.drains
+        return cls(member.hello, agent, member.heard, responds, serving, drains, is_lent)
 
     @classmethod
     def waiting(cls, entry: WaitingProcess, now: float) -> ServerProcess:
@@ -40,15 +46,26 @@ class ServerProcess(NamedTuple):
         return cls(entry.hello, entry.hello.launcher, entry.heard, responds, serving=False)
 
 
-def describe_pool(processes: Iterable[ServerProcess], now: float) -> dict[str, Any]:
-    """Return the number of servers in each of ``STATES``, and a list with silent ones first."""
+def describe_pool(
+    processes: Iterable[ServerProcess], now: float, *, complete: bool = False
+) -> dict[str, Any]:
+    """Return the number of servers in each of ``STATES``, and a list with silent ones first.
+
+    ``shared_servers`` counts the shared ones that are usable. Unless ``complete`` is set, the list
+    is cut to fit a status reply.
+    """
     servers: dict[str | int, list[ServerProcess]] = {}
     for number, process in enumerate(processes):
         servers.setdefault(process.agent or number, []).append(process)
     rows = [_describe_server(group, now) for group in servers.values()]
     rows.sort(key=lambda row: (row["state"] != "silent", row["host"], row["address"]))
     counts = {state: sum(row["state"] == state for row in rows) for state in STATES}
-    return {"pool": rows[:MAX_LISTED], "pool_counts": counts}
+    shared = [row for row in rows if row["shared"]]
+    return {
+        "pool": rows if complete else rows[:MAX_LISTED],
+        "pool_counts": counts,
+        "shared_servers": sum(row["state"] in ("serving", "idle") for row in shared),
+    }
 
 
 def _describe_server(group: list[ServerProcess], now: float) -> dict[str, Any]:
@@ -56,11 +73,14 @@ def _describe_server(group: list[ServerProcess], now: float) -> dict[str, Any]:
     alive = [each for each in group if each.responds]
     shown, jobs = (alive or group)[0], sum(each.serving for each in group)
     state = "draining" if any(each.draining for each in group) else "serving" if jobs else "idle"
+    is_shared = not shown.hello.owner
     return {
         "host": shown.hello.host[:MAX_TEXT],
         "address": shown.hello.data[:MAX_TEXT],
         "state": state if alive else "silent",
         "jobs": jobs,
-        "available": any(not each.serving for each in alive),
+        "available": is_shared and any(each.is_lent or not each.serving for each in alive),
+        "shared": is_shared,
+        "release": read_member_release(shown.hello.pulse),
         "age": round(max(now - shown.heard, 0.0), 3),
     }

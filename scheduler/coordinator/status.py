@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from gradsum.proto.control import NODE
+from gradsum.proto.releases import read_member_release
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.job_settings import Config
@@ -32,6 +33,7 @@ BRIEF: Final = (*_PROGRESS, *SENT, *RECEIVED, NODE)
 MAX_WITH_PLAIN: Final = 2000
 """Maximum members for which ``BYTE_COUNTERS`` are included too. A status must fit one message."""
 MAX_WITH_SHARDS: Final = 1500  # the same for ``SHARD_COUNTERS``
+MAX_WITH_RELEASES: Final = 1000  # beyond, a worker has ``release`` only if not ``worker_release``
 
 SHOWN_TENSORS: Final = 100
 SHOWN_GONE: Final = 64  # servers that are listed after they have left
@@ -81,6 +83,12 @@ def describe(
             names = (*names, *SHARD_COUNTERS)
         for entry in everyone:
             entry["info"] = _brief(entry["info"], names)
+    if snapshot["members"]:
+        snapshot["worker_release"] = snapshot["members"][0]["release"]
+    if len(everyone) > MAX_WITH_RELEASES:
+        for entry in snapshot["members"]:
+            if entry["release"] == snapshot["worker_release"]:
+                del entry["release"]
     snapshot["tunes"] = config.tune
     if job is None:
         return snapshot
@@ -129,6 +137,7 @@ def _common(member: Member, now: float) -> dict[str, Any]:
         "site": member.hello.site,
         "machine": member.machine,
         "pid": member.hello.pid,
+        "release": read_member_release(member.hello.pulse),
         "incarnation": member.incarnation,
         "state": member.state.value,
         "connected": member.closed is None,

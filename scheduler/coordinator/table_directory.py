@@ -21,6 +21,7 @@ from gradsum.proto.control import (
     TableServerReport,
     TableServers,
 )
+from gradsum.proto.releases import UNKNOWN, read_table_server_release
 from gradsum.scheduler.members.admission import refuse_protocol
 from gradsum.scheduler.members.events import (
     Action,
@@ -49,6 +50,7 @@ class _Entry(NamedTuple):
     report: TableServerReport  # with the tables that are kept, the largest first
     table_count: int
     heard: float
+    release: str
 
 
 class TableDirectory:
@@ -83,6 +85,7 @@ class TableDirectory:
         """Return a JSON-serializable entry for each server, in the order of registration.
 
         Unless ``complete`` is set, only the largest tables that fit a status reply are listed.
+        An entry has ``release`` if the server has stated it.
         """
         budget = STATUS_TABLE_BYTES // max(1, len(self._entries))
         return [
@@ -92,6 +95,7 @@ class TableDirectory:
                 "table_count": entry.table_count,
                 "age": round(now - entry.heard, 3),
             }
+            | ({} if entry.release == UNKNOWN else {"release": entry.release})
             for entry in self._entries.values()
         ]
 
@@ -108,7 +112,8 @@ class TableDirectory:
                 text = f"the coordinator has the maximum of {MAX_TABLE_SERVERS} table servers"
                 return _refuse(peer, report, Refusal(text, "stop another table server first"))
             actions.append(Log("info", f"{_title(report)} has registered"))
-        self._entries[report.id] = _Entry(peer, _bounded(report), len(report.tables), now)
+        release = read_table_server_release(report.counters)
+        self._entries[report.id] = _Entry(peer, _bounded(report), len(report.tables), now, release)
         return [*actions, Send(peer, TableServerNoted(report.id))]
 
     def _remove(self, entries: list[_Entry], why: str) -> list[Action]:

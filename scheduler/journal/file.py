@@ -41,7 +41,7 @@ class JournalFile:
         """Open, lock and replay a journal. Raise ConfigError if it is invalid or in use."""
         self.failure = ""
         self.durable = DurableState()
-        self._path = path
+        self.path = path
         self._waiting: list[Any] = []
         self._size = self._limit = 0
         self._retry = float("-inf")
@@ -111,7 +111,7 @@ class JournalFile:
             self._failed(error)
             return
         if self.failure:
-            _LOG.warning("journal %s can be written again", self._path)
+            _LOG.warning("journal %s can be written again", self.path)
             self.failure = ""
 
     def _failed(self, error: OSError) -> None:
@@ -121,7 +121,7 @@ class JournalFile:
                 "journal %s cannot be written: %s. Training continues; new tensors "
                 "are refused, and a coordinator restarted now would miss the latest "
                 "changes",
-                self._path,
+                self.path,
                 cause,
             )
         self.failure = cause
@@ -135,11 +135,11 @@ class JournalFile:
         self._limit = 2 * self._size + SLACK
 
     def _replace_file(self, data: bytes) -> None:
-        new, file = create_beside(self._path, 0o600, os.O_RDWR | os.O_APPEND)
+        new, file = create_beside(self.path, 0o600, os.O_RDWR | os.O_APPEND)
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             size = _write(file, data)
-            new.replace(self._path)
+            new.replace(self.path)
         except OSError:
             os.close(file)
             new.unlink(missing_ok=True)
@@ -147,7 +147,7 @@ class JournalFile:
         os.close(self._file)
         self._file = file
         self._size = size
-        sync_directory(self._path.parent)
+        sync_directory(self.path.parent)
 
 
 def _open(path: Path) -> int:

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
+from gradsum.proto.releases import UNKNOWN
 from gradsum.scheduler.monitoring.bottleneck import KINDS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
 from gradsum.scheduler.monitoring.network_traffic import (
@@ -425,6 +426,61 @@ POOL: Final = Metric(
     "Servers of the coordinator, by state: serving, idle, draining or silent.",
     lambda service: service["pool_counts"],
 )
+SERVICE_METRICS: Final = (
+    Metric(
+        "gradsum_shared_servers",
+        "gauge",
+        "The operator's servers that are serving, lent or idle; not those of launchers.",
+        lambda service: service.get("shared_servers"),
+    ),
+    Metric(
+        "gradsum_servers_per_job",
+        "gauge",
+        "Servers that each job should have (--servers).",
+        lambda service: service.get("servers_per_job"),
+    ),
+    Metric(
+        "gradsum_min_servers",
+        "gauge",
+        "Servers without which no job starts (--min-servers, or else --servers).",
+        lambda service: service.get("min_servers"),
+    ),
+    Metric(
+        "gradsum_journal_writable",
+        "gauge",
+        "1 if the journal can be written, also for a new job; absent without a journal.",
+        lambda service: int(service["journal"]["writable"]) if service.get("journal") else None,
+    ),
+)
+COORDINATOR_INFO: Final = Metric(
+    "gradsum_coordinator_info",
+    "gauge",
+    "1, with the coordinator's release as a label.",
+    lambda service: service.get("release"),
+)
+MEMBER_INFO: Final = Metric(
+    "gradsum_member_info",
+    "gauge",
+    "1 while the member is in the job, with its release as a label.",
+    lambda member: member.get("release"),
+    EVERYONE,
+)
+SERVER_RELEASES: Final = Metric(
+    "gradsum_shared_server_releases",
+    "gauge",
+    "The operator's servers, with or without a job, by host and release.",
+    lambda service: Counter(
+        (server["host"], server["release"])
+        for server in service.get("pool", ())
+        if server["shared"]
+    ),
+)
+TABLE_SERVER_INFO: Final = Metric(
+    "gradsum_table_server_info",
+    "gauge",
+    "1, with the table server's release as a label.",
+    lambda server: server.get("release"),
+)
 JOBS: Final = Metric(
     "gradsum_jobs",
     "gauge",
@@ -511,6 +567,7 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
             yield _family(metric, [(labels, metric.read(m)) for labels, m in having])
         elif whole:
             yield _family(metric, [(job, metric.read(snapshot))])
+    yield _family(MEMBER_INFO, _member_releases(members, snapshot.get("worker_release", UNKNOWN)))
     yield _family(AWAITED, _awaited(job, snapshot))
     yield Family(
         *MISSING[:3],
@@ -530,6 +587,17 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
     yield from _table_families(snapshot.get("table_servers", ()))
 
 
+def _member_releases(
+    members: Iterable[tuple[str, Mapping[str, str], Snapshot]], usual: str
+) -> Iterator[tuple[Mapping[str, str], int]]:
+    """Yield a sample for each current member. A large job's status omits the ``usual`` release."""
+    for _, labels, member in members:
+        release = MEMBER_INFO.read(member) or usual
+        has_reported = release != UNKNOWN or member.get("info")
+        if has_reported and member["state"] not in ("left", "lost"):
+            yield {**labels, "release": release}, 1
+
+
 def _link_families(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[Family]:
     """Yield the slow link and the machines' shares, or nothing before a job runs."""
     if not (machines := (snapshot.get("shares") or {}).get("machines")):
@@ -545,8 +613,13 @@ def _link_families(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[Famil
 
 
 def _service_families(service: Snapshot) -> Iterator[Family]:
-    """Yield the numbers of servers and jobs."""
+    """Yield the numbers of servers and jobs, the releases, and the state of the journal."""
     yield _family(POOL, [({"state": state}, n) for state, n in POOL.read(service).items()])
+    for metric in SERVICE_METRICS:
+        yield _family(metric, [({}, metric.read(service))])
+    yield _family(COORDINATOR_INFO, [({"release": COORDINATOR_INFO.read(service) or UNKNOWN}, 1)])
+    releases = SERVER_RELEASES.read(service).items()
+    yield _family(SERVER_RELEASES, [({"host": h, "release": r}, n) for (h, r), n in releases])
     jobs = JOBS.read(service)
     yield _family(JOBS, [({"state": state}, jobs[state]) for state in STATES if state != "idle"])
     yield _family(FINISHED, [({"outcome": how}, n) for how, n in FINISHED.read(service).items()])
@@ -559,6 +632,8 @@ def _table_families(entries: Iterable[Snapshot]) -> Iterator[Family]:
     if not servers:
         return
     yield _family(TABLE_SERVERS, [({}, TABLE_SERVERS.read(servers))])
+    releases = [{"address": a, "release": TABLE_SERVER_INFO.read(s)} for a, s in servers.items()]
+    yield _family(TABLE_SERVER_INFO, [(labels, 1) for labels in releases if labels["release"]])
     tables: Counter[str] = Counter()
     for server in servers.values():
         tables.update(TABLE_BYTES.read(server))

@@ -14,6 +14,7 @@ from typing import Any
 from gradsum.proto.control import MemberReport, Welcome
 from gradsum.proto.http.request import Answer
 from gradsum.proto.http.server import Route, open_for
+from gradsum.proto.releases import RELEASE
 from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.frame_cost import FrameCostMeter
 from gradsum.server.protocol.engine import Engine
@@ -67,6 +68,7 @@ class Monitoring:
             "index": welcome.rank,
             "incarnation": welcome.incarnation,
             "state": "here",
+            "release": RELEASE,
             "time": time.time(),
             "epoch": engine.epoch,
             "info": info | report.describe(),

@@ -25,6 +25,7 @@ from gradsum.proto.codec import other_protocol, unpack
 from gradsum.proto.control import CONTROL, Refusal, TableServerReport
 from gradsum.proto.handshake import create_endpoints, issue_permit, read_terms
 from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.releases import RELEASE_COUNTER
 from gradsum.proto.tables import (
     FROM_CONTROL,
     TO_CONTROL,
@@ -284,7 +285,7 @@ class TableServer:
             engine.used,
             machine_limits.memory().available,
             dict(Counter(engine.list_tables()).most_common(_LISTED)),
-            {**engine.counters, **self._traffic},
+            {**engine.counters, **self._traffic, RELEASE_COUNTER: 1},
             PROTOCOL,
         )
         self._poller.used.add(self._coordinator.socket)

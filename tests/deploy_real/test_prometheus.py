@@ -14,7 +14,7 @@ import pytest
 
 from gradsum.proto.transport.ports import free_port
 from tests.deploy_real.watched_job import WatchedJob, read, watched_job
-from tests.scheduler.metrics import queries
+from tests.scheduler.metrics import DASHBOARD, queries
 from tests.support.polling import until
 
 pytestmark = pytest.mark.deploy
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.deploy
 PAGE = Path(__file__).parents[2] / "docs/reference/monitoring.md"
 NAME = 'a "quoted" job'
 ELEMENTS = 1 << 25  # bandwidth is measured only while a link is busy for 20 ms
-EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottleneck")
-"""Metrics that exist only in asynchronous, stalled or MoE jobs, or with table servers."""
+EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottleneck", "journal")
+"""Metrics only of asynchronous, stalled or MoE jobs, of table servers, or of a journal."""
 
 
 @pytest.fixture(scope="module")
@@ -74,6 +74,12 @@ def test_promtool_has_nothing_to_say(job: WatchedJob) -> None:
         timeout=60.0,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_promtool_accepts_the_alerts() -> None:
+    words = ["promtool", "check", "rules", DASHBOARD.with_name("alerts.yml")]
+    done = subprocess.run(words, text=True, capture_output=True, timeout=60.0)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_every_query_of_the_dashboard_runs(prometheus: str) -> None:

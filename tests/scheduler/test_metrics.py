@@ -11,6 +11,7 @@ import pytest
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.proto.expert_counts import MAX_EXPERTS, MAX_LAYERS, ExpertReporter
+from gradsum.proto.releases import RELEASE_COUNTER
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.members.member import MAX_INFO, ROLES
@@ -68,6 +69,11 @@ ALL = (
     metrics.SUGGESTED_SITES,
     *metrics.MACHINE_METRICS,
     metrics.POOL,
+    *metrics.SERVICE_METRICS,
+    metrics.COORDINATOR_INFO,
+    metrics.MEMBER_INFO,
+    metrics.SERVER_RELEASES,
+    metrics.TABLE_SERVER_INFO,
     metrics.JOBS,
     metrics.FINISHED,
     metrics.TABLE_SERVERS,
@@ -260,7 +266,9 @@ def test_the_dashboard_asks_for_metrics_and_labels_that_exist(driver: CoreDriver
         snapshot
     )
     snapshot["bottleneck"] = {"kind": "link"}
-    for name, *pairs in scrape(snapshot | {"table_servers": entries(report(0))}):
+    snapshot["service"]["journal"] = {"writable": True, "error": ""}
+    tables = entries(report(0, counters={RELEASE_COUNTER: 1}))
+    for name, *pairs in scrape(snapshot | {"table_servers": tables}):
         labels.setdefault(name, set()).update(pair.partition("=")[0] for pair in pairs)
     asked = list(queries())
     assert len(asked) > 20

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from gradsum.proto.releases import UNKNOWN
+
 if TYPE_CHECKING:
     from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
     from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
@@ -51,6 +53,7 @@ def summary(status: Mapping[str, Any]) -> dict[str, Any]:
         "workers_expected": status["workers"],
         "servers": len(status["servers"]),
         "servers_expected": status["servers_expected"],
+        "release": status.get("worker_release", UNKNOWN),
         "step": max((member["step"] for member in members), default=0),
         "tensors": status.get("tensors", 0),
         "bytes": status.get("bytes", 0),
