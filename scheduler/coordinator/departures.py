@@ -118,6 +118,8 @@ class Departures:
     def leave(self, member: Member, message: Leave, now: float) -> None:
         """Remove a member at its own request. A server that still has slices counts as lost."""
         phases, reason = self._phases, message.reason[:200]
+        if phases.job is not None:  # a value that it has read may still turn out to lack pushes
+            phases.job.receipts.remind(member)
         self._outbox.peer(member.peer, Left(member.rank))
         if not member.is_worker and phases.phase is JobPhase.RUNNING and not self._is_spare(member):
             self.lose(member, f"it left while the job ran ({reason})", now)
@@ -135,6 +137,8 @@ class Departures:
         job = phases.job if member.is_worker and took_part else None
         if job is None or phases.phase is not JobPhase.RUNNING:
             return
+        if job.plans.awaiting_server or (job.has_lost_server and job.plans.proposal is not None):
+            self._warn_of_lost_pushes(job, "a server was lost just before")
         if job.survives or (is_drained and job.plans.can_wait()):
             phases.losses.record_loss(member, job.plans.current, now)
             self._evict(job, leaving, now)
@@ -213,7 +217,8 @@ class Departures:
             self._evict(job, lost, now)
         elif not member.is_worker and may_recover:
             if not unused:
-                self._warn_of_lost_pushes(job, member)
+                job.receipts.send_all()
+                self._warn_of_lost_pushes(job, f"{member.name} was lost after")
             self._recover_from_server_loss(job, member, error, now)
         elif not self._done_without(member) and not unused:
             phases.fail(failed(0, error), now)
@@ -276,15 +281,18 @@ class Departures:
             self._outbox.workers(Waiting(text))
         self._phases.propose(job, now)
 
-    def _warn_of_lost_pushes(self, job: RunningJob, server: Member) -> None:
-        """Warn if a lost server may have had the only copy of a departed rank's pushes (R3)."""
+    def _warn_of_lost_pushes(self, job: RunningJob, loss: str) -> None:
+        """Warn if a lost server may have had the only copy of a departed rank's pushes (R3).
+
+        This is for workers of 0.8. Later ones find out whether it had, and report that (R6).
+        """
         name = job.registry.table.running
         gone = [rank for rank, worker in self._members.workers.items() if not worker.present]
-        if not (name and gone):
+        if not (name and gone) or job.receipts.are_used:
             return
         ranks = f"rank{'s' if len(gone) > 1 else ''} {format_ranges(gone)}"
         text = (
-            f"{server.name} was lost after the departure of {ranks}; running values such as "
+            f"{loss} the departure of {ranks}; running values such as "
             f"{name!r} lack the last pushes of {ranks}, unless another rank had fetched a backup "
             "in between. If every push counts, resume from a checkpoint"
         )

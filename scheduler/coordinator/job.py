@@ -29,6 +29,7 @@ from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.changes.share_controller import ShareController
 from gradsum.scheduler.coordinator.drift import DriftDetector
+from gradsum.scheduler.coordinator.receipts import Receipts
 from gradsum.scheduler.members import reopening, survey_query
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
@@ -38,6 +39,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.preemption import StrandedSaves
 from gradsum.scheduler.members.reply_cache import ReplyCache
+from gradsum.scheduler.plan.running_values import FINDING, NOTICE, RECEIPT
 
 
 class RunningJob:
@@ -76,6 +78,7 @@ class RunningJob:
             last_fence,
             shares,
         )
+        self.receipts = Receipts(members, outbox, lambda: self.has_lost_server)
         self.published = 0  # entries of the table that have been sent to all members
         self._held: list[tuple[int, Registered | Failed]] = []  # for ``publish_registrations``
         self._replies = ReplyCache()
@@ -119,6 +122,7 @@ class RunningJob:
                 self._replies.keep(member.token, named.req, answer)
         for gathered in durable.answers.values():
             self.gathers.restore(*gathered)
+        self.receipts.by_rank.update(durable.receipts)
         for taught in durable.taught.values():
             self.hook_reports.restore(*taught)
         if (request := durable.answers.get(reopening.REOPEN)) is not None:
@@ -135,6 +139,12 @@ class RunningJob:
         The set is empty for an elastic job, which continues without them.
         """
         return set() if self._config.elastic else self._members.left
+
+    @property
+    def has_lost_server(self) -> bool:
+        """Whether slices have moved, or are about to, because a server was lost."""
+        plan = self.plans.proposal or self.plans.current
+        return bool(plan.lost) or self.plans.awaiting_server
 
     @property
     def survives(self) -> bool:
@@ -220,9 +230,12 @@ class RunningJob:
         if error := self._admission_error(member):
             self._outbox.worker(member.rank, failed(message.req, error))
             return
+        had_running_value = bool(self.registry.table.running)
         result = self.registry.register(
             member.rank, message.group, message.specs, message.last, message.pool
         )
+        if self.registry.table.running and not had_running_value:
+            self.receipts.add(self.left, b"")  # these ranks have pushed nothing
         if isinstance(result, Rejected):
             answer: Registered | Failed = failed(message.req, result.error)
             self._held += [(rank, failed(0, result.error)) for rank in result.others]
@@ -243,6 +256,10 @@ class RunningJob:
         self.published, self._held = len(self.registry.table), []
 
     def _gather(self, member: Member, message: Gather) -> None:
+        if message.turn == NOTICE:
+            if message.tag in (RECEIPT, FINDING) and self.registry.table.running:
+                self.receipts.receive(member, message)
+            return
         message = survey_query.fill_in(message, self.plans.report_links)
         key = message.tag, message.turn
         reopens = message.tag == reopening.REOPEN and key not in self.gathers.answers

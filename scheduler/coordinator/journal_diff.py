@@ -18,7 +18,15 @@ from gradsum.proto.control import JobEnd
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
-from gradsum.scheduler.members.durable_state import Answer, DurableState, Equal, Named, Seat, Taught
+from gradsum.scheduler.members.durable_state import (
+    Answer,
+    DurableState,
+    Equal,
+    Named,
+    Receipt,
+    Seat,
+    Taught,
+)
 from gradsum.scheduler.members.member import WORKER, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.plan.table import parse_spec
@@ -93,6 +101,8 @@ class JournalDiff:
             kept = self._durable.answers.get(tag)
             if kept is None or kept.turn < turn:
                 self._emit(Answer(tag, turn, values))
+        for rank in sorted(job.receipts.by_rank.keys() - self._durable.receipts.keys()):
+            self._emit(Receipt(rank, job.receipts.by_rank[rank]))
         for group, turns in job.registry.groups.equal.items():
             if self._durable.equal.get(group) != turns:
                 self._emit(Equal(group, turns))

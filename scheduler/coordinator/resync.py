@@ -94,6 +94,7 @@ class Resync:
             return
         plans = job.plans
         if member.is_worker:
+            job.receipts.remind(member)
             plans.fences.record_step(message.step)
             if phases.plan_acknowledged:
                 plans.remind(member.rank, message.step)

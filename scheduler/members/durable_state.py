@@ -94,8 +94,15 @@ class Answer(NamedTuple):
     values: dict[int, bytes]
 
 
+class Receipt(NamedTuple):
+    """Journal record of what a departing rank has pushed to running values (R6)."""
+
+    rank: int
+    value: bytes
+
+
 RECORDS: Final = Codec(
-    (Service, Highest, Seat, Named, Equal, Taught, Answer, PlanMessage, Fence, JobEnd)
+    (Service, Highest, Seat, Named, Equal, Taught, Answer, Receipt, PlanMessage, Fence, JobEnd)
 )
 """All record types of a journal. PlanMessage, Fence and JobEnd are the messages of that name."""
 
@@ -117,6 +124,7 @@ class DurableState:
     equal: dict[str, int] = field(default_factory=dict)  # by group
     taught: dict[str, Taught] = field(default_factory=dict)
     answers: dict[str, Answer] = field(default_factory=dict)
+    receipts: dict[int, bytes] = field(default_factory=dict)  # by rank
 
     def apply(self, record: Any) -> None:
         """Apply one journal record to the state."""
@@ -147,11 +155,14 @@ class DurableState:
                 self.answers[record.tag] = record
                 if len(self.answers) > MAX_RESULTS:
                     del self.answers[next(iter(self.answers))]
+            case Receipt():
+                self.receipts[record.rank] = record.value
             case JobEnd():
                 self.ended = record
                 self.seats = {at: seat for at, seat in self.seats.items() if at[0] == SERVER}
                 self.plan = self.fence = None
                 self.named, self.equal, self.taught, self.answers = [], {}, {}, {}
+                self.receipts = {}
 
     def _raise(self, *numbers: int) -> None:
         self.highest = Highest(*map(max, self.highest, numbers))
@@ -162,4 +173,5 @@ class DurableState:
         many = (self.seats, self.taught, self.answers)
         found: list[Any] = [record for record in single if record is not None]
         found += [record for each in many for record in each.values()]
+        found += [Receipt(*each) for each in self.receipts.items()]
         return [*found, *(Equal(*each) for each in self.equal.items()), *self.named]

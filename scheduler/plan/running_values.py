@@ -1,4 +1,4 @@
-"""Validation of running values, the tensors declared with ``op="state"`` (R1 to R4).
+"""Limits and validation of running values, the tensors declared with ``op="state"`` (R1 to R6).
 
 Any configuration that could silently lose or alter a value raises an error that names the tensor
 and the remedy.
@@ -16,6 +16,21 @@ from gradsum.scheduler.plan.table import TensorSpec
 
 MAX_ADDERS: Final = 4096
 """Maximum ranks for a running value, since each reply header has one bit per rank."""
+
+NOTICE: Final = -1
+"""The turn of a Gather that only informs the coordinator. One of 0.8 ignores it."""
+
+RECEIPT: Final = "receipt"
+"""The tag of the notice in which a rank that leaves lists its pushes (R6)."""
+
+FINDING: Final = "lost pushes"
+"""The tag of the notice with a worker's warning that a running value lacks pushes."""
+
+RECEIPTS: Final = "receipts"
+"""The key in a worker's counters for the number of receipts that it has got."""
+
+MAX_RECEIPT: Final = 256 << 10
+"""Maximum bytes of a receipt. It needs a few for each slice."""
 
 
 def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int) -> None:

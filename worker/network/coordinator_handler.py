@@ -187,7 +187,7 @@ class CoordinatorHandler:
                     strict.warn_of_result(log, "%s; %s", event.message, event.hint)
                 case control.Dump():
                     self._watchdog.handle_dump_request(event.reason, now)
-                case protocol.Extend():
+                case protocol.Extend() | protocol.Receipts():
                     server_io.feed(event, now)
                 case protocol.Departed():
                     if self._coordinator_protocol.gone:

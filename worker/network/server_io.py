@@ -7,14 +7,18 @@ by the I/O thread only.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Collection
 from typing import Any, cast
 
+from gradsum import strict
 from gradsum.errors import ProtocolError
+from gradsum.proto.control import Gather
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.dialer import Dialer
 from gradsum.scheduler.plan.plan import Plan
+from gradsum.scheduler.plan.running_values import FINDING, NOTICE, RECEIPT
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.settings.table import Settings
@@ -28,6 +32,8 @@ from gradsum.worker.protocol import events as protocol
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.rounds import Op, PartlyReady
+
+log = logging.getLogger("gradsum.worker")
 
 
 class StagedOps:
@@ -139,6 +145,11 @@ class ServerIO:
         """Return connection statistics, for ``gradsum status``."""
         return {"links": {}} if self.servers is None else self.servers.describe()
 
+    def write_receipt(self) -> tuple[Gather, ...]:
+        """Return the notice, if one is needed, that precedes this rank's departure (R6)."""
+        receipt = None if self.core is None else self.core.audit.write_receipt()
+        return () if receipt is None else (Gather(0, RECEIPT, NOTICE, receipt),)
+
     # -- the core -----------------------------------------------------------------------------
 
     def feed(self, event: Any, now: float) -> None:
@@ -160,6 +171,16 @@ class ServerIO:
                 self._coordinator_protocol.fetch(action.start, now)
             elif type(action) is protocol.Reconnect and self.servers is not None:
                 self.servers.reconnect(action, now)
+            elif type(action) is protocol.LostPushes:
+                self._report_lost_pushes(action)
+
+    def _report_lost_pushes(self, loss: protocol.LostPushes) -> None:
+        """Warn here and in the coordinator's log. With ``strict``, a certain loss raises."""
+        if loss.is_certain:
+            strict.warn_of_result(log, "%s", loss.text)
+        else:
+            log.warning("%s", loss.text)
+        self._coordinator_protocol.outbox.append(Gather(0, FINDING, NOTICE, loss.text.encode()))
 
     def report_outcomes(self) -> None:
         """Complete or fail the handles of finished operations, unless sums remain to be written.

@@ -15,6 +15,7 @@ from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.transfer.links import Links
 from gradsum.worker.protocol.operations import Operations
+from gradsum.worker.protocol.push_audit import PushAudit
 from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
 
 
@@ -24,9 +25,10 @@ class Backups:
     A running value is a total that the servers keep and add to across steps.
     """
 
-    def __init__(self, operations: Operations, links: Links[Any]) -> None:
+    def __init__(self, operations: Operations, links: Links[Any], audit: PushAudit) -> None:
         self._operations = operations
         self._links = links
+        self._audit = audit
         self._wanted: dict[tuple[int, int], None] = {}  # by slice, in order
 
     def guard(self, gone: Set[int], left: Set[int]) -> None:
@@ -57,7 +59,10 @@ class Backups:
         for key, number in self._wanted:
             stream = self._operations.stream(key)
             if stream is not None and (server := stream.unit.slices[number].server) in servers:
-                self._links.tell(server, peer.Spare(key, number, newest(stream, number)[1]))
+                flight, known = newest(stream, number)
+                if flight and flight.sum and not self._audit.is_from_owner(flight.sum[0]):
+                    known = 0  # the copy lacks the record of the slice's restoration (R5)
+                self._links.tell(server, peer.Spare(key, number, known))
 
     def keep(self, stream: Stream, header: Header, payload: memoryview | None) -> None:
         """Store a backup of a running value, unless this rank has a newer copy.
@@ -65,7 +70,14 @@ class Backups:
         A running value is a total that the servers keep and add to across steps.
         """
         self._wanted.pop((header.key, header.slice), None)
-        if header.present > newest(stream, header.slice)[1]:
+        flight, count = newest(stream, header.slice)
+        copy = None if flight is None else flight.sum
+        if not header.present:
+            if flight is not None and copy is not None and self._audit.is_from_owner(copy[0]):
+                # The owner confirms that the copy has all pushes up to its present epoch.
+                flight.sum = copy[0]._replace(epoch=header.epoch), copy[1]
+        elif copy is None or (header.present, header.epoch) > (count, copy[0].epoch):
+            self._audit.read_restorations(header)
             stream.backup = stream.backup or UnitRound(stream, 0, ())
             stream.backup.flights[header.slice].sum = header, payload
 
@@ -76,10 +88,13 @@ def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
     A running value is a total that the servers keep and add to across steps.
     """
     found: tuple[Flight | None, int] = None, 0
+    age = 0, 0
     for round_ in (stream.round, stream.last, stream.backup) if stream is not None else ():
         flight = None if round_ is None else round_.flights[number]
-        if flight is not None and flight.sum is not None and flight.sum[0].present > found[1]:
-            found = flight, flight.sum[0].present
+        header = None if flight is None or flight.sum is None else flight.sum[0]
+        if header is not None and header.present and (header.present, header.epoch) > age:
+            found = flight, header.present
+            age = header.present, header.epoch
     return found
 
 

@@ -15,7 +15,7 @@ from gradsum.proto.backoff import Backoff
 from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.table import parse_spec
-from gradsum.worker.protocol.events import Departed, Extend, FailTensor
+from gradsum.worker.protocol.events import Departed, Extend, FailTensor, Receipts
 from gradsum.worker.protocol.handle import Future
 from gradsum.worker.protocol.requests import RETRY_INTERVAL, Requests, error_of
 
@@ -58,6 +58,7 @@ class WorkerProtocol(MemberProtocol):
         self.left: frozenset[int] = frozenset()  # ranks that have left the job
         self.gone = False  # this rank has left the job
         self.leads = self.has_successor = False  # as in Leave and Left
+        self.notices: tuple[control.Gather, ...] = ()  # precede each Leave
         self.unreachable = False
         self.ended = False  # the job has failed on this worker
         self._request_timeout = request_timeout
@@ -84,7 +85,7 @@ class WorkerProtocol(MemberProtocol):
         look like a crash.
         """
         self._leaving = True
-        self.outbox.append(LEAVE._replace(leads=self.leads))
+        self.outbox += (*self.notices, LEAVE._replace(leads=self.leads))
 
     def enter(self, now: float) -> None:
         """Request admission to a running job with every heartbeat, until a plan has this rank."""
@@ -122,7 +123,7 @@ class WorkerProtocol(MemberProtocol):
             self.fetch(table, now)
         welcome = self.welcome if now >= self._heartbeat_due else None
         if welcome is not None and self._leaving and not self.gone:
-            self.outbox.append(LEAVE._replace(leads=self.leads))
+            self.leave(now)
         self._send_heartbeat(
             now,
             epoch=self.epoch,
@@ -246,6 +247,8 @@ class WorkerProtocol(MemberProtocol):
                 self._record_departures(frozenset({message.rank}))
             case control.Failed() if message.req == 0:
                 self._fail(error_of(message), message.tensor)
+            case control.Gathered(req=0):
+                self.events.append(Receipts(message.values))
             case control.Failed() | control.Registered() | control.Gathered():
                 self._requests.resolve(message)
 

@@ -9,6 +9,7 @@ handles plans, connections and the epoch of records. Its parts:
 - Sender: open rounds and their pushes
 - Receiver: sums, and the servers' control records
 - Failover and Backups: recovery after the loss of a member
+- PushAudit: finds pushes that running values have lost in a recovery
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from gradsum.proto import data, peer
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import SUM
+from gradsum.scheduler.plan.running_values import RECEIPTS
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
@@ -38,6 +40,7 @@ from gradsum.worker.protocol.events import (
     FetchPlan,
     Join,
     Pause,
+    Receipts,
     Reconnect,
     Records,
     Resume,
@@ -47,6 +50,7 @@ from gradsum.worker.protocol.events import (
 from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.operations import Operations, gone_error
 from gradsum.worker.protocol.packed_op import PackedOp
+from gradsum.worker.protocol.push_audit import PushAudit
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import Allocate, Op, private
 from gradsum.worker.protocol.sender import PULL_FIRST, Sender
@@ -81,12 +85,14 @@ class Core:
         self.uplink = self.links.uplink
         self._servers = UsedServers(rank, self.links)
         self.operations.on_first_use = self._servers.add_unit
-        self._failover = Failover(self.operations, self._sender, self._servers)
-        self._backups = Backups(self.operations, self.links)
+        self.audit = PushAudit(self.operations, self._actions)
+        self._failover = Failover(self.operations, self._sender, self._servers, self.audit)
+        self._backups = Backups(self.operations, self.links, self.audit)
         self._receiver = Receiver(
             self.operations,
             self._sender,
             self._backups,
+            self.audit,
             self.counters,
             self._actions,
             delivery or Delivery(),
@@ -107,6 +113,7 @@ class Core:
             Adopt: self._adopt,
             Extend: self._extend,
             Departed: self._receiver.record_departures,
+            Receipts: self.audit.record_receipts,
             FailTensor: self._fail_tensor,
             Pause: lambda event, now: self.operations.pause(),
             Resume: self._resume,
@@ -132,7 +139,8 @@ class Core:
 
     def describe(self) -> dict[str, float]:
         """Return transfer statistics for heartbeats."""
-        return self.counters | self.links.describe()
+        receipts = {RECEIPTS: self.audit.receipts} if self.table.running else {}
+        return self.counters | self.links.describe() | receipts
 
     def transmit(self, now: float) -> list[Frame]:
         """Return the data frames that are ready to be sent to the servers."""
@@ -238,10 +246,12 @@ class Core:
             self._actions.append(FetchPlan(len(operations.table)))
             return
         operations.plan, operations.epoch = plan, plan.epoch
+        self.audit.record_plan(plan, before)
         self._receiver.drop_parked(self._servers.follow(plan, before))
         if before is not None and plan.follows(before):
             if before.message.lost != plan.message.lost:
                 operations.layout = plan.layout(operations.table)
+                self.audit.record_moves()
                 self._failover.redirect()
                 self._servers.add_heirs(stream.unit for stream in operations.streams.values())
             self._recover(set(plan.alive))
@@ -250,6 +260,7 @@ class Core:
             self._open_all(now)
         else:
             operations.layout = plan.layout(operations.table)
+            self.audit.record_moves()
             if plan.reopens and before is not None:
                 self._standing = None
             operations.streams.clear()
@@ -272,6 +283,7 @@ class Core:
         operations.table.extend(event.start, event.specs)
         if operations.layout is not None:
             operations.layout.extend()
+            self.audit.record_moves()
         coming, self._pending_plan = self._pending_plan, None
         if coming is not None:
             self._adopt(coming, now)

@@ -85,6 +85,13 @@ class Departed:
 
 
 @dataclass(slots=True)
+class Receipts:
+    """Event: ranks that leave the job have listed their pushes to running values (R6)."""
+
+    by_rank: dict[int, bytes]
+
+
+@dataclass(slots=True)
 class FailTensor:
     """Event: operations on this tensor fail (its registration was refused)."""
 
@@ -148,4 +155,13 @@ class FetchPlan:
     start: int
 
 
-Action = Deliver | Complete | Fail | Reconnect | FetchPlan
+@dataclass(slots=True)
+class LostPushes:
+    """Action: tell the user that a running value lacks, or may lack, pushes of these ranks (R6)."""
+
+    ranks: tuple[int, ...]
+    is_certain: bool
+    text: str
+
+
+Action = Deliver | Complete | Fail | Reconnect | FetchPlan | LostPushes

@@ -16,6 +16,7 @@ from gradsum.scheduler.plan.slicing import Unit
 from gradsum.worker.protocol.backups import newest
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase
+from gradsum.worker.protocol.push_audit import PushAudit
 from gradsum.worker.protocol.sender import Sender
 from gradsum.worker.protocol.used_servers import UsedServers
 
@@ -26,11 +27,14 @@ class Failover:
     ``unanswered`` holds the unconfirmed reports, by slice.
     """
 
-    def __init__(self, operations: Operations, sender: Sender, servers: UsedServers) -> None:
+    def __init__(
+        self, operations: Operations, sender: Sender, servers: UsedServers, audit: PushAudit
+    ) -> None:
         self.unanswered: dict[tuple[int, int], peer.Report] = {}
         self._operations = operations
         self._sender = sender
         self._servers = servers
+        self._audit = audit
         self._owners: dict[tuple[int, int], int] = {}  # by slice: the new owner that was told
 
     def clear(self) -> None:
@@ -112,8 +116,9 @@ class Failover:
             return  # meant for a lost relay: the server asks again after this one's report
         if stream.running:
             flight, count = newest(stream, index)
-            if flight is not None and count == version:
-                self._sender.return_sum(flight)
+            if flight is not None and flight.sum is not None and count == version:
+                header, _ = flight.sum
+                self._sender.return_sum(flight, self._audit.build_mask(header))
             return
         rounds = (r for r in (stream.last, stream.round) if r and r.version == version)
         flight = next((round_.flights[index] for round_ in rounds), None)

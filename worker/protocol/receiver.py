@@ -20,6 +20,7 @@ from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnect
 from gradsum.worker.protocol.operations import Operations, gone_error, refusal_error
 from gradsum.worker.protocol.phases import Phase, Trigger
+from gradsum.worker.protocol.push_audit import PushAudit
 from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender
 
@@ -38,6 +39,7 @@ class Receiver:
         operations: Operations,
         sender: Sender,
         backups: Backups,
+        audit: PushAudit,
         counters: dict[str, int],
         actions: list[Action],
         delivery: Delivery,
@@ -47,6 +49,7 @@ class Receiver:
         self._operations = operations
         self._sender = sender
         self._backups = backups
+        self._audit = audit
         self._counters = counters
         self._actions = actions
         self._delivery = delivery
@@ -59,6 +62,7 @@ class Receiver:
         Those sums fail when the replies arrive.
         """
         self._backups.guard(event.ranks - self._left, event.ranks)
+        self._audit.record_left(event.ranks)
         self._left, self._least = event.ranks, event.least
         self._sender.pulls_all = True
         for stream in self._operations.streams.values():
@@ -133,6 +137,8 @@ class Receiver:
                 self._sender.acknowledge(flight)
             self._counters["ignored"] += 1
             return
+        if stream.running:
+            self._audit.record_reply(flight, header)
         self._actions += self._delivery.sum(flight, header, payload)
         counters, link = self._counters, self._sender.links.by_peer.get(frame.peer)
         counters["pulled"] += header.length - frame.saved
@@ -269,6 +275,7 @@ class Receiver:
             case peer.Open():
                 self._record_missing(flight, record.missing)
             case peer.Nack(reason="gone"):
+                self._audit.record_missing_seed((record.key, record.slice))
                 self._actions += self._delivery.gone(flight)
                 self._operations.abandon(round_, lambda op: gone_error(op, (policy.root,), policy))
             case peer.Nack() as nack:
@@ -282,5 +289,6 @@ class Receiver:
         self._actions += self._delivery.missing(flight, tuple(chain.from_iterable(ranks)))
         gone = {rank for group in ranks if self._left.issuperset(group) for rank in group}
         if gone:
+            self._audit.record_missing_seed((flight.round.stream.unit.key, flight.slice.number))
             why = gone, flight.round.stream.unit.policy, self._least
             self._operations.fail_round(flight.round, lambda op: gone_error(op, *why))

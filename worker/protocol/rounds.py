@@ -190,12 +190,16 @@ class Flight:
 
 
 class ReturnedSum:
-    """A received sum that this worker sends to the replacement of a lost server (E4)."""
+    """A received sum that this worker sends to the replacement of a lost server (E4).
 
-    __slots__ = ("flight",)
+    ``mask`` replaces that of the sum, unless it is None.
+    """
 
-    def __init__(self, flight: Flight) -> None:
+    __slots__ = ("flight", "mask")
+
+    def __init__(self, flight: Flight, mask: bytes | None = None) -> None:
         self.flight = flight
+        self.mask = mask
 
 
 class UnitRound:

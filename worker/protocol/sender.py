@@ -127,9 +127,9 @@ class Sender:
                 name = round_.stream.unit.key, flight.slice.number
                 lane.unanswered.remove(name, lane.unanswered.since)
 
-    def return_sum(self, flight: Flight) -> None:
+    def return_sum(self, flight: Flight, mask: bytes | None = None) -> None:
         """Queue a received sum for the replacement of a lost server (E4)."""
-        self.links.queue.push(flight.slice.server, MIN_PRIORITY, ReturnedSum(flight))
+        self.links.queue.push(flight.slice.server, MIN_PRIORITY, ReturnedSum(flight, mask))
 
     def acknowledge(self, flight: Flight) -> None:
         """Tell a slice's server that this rank has used its sum (S4)."""
@@ -177,6 +177,8 @@ class Sender:
                 return None
             header, payload = item.flight.sum
             payload = None if payload is None else memoryview(payload)  # it may be condensed
+            if item.mask is not None:
+                header = header._replace(mask=item.mask)
             return Frame(server, header._replace(kind=data.GIVEN, epoch=epoch), payload)
         round_ = item.round
         if round_.stream.round is not round_ or not item.advance(Trigger.SEND):

@@ -249,8 +249,12 @@ class Session:
         self._abort_reason = message
         self.job.closed = True
         if self.job.failure is None:
-            self.io_thread.post(lambda now: self.io_thread.abort(message, now))
+            self.io_thread.post(lambda now: self._announce_failure(message, now))
         self._stop()
+
+    def _announce_failure(self, message: str, now: float) -> None:
+        self.protocol.outbox += self.io_thread.server_io.write_receipt()
+        self.io_thread.abort(message, now)
 
     def fail(self, error: GradsumError) -> None:
         """Have the I/O thread fail the job. ``error`` is raised in waiting threads, not here."""
@@ -276,7 +280,7 @@ class Session:
             self.io_thread.completions.drain(self.settings.shutdown_timeout)
         except GradsumError as error:
             log.info("leaving the job with transfers pending: %s", error.message)
-        self.io_thread.post(self.protocol.leave)
+        self.io_thread.post(self._announce_departure)
         try:
             self.wait_until(
                 lambda core: self.protocol.gone or self.protocol.unreachable,
@@ -286,6 +290,10 @@ class Session:
         except GradsumError as error:
             if not isinstance(self.job.failure, DriftError):
                 log.warning("%s", error.message)
+
+    def _announce_departure(self, now: float) -> None:
+        self.protocol.notices = self.io_thread.server_io.write_receipt()
+        self.protocol.leave(now)
 
     def _stop(self) -> None:
         self.io_thread.stop()
