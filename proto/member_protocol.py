@@ -20,6 +20,12 @@ HELLO_INTERVAL: Final = 1.0  # seconds between retries of an unanswered Hello
 MAX_HELLO_INTERVAL: Final = 4.0  # the same, while earlier ones wait to be read
 MISSED_HEARTBEATS: Final = 4  # a live coordinator answers at least one of this many heartbeats
 
+WORKER_SILENCE: Final = "worker_silence"
+"""The key in a server's counters for the seconds since it heard a worker or relay (E18).
+
+Its value is None if the server has never heard one.
+"""
+
 
 class MemberProtocol(ABC):
     """Joins a coordinator, sends heartbeats, fetches plans and detects the coordinator's loss.

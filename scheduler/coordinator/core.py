@@ -60,6 +60,7 @@ from gradsum.scheduler.members.events import (
     JobOver,
     JournalStatus,
     Received,
+    Reclaim,
     Stop,
     Tick,
     WriteRecord,
@@ -72,6 +73,7 @@ from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.owned_daemons import OwnedDaemons
 from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.members.silent_job import ReclaimedWorkers
 from gradsum.scheduler.members.spare_servers import explain_eviction
 
 DUMP_INTERVAL: Final = 5.0
@@ -82,6 +84,7 @@ ADVANCE_DELAY: Final = 5e-5
 
 _FREQUENT: Final = (Heartbeat, Pulse, LauncherReport)
 _OVERTAKING: Final = (*_FREQUENT, Register)  # are handled while new tensors are unpublished
+SIGNS_OF_LIFE: Final = (Hello, Heartbeat, Pulse)  # only workers, servers and relays send these
 _NO_FAILOVER: Final = Refusal(
     "it was started without --failover", "pass the same --failover to all launchers of the job"
 )
@@ -115,6 +118,9 @@ class CoordinatorCore:
             config, members, outbox, self._phases, self._departures, make_token
         )
         self.left_out = self._detector.left_out
+        self.cut_off = self._detector.cut_off
+        self.silence = self._rendezvous.silence = self._detector.silence
+        self.reclaimed = ReclaimedWorkers()
         self.loans = Loans(config, members, outbox, self._phases, self._resync)
         self._owned = OwnedDaemons(config, members, outbox)
         self._layout_check = LayoutCheck(members, outbox)
@@ -139,6 +145,7 @@ class CoordinatorCore:
         """Restore the state from a journal, and emit journal records for all later changes."""
         self._now, self._journal_diff = now, JournalDiff(durable)
         self._phases.resume(durable, now)
+        self.cut_off.record_contact(now)
         if durable.seats:
             self._next_tick = now + self._config.tick
 
@@ -200,6 +207,10 @@ class CoordinatorCore:
         if self._phases.ended.job == name:
             self.members.over.pop(launcher, None)
 
+    def explain_wait(self, obstacle: str) -> None:
+        """Set what the job's members are told about its missing servers, or "" for nothing."""
+        self._rendezvous.obstacle = obstacle
+
     def step(self, event: Event, now: float) -> list[Action]:
         """Process one event and return the resulting actions in order."""
         self._now, before = now, self._phases.phase
@@ -221,6 +232,8 @@ class CoordinatorCore:
                 self.job.plans.shortage.is_closing = True
             case Stop(reason):
                 self._stop(reason)
+            case Reclaim():
+                self._reclaim()
             case Dump():
                 self._broadcast_dump(event)
             case JournalStatus(cause):
@@ -286,11 +299,15 @@ class CoordinatorCore:
 
     def _on_message(self, peer: bytes, message: Any) -> None:
         member = self.members.by_peer(peer)
+        if member is not None or isinstance(message, SIGNS_OF_LIFE):
+            self.cut_off.record_contact(self._now)
         named = self.preview_registration(Received(peer, message)) if self._journal_error else None
         if named is not None and named.specs:
             self._outbox.peer(peer, failed(message.req, journal_error(named, self._journal_error)))
         elif isinstance(message, Hello):
             self._on_hello(peer, message)
+            if self._rendezvous.needs_place(peer) and self.silence.is_due():
+                self._reclaim()
         elif isinstance(message, Pulse):
             self._detector.record_probe_reply(peer, message, self._now)
         elif isinstance(message, LauncherReport):
@@ -357,6 +374,9 @@ class CoordinatorCore:
 
         The sender has reconnected, has left, or never registered.
         """
+        if isinstance(message, Heartbeat) and message.token in self.reclaimed.failures:
+            self._outbox.peer(peer, self.reclaimed.failures[message.token])
+            return
         if isinstance(message, Leave):
             self._owned.forget(peer)
         if self._resync.dismiss(peer, gone, message):
@@ -395,16 +415,17 @@ class CoordinatorCore:
     def _tick(self) -> None:
         due, self._next_tick = self._next_tick, None
         self._detector.check_liveness(due, self._now)
+        hears_all = not self.cut_off.awaits_member(self._now)
         self._departures.check_timeouts(self._now)
         self._departures.release_drained(self._now)
         if self._config.one_job:
             self.loans.advance(self._now)
         self._phases.resend_if_due(self._now)
-        if self.phase is JobPhase.RUNNING:
+        if self.phase is JobPhase.RUNNING and hears_all:
             if not self.left_out.hellos:  # else the cause has been named
                 self._layout_check.update(self._now)
             self._detector.check_reachability(self._now)
-        if self.phase is JobPhase.RUNNING and self._config.elastic:
+        if self.phase is JobPhase.RUNNING and self._config.elastic and hears_all:
             self._detector.check_progress(self._now)
         if self._phases.overdue(self._now):
             self._finish(failed=True)
@@ -422,7 +443,18 @@ class CoordinatorCore:
         if self.phase is not JobPhase.IDLE:
             self._finish(failed=True)
 
+    def _reclaim(self) -> None:
+        """End a silent job at once, since none of its workers is there to exit (E18)."""
+        failure, vanished = self.silence.build_failure(), self.silence.list_silent_daemons()
+        workers = [worker for worker in self.members.workers.values() if worker.present]
+        self.reclaimed.add({worker.token: failure for worker in workers})
+        self._phases.fail(failure, self._now)
+        for daemon in vanished:  # or else the next job's first plan would wait for it
+            self._departures.lose(daemon, "it has been silent along with the job", self._now)
+        self._finish(failed=True)
+
     def _finish(self, *, failed: bool) -> None:
+        self.silence.clear()
         self._layout_check.finish(failed=failed)
         if self._launchers is not None:
             self._launchers.record_job()

@@ -22,6 +22,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -178,6 +179,7 @@ def run(
     learnt = tune_file.records if tune_file else {}
     least = max(1, *elastic) if jobs else 0  # for a service, this only checks the options
     config = config_of(settings, workers or least, servers, elastic, learnt, min_servers)
+    config = replace(config, runs_once=once)
     file = None if journal is None else JournalFile(journal)
     service = None
     if jobs:

@@ -7,6 +7,7 @@
   the pulse answers, the process is busy, not lost, and has until ``stall_timeout``.
 - If the coordinator was busy or paused, members are judged as of the time when the check was due:
   later messages may not have been read yet.
+- A coordinator that hears nobody may be cut off itself, and evicts nobody; see cut_off.py.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from gradsum.scheduler.members.closed_machines import (
     find_untried,
     has_no_open_server,
 )
+from gradsum.scheduler.members.cut_off import CutOffWatch
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.hangs import Hang, find_hang
 from gradsum.scheduler.members.job_settings import Config
@@ -43,6 +45,7 @@ from gradsum.scheduler.members.reachability import (
     find_partitions,
     format_hosts,
 )
+from gradsum.scheduler.members.silent_job import SilentJob
 from gradsum.scheduler.members.sites import REACH_HINT, find_site_partitions
 from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
 from gradsum.scheduler.members.waits import extend_timeout
@@ -69,6 +72,8 @@ class FailureDetector:
     ) -> None:
         self.spares = SpareServers(members)
         self.left_out = LeftOutServers(members, outbox, make_nonce)
+        self.cut_off = CutOffWatch(config, members, outbox)
+        self.silence = SilentJob(config, members, self.cut_off)
         self._closed = ClosedServerWatch(config)
         self._config = config
         self._members = members
@@ -79,6 +84,7 @@ class FailureDetector:
         self._leases = Leases(config, members)
         self._probes: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
         self._outage_ends = -math.inf
+        self._checked = math.inf  # the time of the last check
         self._connected: list[Member] = []  # as of the last search; the last one is checked first
         self._has_named_hang = False
 
@@ -105,6 +111,18 @@ class FailureDetector:
         recent, members = now - config.reconnect, self._members.everyone()
         if all(member.closed is not None and member.closed > recent for member in members):
             self._outage_ends = now + min(OUTAGE_FACTOR * config.reconnect, config.lease)
+            if self._is_protected():
+                self.cut_off.record_reset()
+
+    def _is_protected(self) -> bool:
+        """Return whether a job runs that outlasts the coordinator's absence.
+
+        With ``--failover``, another coordinator takes over instead. Members of another protocol,
+        from the journal of an old release, would keep every new process out meanwhile.
+        """
+        if self._members.outdated:
+            return False
+        return self._phases.phase is JobPhase.RUNNING and not self._phases.has_failover
 
     def _is_anyone_connected(self) -> bool:
         connected, members = self._connected, self._members
@@ -149,14 +167,22 @@ class FailureDetector:
         for member, unanswered in self._probes.values():
             if not unanswered:  # it was not probed in this time
                 member.alive = min(now, member.alive + now - as_of)
-        self._phases.rollout.discount_pause(now - as_of)
         self._leases.update(as_of)
+        self.cut_off.update(as_of, protects=self._is_protected())
+        deaf_since = self._checked if self.cut_off.awaits_member(as_of) else as_of
+        self._phases.rollout.discount_pause(now - min(deaf_since, as_of))
+        self._checked = now
         recent = now - min(self._config.silence, self._config.lease)
         suspects = [m for m in self._members.everyone() if m.closed is not None or m.heard < recent]
         # A launcher ends the neighbors of a dead worker, so the first to close is the cause.
         suspects.sort(key=lambda m: (m.closed or 0.0) if m.is_worker else math.inf)
         for member in suspects:
             self._check(member, as_of, now)
+        phases = self._phases
+        if phases.phase in (JobPhase.IDLE, JobPhase.FAILED) or phases.has_failover:
+            self.silence.clear()
+        else:
+            self.silence.update(None if phases.job is None else phases.job.plans.current, as_of)
 
     def _check(self, member: Member, as_of: float, now: float) -> None:
         """Evict a member if it has failed.
@@ -169,7 +195,10 @@ class FailureDetector:
             return
         lease = self._leases.find_lease(member, as_of)
         closed = self._has_stayed_away(member, as_of)
-        if member.busy and silent > config.busy and silent > self._find_busy_limit(member):
+        if self.cut_off.excuses(member, as_of):
+            self._probe(member)
+            self._warn_if_silent(member, silent, lease, now)
+        elif member.busy and silent > config.busy and silent > self._find_busy_limit(member):
             text = f"it has been silent for {silent:.0f} s, longer than stall_timeout allows: "
             self._departures.lose(member, text + BUSY_CAUSE, now)
         elif closed and as_of - member.alive >= config.silence and not self._is_recovering(as_of):

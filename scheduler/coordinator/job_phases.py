@@ -78,7 +78,7 @@ class JobPhases:
         self._members = members
         self._outbox = outbox
         self._rendezvous = rendezvous
-        self._has_failover = isinstance(rendezvous, FailoverRendezvous)
+        self.has_failover = isinstance(rendezvous, FailoverRendezvous)
 
     def resume(self, durable: DurableState, now: float) -> None:
         """Restore the job from a journal.
@@ -149,7 +149,7 @@ class JobPhases:
         if key in self._warned:
             self._outbox.log("info", text)
             return
-        if self._has_failover:
+        if self.has_failover:
             self._warned[key] = now
         self._outbox.log("warning", text)
 
@@ -161,7 +161,7 @@ class JobPhases:
         """Start the rendezvous for a new job, warning if it restarts a failed job from scratch."""
         self._members.departed.clear()
         again = any(member.hello.restart for member in self._members.workers.values())
-        is_from_scratch = again and not self._has_failover  # which resumes from a save
+        is_from_scratch = again and not self.has_failover  # which resumes from a save
         if (
             is_from_scratch
             and self._members.places
@@ -255,7 +255,7 @@ class JobPhases:
             self._outbox.log("info", text + "was lost and can join later")
             return
         text += "did not come within start_timeout and can join later"
-        if not self._has_failover:  # whose scripts are written for changing ranks
+        if not self.has_failover:  # whose scripts are written for changing ranks
             text += "; size() is smaller until then, and data that is split by rank() has gaps"
             if 0 in ranks:
                 text += "; until then, code for rank 0 does not run: use gradsum.is_leader()"
@@ -314,7 +314,7 @@ class JobPhases:
             self._withheld = failure._replace(hint=f"the job has ended: {RESTARTED}")
         else:
             self.failure, self._withheld, self._restarted = failure, None, set()
-            if self._has_failover and failure.kind == PeerLost.__name__:
+            if self.has_failover and failure.kind == PeerLost.__name__:
                 self._outbox.log("info", f"job {self.name!r} is interrupted: {failure.message}")
             else:
                 self._outbox.log("error", f"job {self._members.job!r} failed: {failure.message}")

@@ -121,12 +121,21 @@ class Resync:
 
     def refuse(self, peer: bytes) -> None:
         """Tell an unrecognized process that it must register again."""
-        refusal = Refusal(
-            f"coordinator {self._coordinator} does not know this process; it must register again",
-            "to resume a running job, restart the coordinator with its --journal",
-            self._coordinator,
-        )
-        self._outbox.peer(peer, refusal)
+        self._outbox.peer(peer, refuse_unknown(self._coordinator))
+
+
+def refuse_unknown(coordinator: str) -> Refusal:
+    """Return the refusal of a process that is no member.
+
+    Only a worker of this very coordinator shows the hint. Any other finds by the ID that its
+    coordinator has been replaced, and servers register again.
+    """
+    text = f"coordinator {coordinator} does not know this process; it must register again"
+    hint = (
+        "its job has ended, or has lost it while it was suspended or unreachable; see the "
+        "coordinator's log for the cause, and start the job again"
+    )
+    return Refusal(text, hint, coordinator)
 
 
 def _contradiction(

@@ -242,8 +242,16 @@ def is_late_restart(members: Membership, hello: Hello) -> bool:
     return members.places > 0 and back and hello.launcher in members.over.keys() - others
 
 
+def could_start_job(members: Membership, hello: Hello, *, any_size: bool) -> bool:
+    """Return whether a process is a worker that could start a job once the current one is over."""
+    if hello.role != WORKER or refuse_malformed(hello) or is_late_restart(members, hello):
+        return False
+    if members.places and hello.rank is None and hello.world is None:
+        return False  # it only joins running jobs
+    return any_size or _refuse_size(members.size, hello) is None
+
+
 def _refuse_mismatch(members: Membership, hello: Hello) -> Refusal | None:
-    size = members.size
     for other in members.workers.values():
         there = other.hello
         if there.local != hello.local and other.present and not _agree(hello.local, there.local):
@@ -257,6 +265,10 @@ def _refuse_mismatch(members: Membership, hello: Hello) -> Refusal | None:
         hint = "start the coordinator with a larger --max-workers"
         text = f"rank {hello.rank} is outside a job of at most {members.places} workers"
         return Refusal(text, hint) if outside else None
+    return _refuse_size(members.size, hello)
+
+
+def _refuse_size(size: int, hello: Hello) -> Refusal | None:
     if hello.world is not None and hello.world != size:
         return Refusal(
             f"this process has a world size of {hello.world}, {OTHER_SIZE} {size} workers",

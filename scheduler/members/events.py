@@ -39,6 +39,10 @@ class Closing(NamedTuple):
     """Event: the coordinator has received SIGTERM, which its launcher still holds back."""
 
 
+class Reclaim(NamedTuple):
+    """Event: the job is silent, and must make way for another job of its service (E18)."""
+
+
 class JournalStatus(NamedTuple):
     """Event: writing the journal failed with ``cause``, or works again if that is empty."""
 
@@ -107,7 +111,17 @@ class SaveTuning(NamedTuple):
     record: TuneRecord
 
 
-Event = Received | Disconnected | Tick | Stop | Closing | Dump | JournalStatus | ConnectionsRefused
+Event = (
+    Received
+    | Disconnected
+    | Tick
+    | Stop
+    | Closing
+    | Reclaim
+    | Dump
+    | JournalStatus
+    | ConnectionsRefused
+)
 """A Dump asks all processes to write their flight records."""
 
 Action = WriteRecord | Send | Log | InvalidMessage | JobOver | SaveTuning | Dump

@@ -61,6 +61,7 @@ class Config:
     probe_links: bool = True  # otherwise all links count as equal
     min_servers: int = 0  # with which a job starts if the others are late; 0: it needs all
     is_launched: bool = False  # a launcher has started the coordinator for its own job
+    runs_once: bool = False  # the coordinator exits after its first job
     reclaim_after: float = 0.0  # seconds after which a silent job makes way; 0: never
     # returns the most processes that have been members at once, with relays and further servers
     count_members: Callable[[], int] = field(default=int, compare=False, repr=False)

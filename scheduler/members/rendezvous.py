@@ -6,6 +6,7 @@
 - The start has a deadline, counted from the job's first worker. A longer timeout of a script
   extends it while workers are missing.
 - At the deadline, an elastic job starts with its whole nodes if they reach its minimum (E12).
+- A worker that needs the place of a silent job waits if that job is about to end (E18).
 """
 
 from __future__ import annotations
@@ -15,13 +16,19 @@ from typing import Final
 
 from gradsum.errors import StallTimeout
 from gradsum.proto.control import Hello, Left, Refusal, Waiting, Welcome
-from gradsum.scheduler.members.admission import AWAITS_LEASE, DelayedRefusal, decide_admission
+from gradsum.scheduler.members.admission import (
+    AWAITS_LEASE,
+    DelayedRefusal,
+    could_start_job,
+    decide_admission,
+)
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import RELAY, SERVER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.minimum import list_whole_nodes
 from gradsum.scheduler.members.nodes import find_node_size
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.silent_job import Silence, SilentJob
 from gradsum.scheduler.members.waits import extend_timeout
 
 MAX_DEFERRED: Final = 4096  # maximum processes awaiting admission
@@ -44,6 +51,8 @@ class Rendezvous:
         self._deadline = 0.0
         self._servers_due = math.inf  # from then on, ``min_servers`` are enough
         self.is_resumed = False  # the wait began under an earlier coordinator process
+        self.silence: SilentJob | None = None  # of the current job
+        self.obstacle = ""  # why the service cannot give the job its servers
 
     def open(self, now: float) -> None:
         """Start the timeout within which all members of a job must register."""
@@ -64,7 +73,7 @@ class Rendezvous:
             text += f"; after {config.start_timeout:g} s (start_timeout), --min-workers are enough"
         if 0 < config.min_servers <= len(self._members.servers) < self._members.needed_servers:
             text += f"; after {config.server_wait:g} s, --min-servers are enough"
-        return text
+        return f"{text}; {self.obstacle}" if self.obstacle else text
 
     def _recent_text(self, now: float) -> str:
         """Return the list of missing members, cached for a second in large jobs."""
@@ -135,6 +144,11 @@ class Rendezvous:
         place = decide_admission(self._members, hello)
         since = self._deferred[peer][1] if peer in self._deferred else now
         late = now - since >= self._config.reconnect
+        silence = None if isinstance(place, int | Left) else self._judge_silence(hello, since)
+        if silence is not None and silence.ends_soon:
+            text = silence.describe(f"job {self._members.job!r}")
+            self._postpone(peer, hello, since, now, None, text)
+            return None
         if isinstance(place, DelayedRefusal) and late and not place.waits:
             if all(max(holder.heard, holder.alive) > since for holder in place.holders):
                 place = place.refusal
@@ -151,6 +165,8 @@ class Rendezvous:
             self._members.departed[peer] = latecomer
             return None
         if isinstance(place, Refusal):
+            if silence is not None:
+                place = silence.extend(place, "that job")
             self._outbox.log("warning", f"{who} refused: {place.message}", "refused")
             self._outbox.peer(peer, place)
             return None
@@ -159,6 +175,17 @@ class Rendezvous:
         text = f"{member.title} is registered, incarnation {member.incarnation}{again}"
         self._outbox.log("info", text)
         return member
+
+    def _could_start_job(self, hello: Hello) -> bool:
+        return could_start_job(self._members, hello, any_size=self._config.one_job)
+
+    def _judge_silence(self, hello: Hello, since: float) -> Silence | None:
+        silence = None if self.silence is None else self.silence.judge(since)
+        return silence if silence is not None and self._could_start_job(hello) else None
+
+    def needs_place(self, peer: bytes) -> bool:
+        """Return whether a process is a worker that waits to start a job in place of this one."""
+        return peer in self._deferred and self._could_start_job(self._deferred[peer][0])
 
     def welcome(self, member: Member) -> None:
         """Send a member its rank, its token and the job's parameters."""
@@ -187,7 +214,13 @@ class Rendezvous:
         self._outbox.peer(member.peer, welcome)
 
     def _postpone(
-        self, peer: bytes, hello: Hello, since: float, now: float, doubt: DelayedRefusal | None
+        self,
+        peer: bytes,
+        hello: Hello,
+        since: float,
+        now: float,
+        doubt: DelayedRefusal | None,
+        reason: str = "",
     ) -> None:
         """Defer a process's admission, and periodically tell it why it is waiting."""
         if peer not in self._deferred and len(self._deferred) >= MAX_DEFERRED:
@@ -199,9 +232,11 @@ class Rendezvous:
         pause, suffix = self._config.waiting_every, "; waiting to see whether that changes"
         if doubt is not None and doubt.holders:  # its connect_timeout may allow only for a refusal
             pause, suffix = min(pause, self._config.reconnect), AWAITS_LEASE
+        if reason:
+            pause = min(pause, self._config.reconnect)
         if now - told >= pause:
             told = now
-            text = self._explain_deferral(hello)
+            text = reason or self._explain_deferral(hello)
             if doubt is not None:
                 text = doubt.refusal.message + suffix
             self._outbox.peer(peer, Waiting(text))

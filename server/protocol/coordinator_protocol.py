@@ -6,6 +6,7 @@ Received messages become entries of ``events`` for the engine; messages to send 
 - Without workers a server of one job (``once``) exits. Any other server resends Hello and waits
   for the next coordinator, indefinitely. It has dropped the job, so it returns as a new member.
 - It keeps a job with a running value instead, since no worker may have a copy of the newest pushes.
+- Its heartbeats say when it last heard a worker, whom the coordinator may not hear (E18).
 - A draining server says so in its heartbeats, and serves until the coordinator releases it.
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
@@ -18,7 +19,7 @@ from typing import Any, Final
 
 from gradsum.errors import Refused
 from gradsum.proto import control, plans
-from gradsum.proto.member_protocol import MISSED_HEARTBEATS, MemberProtocol
+from gradsum.proto.member_protocol import MISSED_HEARTBEATS, WORKER_SILENCE, MemberProtocol
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.members.reachability import LEFT_OUT, UNREACHED
 from gradsum.scheduler.plan.levels import local_server_index
@@ -137,6 +138,9 @@ class ServerProtocol(MemberProtocol):
         Raise Unreachable if this server must exit.
         """
         report = report._replace(drains=self._drain_until < math.inf)
+        if self.hello.role == "server":
+            silence = round(max(0.0, now - self._served), 3)
+            info = info | {WORKER_SILENCE: silence if silence < math.inf else None}
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info, report=report)
 
     def _handle_connect_timeout(self, now: float) -> None:

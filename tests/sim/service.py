@@ -51,6 +51,8 @@ class CoordinatorPort:
         self.links = {}
         self.log, self.outcomes = [], []
         self.gets_backlog = False  # members queue their messages during an outage, as ZeroMQ does
+        self.is_cut = lambda machine: False  # messages between it and this machine are lost
+        self.machines = {}  # by routing ID
         self._journal = HEAD
         self._tokens = itertools.count()
         self._alarm = None
@@ -69,6 +71,12 @@ class CoordinatorPort:
             self.core, self.links = None, {}
             self.log.append(f"{self.clock.now:.2f} the coordinator is killed")
             self.clock.after(downtime, self._start)
+
+    def close_cut_links(self):
+        """Close the connections that are cut, as TCP does in the end."""
+        for peer in [peer for peer in self.links if self.is_cut(self.machines[peer])]:
+            del self.links[peer]
+            self.step(events.Disconnected(peer))
 
     def step(self, event):
         if (named := self.core.preview_registration(event)) is not None:
@@ -103,6 +111,7 @@ class Link:
         self._coordinator, self._network, self._receive = coordinator, network, receive
         self._peer = self._up = None
         self._backlog = []
+        self.machine = ""
 
     def send(self, outbox):
         messages = [*self._backlog, *outbox]
@@ -111,7 +120,7 @@ class Link:
         if self._coordinator.core is None:
             if self._coordinator.gets_backlog:
                 self._backlog = messages
-        elif messages:
+        elif messages and not self._coordinator.is_cut(self.machine):
             if self._peer not in self._coordinator.links:
                 self._connect()
             for message in messages:
@@ -126,14 +135,15 @@ class Link:
         peer = self._peer = b"peer%d" % next(self._network.routes)
 
         def up(data, _):
-            if peer in coordinator.links:
+            if peer in coordinator.links and not coordinator.is_cut(self.machine):
                 closed = events.Disconnected(peer)
                 coordinator.step(events.Received(peer, CONTROL.decode(data)) if data else closed)
 
         def down(data, _):
-            if peer in coordinator.links:
+            if peer in coordinator.links and not coordinator.is_cut(self.machine):
                 self._receive(CONTROL.decode(data))
 
+        coordinator.machines[peer] = self.machine
         self._up = Stream(self._network, "control", up, None, Counter())
         coordinator.links[peer] = Stream(self._network, "control", down, None, Counter())
 
@@ -150,6 +160,7 @@ class Server(ServerPort):
         greeting = hello("server", index, data=address, control=address, host=machine or "host")
         self._protocol = ServerProtocol(greeting, "coordinator", 30.0, False, self.clock.now)
         self._link = Link(coordinator, self.network, self._receive)
+        self._link.machine = machine
         self.soon()
 
     def _fetch(self, port, start):
@@ -170,6 +181,7 @@ class Server(ServerPort):
 
     def flush(self):
         protocol, table = self._protocol, self.table
+        protocol.record_activity(self.workers.heard)
         protocol.tick(self.clock.now, self.engine.epoch, len(table), table.digest, {})
         self._apply_events()
         self._link.send(protocol.outbox)
@@ -210,7 +222,7 @@ class IOPort(Port):
 
     def move_to(self, machine):
         """Run on a named machine. A probe succeeds at once, unless a firewall is in its way."""
-        self.machine = machine
+        self.machine = self._link.machine = machine
         self._protocol.hello = self._protocol.hello._replace(host=machine, machine=machine)
 
     def _probe(self, order, now):

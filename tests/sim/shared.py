@@ -7,6 +7,7 @@ import itertools
 import random
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 from gradsum.errors import GradsumError
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory
@@ -79,6 +80,7 @@ class Worker:
             rank=rank,
             world_size=RANKS,
             owner=owner,
+            extend_lease=job.is_patient,
         )
         self.session = Session(settings)
         self.session.io_thread.move_to(machine)
@@ -127,16 +129,18 @@ class Job:
     Attributes:
         is_idle: While it is set, the ranks neither sum nor pass a fence.
         lingers: While it is set, rank 0 stays after its last step.
+        is_patient: Its workers ask for a long lease, as under ``gradsum run``.
     """
 
-    def __init__(self, service, name, serves):
+    def __init__(self, service, name, serves, place=""):
         self.service = service
         self.name = name
         self.steps = float("inf")
         self.pace = service.rng.choice((0.1, 0.4))
         self.is_idle = False
         self.lingers = False
-        self.machines = [f"{name}{rank}" for rank in range(RANKS)]
+        self.is_patient = False
+        self.machines = [f"{place or name}{rank}" for rank in range(RANKS)]
         self.owners = [f"launcher of {machine}" if serves else None for machine in self.machines]
         self.servers = []
         self.workers = []
@@ -153,6 +157,12 @@ class Job:
             self.workers.append(Worker(self, rank, self.machines[rank], self.owners[rank]))
             self.service.workers.append(self.workers[-1])
             self.service.sleep(self.service.rng.random() * 0.5)
+
+    def vanish(self):
+        """Switch the machines off, so that no connection to the coordinator closes."""
+        self.service.cut.update(self.machines)
+        for process in (*self.workers, *self.servers):
+            process.kill()
 
     @property
     def core(self):
@@ -206,18 +216,27 @@ class SharedService:
         else:
             self.coordinator = CoordinatorPort(self.config, self.clock)
         self.common = {"clock": self.clock, "network": self.network, "rng": rng}
+        self.cut = set()  # machines that cannot talk to the coordinator
+        self.coordinator.is_cut = self.cut.__contains__
         self.workers = []
         self._indices = itertools.count()
 
     def start_server(self, machine, owner=None):
         return PoolServer(next(self._indices), self.coordinator, machine, owner, **self.common)
 
-    def start_job(self, name, *, serves=False):
-        job = Job(self, name, serves)
+    def start_job(self, name, *, serves=False, is_patient=False, place=""):
+        job = Job(self, name, serves, place)
+        job.is_patient = is_patient
         job.start_servers()
         self.sleep(self.rng.random() * 2)
         job.start_workers()
         return job
+
+    def heal(self, within):
+        """Let the machines that are cut off reach the coordinator again, one after the other."""
+        for machine in sorted(self.cut):
+            self.clock.after(self.rng.random() * within, partial(self.cut.discard, machine))
+        self.sleep(within)
 
     def sleep(self, seconds):
         self.clock.run(self.clock.now + seconds)

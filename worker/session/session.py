@@ -27,6 +27,7 @@ from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.changes.relay_demand import is_lossy
 from gradsum.scheduler.members import reopening
 from gradsum.scheduler.members.admission import AWAITS_LEASE
+from gradsum.scheduler.members.silent_job import AWAITS_SILENT_JOB
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, Table, TensorSpec, name_error
@@ -173,6 +174,13 @@ class Session:
                     self.job.wait_reason.removesuffix(AWAITS_LEASE),
                     peer="coordinator",
                     hint="to replace a silent worker, set start_timeout above the job's lease",
+                )
+            if self.job.wait_reason.endswith(AWAITS_SILENT_JOB):
+                reason = self.job.wait_reason.removesuffix(AWAITS_SILENT_JOB)
+                raise Refused(
+                    f"the job did not start in {limit:g} s: {reason}",
+                    peer="coordinator",
+                    hint="start it again, with a start_timeout above reclaim_after",
                 )
             raise StallTimeout(
                 f"the job did not start in {limit:g} s",

@@ -6,6 +6,7 @@
 - Idle servers are assigned to jobs as server_choice.py decides. When a job ends or gives one back,
   it is told that it is unknown; if it keeps running, it registers again for the next job.
 - A finished job's core keeps replying to its workers until the job's name is reused.
+- A silent job makes way for one that needs its place, name or servers; see silent_jobs.py.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Replan
+from gradsum.scheduler.coordinator.core import SIGNS_OF_LIFE
 from gradsum.scheduler.coordinator.job_phases import JobPhase, is_meant
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.names import (
@@ -52,7 +54,14 @@ from gradsum.scheduler.coordinator.jobs.service_limits import (
     unknown_job_error,
 )
 from gradsum.scheduler.coordinator.jobs.service_status import overview
+from gradsum.scheduler.coordinator.jobs.silent_jobs import (
+    RECLAIM_DELAY,
+    choose_reclaimed,
+    judge_jobs,
+    list_server_holders,
+)
 from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingProcess, WaitingRoom
+from gradsum.scheduler.coordinator.resync import refuse_unknown
 from gradsum.scheduler.members.admission import is_late_restart, refuse_malformed
 from gradsum.scheduler.members.events import (
     Action,
@@ -62,11 +71,13 @@ from gradsum.scheduler.members.events import (
     InvalidMessage,
     Log,
     Received,
+    Reclaim,
     Send,
     Tick,
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.member import ROLES, SERVER, WORKER
+from gradsum.scheduler.members.silent_job import ReclaimedWorkers
 
 PULSE_PREFIX: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
 MAX_FINISHED_JOBS: Final = 64  # finished jobs whose outcome can still be queried
@@ -94,6 +105,8 @@ class ServiceCore:
         self._jobs = {hosted.job: hosted for hosted in slots}
         self._owners: dict[bytes, HostedJob] = {}
         self._room = WaitingRoom()
+        self._reclaimed = ReclaimedWorkers()
+        self._contact = -math.inf  # when a process of any job, or an idle one, was last heard
         self._turned_away = 0
 
     @property
@@ -160,6 +173,8 @@ class ServiceCore:
 
     def _received(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
         hosted = self._owners.get(peer)
+        if isinstance(message, SIGNS_OF_LIFE):
+            self._contact = now
         match message:
             case StatusQuery() | StopJob() | Replan():
                 yield from self._on_command(peer, message, now)
@@ -178,6 +193,9 @@ class ServiceCore:
             case Hello() if hosted is None or hosted.over or hosted.has_released(peer, message):
                 self._unbind(peer)
                 yield from self._on_hello(peer, message, now)
+                return
+            case Heartbeat() if message.token in self._reclaimed.failures:
+                yield Send(peer, self._reclaimed.failures[message.token])
                 return
             case Heartbeat() if hosted is None:
                 holders = (s for s in self.active if s.core.members.holds(message.token))
@@ -253,12 +271,26 @@ class ServiceCore:
             yield Send(peer, Waiting(text))
             return
         conflict = self._check_admission(hosted, hello)
-        if conflict is not None and now - entry.since < REFUSAL_DELAY:
-            yield Send(peer, Waiting(f"{conflict.message}; waiting to see whether that changes"))
-        elif conflict is not None:
-            yield from self._refuse(peer, hello, conflict)
-        else:
+        if conflict is None:
             yield from self._join(hosted, peer, hello, now)
+            return
+        rivals = self.active if hosted is None else [hosted]
+        if self.terms.refusal(hello) is not None:  # the end of no job would help
+            rivals = []
+        silence = judge_jobs(rivals, entry.since)
+        subject = "one of them" if hosted is None else "that job"
+        if (silent := choose_reclaimed(rivals)) is not None:
+            yield from self._step_job(silent, Reclaim(), now)
+            if silent.over:
+                yield from self._on_hello(peer, hello, now)
+        elif silence is not None and silence.ends_soon:
+            yield Send(peer, Waiting(f"{conflict.message}; {silence.describe(subject)}"))
+        elif now - entry.since < REFUSAL_DELAY:
+            yield Send(peer, Waiting(f"{conflict.message}; waiting to see whether that changes"))
+        elif silence is not None:
+            yield from self._refuse(peer, hello, silence.extend(conflict, subject))
+        else:
+            yield from self._refuse(peer, hello, conflict)
 
     def _find_job(self, hello: Hello) -> HostedJob | None:
         """Return the job that a registering process asks for.
@@ -351,6 +383,7 @@ class ServiceCore:
 
     def _step_job(self, hosted: HostedJob, event: Event, now: float) -> Iterator[Action]:
         """Pass an event to a job's core, then assign missing servers or clean up if it ended."""
+        hosted.core.cut_off.record_contact(self._contact)
         for action in hosted.take(event, now):
             if isinstance(action, Send) and isinstance(action.message, Refusal):
                 refusal = action.message
@@ -378,6 +411,7 @@ class ServiceCore:
             own = [(peer, hello) for peer, hello in usable if hello.owner]
             yield from self._hand_over(hosted, *(own or usable)[0], now)  # recurses for the next
         self._recall_server(hosted, now)
+        yield from self._reclaim_servers(hosted, now)
         members = hosted.core.members
         members.expects_server = not members.staying_servers and (
             self._has_other_agent(hosted)
@@ -400,6 +434,21 @@ class ServiceCore:
                 lender, server = found
                 lender.core.loans.recall(server, "another job needs it", now)
 
+    def _reclaim_servers(self, needy: HostedJob, now: float) -> Iterator[Action]:
+        """End a silent job that holds the only servers for this one, or say why this one waits."""
+        since, obstacle = needy.short_since, ""
+        holders = [] if since is None else list_server_holders(needy, self.active)
+        if holders and (count_coming(needy, self.active) or find_lender(needy, self.active)):
+            holders = []
+        if since is not None and (silence := judge_jobs(holders, since)) is not None:
+            obstacle = f"the job that holds the servers is silent, and {silence.outlook}"
+        needy.core.explain_wait(obstacle)
+        if since is None or now - since < RECLAIM_DELAY:
+            return
+        if (silent := choose_reclaimed(holders)) is not None:
+            needy.short_since = now  # its servers need a moment to register again
+            yield from self._step_job(silent, Reclaim(), now)
+
     def _has_other_agent(self, hosted: HostedJob) -> bool:
         """Return whether an agent that is not draining serves other jobs, but not this one.
 
@@ -413,6 +462,7 @@ class ServiceCore:
         """Release a finished job's servers and journal, and retry the admissions it deferred."""
         hosted.over = True
         hosted.drop()
+        self._reclaimed.add(hosted.core.reclaimed.failures)
         for peer in hosted.server_peers():
             self._unbind(peer)
             yield self._refuse_unknown(peer)
@@ -425,9 +475,7 @@ class ServiceCore:
 
     def _refuse_unknown(self, peer: bytes) -> Send:
         """Tell an unrecognized process that it must register again."""
-        text = f"coordinator {self.name} does not know this process; it must register again"
-        hint = "to resume running jobs, restart the coordinator with its --journal"
-        return Send(peer, Refusal(text, hint, self.name))
+        return Send(peer, refuse_unknown(self.name))
 
     def _bind(self, hosted: HostedJob, peer: bytes, role: str) -> None:
         self._owners[peer] = hosted
