@@ -133,7 +133,7 @@ def refuse_unknown(coordinator: str) -> Refusal:
     text = f"coordinator {coordinator} does not know this process; it must register again"
     hint = (
         "its job has ended, or has lost it while it was suspended or unreachable; see the "
-        "coordinator's log for the cause, and start the job again"
+        "coordinator's log for the cause, and start the job again from its last checkpoint"
     )
     return Refusal(text, hint, coordinator)
 

@@ -40,6 +40,7 @@ spec:
         - --workers=8
         - --servers=4
         # - --min-workers=2  # for elastic-job.yaml: a job goes on while one pod is left
+        - --reclaim-after=60  # a job whose pods have vanished makes way for the next
         - --journal=/state/journal
         - --port-file=/tmp/address
         env:
