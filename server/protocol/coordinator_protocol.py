@@ -99,6 +99,11 @@ class ServerProtocol(MemberProtocol):
         """Record the time of the latest message from a worker of the current job."""
         self._served = now
 
+    def describe_activity(self, now: float) -> dict[str, float | None]:
+        """Return the counter of a server's heartbeat that says when it last heard a worker."""
+        seconds = round(max(0.0, now - self._served), 3)
+        return {WORKER_SILENCE: seconds if seconds < math.inf else None}
+
     def drain(self, now: float, timeout: float) -> None:
         """Ask the coordinator to move this server's slices. Later calls do nothing."""
         if self._drain_until == math.inf:
@@ -138,9 +143,6 @@ class ServerProtocol(MemberProtocol):
         Raise Unreachable if this server must exit.
         """
         report = report._replace(drains=self._drain_until < math.inf)
-        if self.hello.role == "server":
-            silence = round(max(0.0, now - self._served), 3)
-            info = info | {WORKER_SILENCE: silence if silence < math.inf else None}
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info, report=report)
 
     def _handle_connect_timeout(self, now: float) -> None:

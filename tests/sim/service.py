@@ -182,7 +182,8 @@ class Server(ServerPort):
     def flush(self):
         protocol, table = self._protocol, self.table
         protocol.record_activity(self.workers.heard)
-        protocol.tick(self.clock.now, self.engine.epoch, len(table), table.digest, {})
+        info = protocol.describe_activity(self.clock.now)
+        protocol.tick(self.clock.now, self.engine.epoch, len(table), table.digest, info)
         self._apply_events()
         self._link.send(protocol.outbox)
         return min(super().flush(), protocol.next_deadline())
