@@ -179,11 +179,13 @@ def _supervise(
                 hint="use fewer --shards, or raise the limits of processes and memory",
             ) from None
 
-    is_stopping = False
+    received: set[int] = set()
+
+    def is_stopping() -> bool:
+        return bool(received & {signal.SIGTERM, signal.SIGINT})
 
     def forward(number: int, frame: object) -> None:
-        nonlocal is_stopping
-        is_stopping = is_stopping or number in (signal.SIGTERM, signal.SIGINT)
+        received.add(number)
         for child in children:
             child.send_signal(number)
 
@@ -198,12 +200,12 @@ def _supervise(
             notify("READY=1", f"{shards} shards")
         time.sleep(0.1)
     for shard, child in enumerate(children):
-        if child.returncode and not is_stopping:
+        if child.returncode and not is_stopping():
             cause = describe_exit(child.returncode)
             _LOG.error("shard %d of %d has failed (%s): stopping the others", shard, shards, cause)
-    if has_agents and max(codes) > 0 and not is_stopping:
+    if has_agents and max(codes) > 0 and not is_stopping():
         forward(RETIRE, None)
-        while not is_stopping and any(child.poll() is None for child in children):
+        while not is_stopping() and any(child.poll() is None for child in children):
             reports.count_ready()  # or the agents would wait to send their reports
             time.sleep(0.1)  # for as long as their jobs run
     notify("STOPPING=1")

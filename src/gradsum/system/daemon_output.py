@@ -78,7 +78,8 @@ def _wrap(stream: TextIO | None, descriptor: int) -> TextIO:
             null = os.dup(null)
         os.set_inheritable(null, True)
         return io.TextIOWrapper(LossyFile(null), "utf-8", "backslashreplace", line_buffering=True)
+    encoding = stream.encoding
     if stream not in (sys.__stdout__, sys.__stderr__):
         return stream  # the program that has called the command line captures it
     file = LossyFile(descriptor)
-    return io.TextIOWrapper(file, stream.encoding, "backslashreplace", line_buffering=True)
+    return io.TextIOWrapper(file, encoding, "backslashreplace", line_buffering=True)
