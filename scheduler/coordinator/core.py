@@ -362,6 +362,8 @@ class CoordinatorCore:
 
     def _dispatch(self, member: Member, message: Any) -> None:
         handler, job = self._handlers.get(type(message)), self._phases.job
+        if self._config.one_job and isinstance(message, Register):
+            self.loans.prepare_registration(member, message, self._now)
         if handler is not None:
             handler(member, message)
         elif job is None or not job.handle(member, message):

@@ -3,8 +3,8 @@
 - A job borrows only if it passes fences, at which slices can move, and has no running value.
 - A recalled server drains. If the job reaches no fence within a lease, the server's slices move in
   a forced epoch, as after its loss. That keeps all sums, since the workers push them again.
-- A job that registers a running value returns its surplus at once. After a rank's departure, the
-  server could have the only copy of that rank's pushes (R3), and would have to stay.
+- A job returns its surplus just before its first running value is registered. A server that has
+  served such a value may have the only copy of the pushes of a rank that is about to leave (R3).
 - The limit on a job's bytes does not count borrowed servers, so it always fits on the others.
 """
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from gradsum.errors import PeerLost
-from gradsum.proto.control import JobEnd
+from gradsum.proto.control import JobEnd, Register
 from gradsum.scheduler.changes.next_plan import frozen_reason
 from gradsum.scheduler.changes.registry import room
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -23,6 +23,8 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.plan.policy import STATE
+from gradsum.scheduler.plan.table import parse_spec
 
 _NO_SERVER: Final = "no server of the job is left"
 
@@ -84,6 +86,24 @@ class Loans:
         server.recalled = now
         self._outbox.log("info", f"{server.title} is given back, since {reason}")
 
+    def prepare_registration(self, worker: Member, message: Register, now: float) -> None:
+        """Give back the surplus if a request is about to add the job's first running value."""
+        job, members = self._phases.job, self._members
+        if job is None or self._phases.phase is not JobPhase.RUNNING or job.registry.table.running:
+            return
+        if job.left or len(members.servers) <= members.server_count:
+            return
+        named = job.preview_registration(worker, message) if worker.is_worker else None
+        specs = map(parse_spec, () if named is None else named.specs)
+        value = next((spec for spec in specs if spec.policy.op == STATE), None)
+        if value is None:
+            return
+        while lent := [server for server in self.list_returnable() if not server.hello.owner]:
+            self.recall(lent[0], f"the running value {value.name!r} cannot be resliced", now)
+        if len(members.staying_servers) >= members.server_count:
+            for server in filter(job.plans.needs, self.list_recalled()):
+                self._force_out(job, server, now)
+
     def advance(self, now: float) -> None:
         """Release each recalled server that the job has stopped using, or must stop using now."""
         job = self._phases.job
@@ -108,9 +128,12 @@ class Loans:
         elif self._may_have_only_copy(job):
             server.recalled = None
         elif self._must_force(job, server, now):
-            self._release(server, now)
-            job.plans.reassign_lost_servers(now, PeerLost(_NO_SERVER, hint="start another one"))
-            self._phases.propose(job, now)
+            self._force_out(job, server, now)
+
+    def _force_out(self, job: RunningJob, server: Member, now: float) -> None:
+        self._release(server, now)
+        job.plans.reassign_lost_servers(now, PeerLost(_NO_SERVER, hint="start another one"))
+        self._phases.propose(job, now)
 
     def _must_force(self, job: RunningJob, server: Member, now: float) -> bool:
         """Return whether a recalled server's slices must move without a fence."""

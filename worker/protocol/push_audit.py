@@ -66,7 +66,7 @@ class Tally(NamedTuple):
         verdict, kept = Verdict.KEPT, self.after
         for restoration in restorations:
             if restoration.moved > self.epoch:
-                kept = min(kept, restoration.count)
+                kept = min(kept, restoration.pushes)
             if self.unanswered is not None and restoration.moved > self.unanswered:
                 verdict = Verdict.DOUBTFUL
         if kept == self.after:

@@ -28,13 +28,13 @@ class Restoration(NamedTuple):
         moved: Replies of this epoch and later ones are from that owner or its successors.
         opened: All ranks of this epoch's plan that had not left have offered their copies.
         copied: The copy had all pushes that the slice had got before this epoch.
-        count: The number of pushes in the copy.
+        pushes: The number of pushes in the copy.
     """
 
     moved: int
     opened: int
     copied: int
-    count: int
+    pushes: int
 
 
 def split_mask(mask: bytes) -> tuple[bytes, tuple[Restoration, ...]]:
