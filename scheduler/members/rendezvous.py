@@ -18,6 +18,7 @@ from gradsum.errors import StallTimeout
 from gradsum.proto.control import Hello, Left, Refusal, Waiting, Welcome
 from gradsum.scheduler.members.admission import (
     AWAITS_LEASE,
+    Decision,
     DelayedRefusal,
     could_start_job,
     decide_admission,
@@ -144,7 +145,7 @@ class Rendezvous:
         place = decide_admission(self._members, hello)
         since = self._deferred[peer][1] if peer in self._deferred else now
         late = now - since >= self._config.reconnect
-        silence = None if isinstance(place, int | Left) else self._judge_silence(hello, since)
+        silence = self._judge_silence(hello, since, place)
         if silence is not None and silence.ends_soon:
             text = silence.describe(f"job {self._members.job!r}")
             self._postpone(peer, hello, since, now, None, text)
@@ -179,8 +180,14 @@ class Rendezvous:
     def _could_start_job(self, hello: Hello) -> bool:
         return could_start_job(self._members, hello, any_size=self._config.one_job)
 
-    def _judge_silence(self, hello: Hello, since: float) -> Silence | None:
-        silence = None if self.silence is None else self.silence.judge(since)
+    def _judge_silence(self, hello: Hello, since: float, place: Decision) -> Silence | None:
+        """Return what to tell a process of the job's silence, if that is in its way."""
+        if self.silence is None or isinstance(place, Left):
+            return None
+        # A free rank is of no use in a running job that has no worker left to admit it.
+        if isinstance(place, int) and not (self._members.sealed and self.silence.is_silent):
+            return None
+        silence = self.silence.judge(since)
         return silence if silence is not None and self._could_start_job(hello) else None
 
     def needs_place(self, peer: bytes) -> bool:

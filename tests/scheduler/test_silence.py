@@ -145,6 +145,15 @@ def test_a_new_job_waits_while_the_members_of_a_vanished_one_could_return(jobs):
 
 
 @services
+def test_an_elastic_job_that_is_submitted_again_does_not_join_its_vanished_self(jobs):
+    service = Service(jobs, min_workers=1)
+    service.close(b"a0")
+    service.wait(100)
+    welcome = service.ask(15, beat=(), name="a")
+    assert not welcome.late and service.over() == [True]
+
+
+@services
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_without_the_setting_the_refusal_names_it(jobs, name):
     service = Service(jobs, is_patient=True)

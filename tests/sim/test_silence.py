@@ -17,6 +17,7 @@ def start_slow_job(service, name="a", **options):
     job = service.start_job(name, **options)
     job.train()
     job.pace = 2.0  # so that a long outage takes few events
+    service.sleep(2.0)  # the first heartbeats ask for the long lease
     return job
 
 
