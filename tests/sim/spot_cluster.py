@@ -47,6 +47,7 @@ class Coordinator:
     """The members and the job of one coordinator. It stands in for its ``Membership``."""
 
     stopped, servers, server_count = False, (0,), 1
+    has_enough_servers = True
     relays = Values(list_served=list)
 
     def __init__(self, machine):
