@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from gradsum.proto.control import Gather, Gathered
+from gradsum.proto.releases import UNKNOWN, read_member_release
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
@@ -36,8 +37,8 @@ class Receipts:
     @property
     def are_used(self) -> bool:
         """Whether the job's workers find lost pushes themselves, which those of 0.8 do not."""
-        workers = self._members.workers.values()
-        return any(self.by_rank.values()) or any(RECEIPTS in worker.info for worker in workers)
+        pulses = (worker.hello.pulse for worker in self._members.workers.values())
+        return any(self.by_rank.values()) or any(read_member_release(p) != UNKNOWN for p in pulses)
 
     def receive(self, member: Member, message: Gather) -> None:
         """Store a worker's receipt, or repeat its warning of lost pushes for the operator."""

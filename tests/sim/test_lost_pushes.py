@@ -36,6 +36,8 @@ DEPARTURES = [("leaves", False), *((how, True) for how in ("leaves", "raises", "
         (Case((PUSH, LOSE, DEPART, RECOVER)), True, LOST),
         (Case((PUSH, LOSE, DEPART, RECOVER), servers=2, pushes=2), True, LOST),
         (Case((PUSH, LOSE, DEPART, RESTART, RECOVER), is_elastic=True), True, LOST),
+        (Case((PUSH, LOSE, DEPART, RECOVER, LOSE, RECOVER)), True, LOST),
+        (Case((PUSH, DEPART, RESTART, LOSE, RECOVER)), False, NOTHING),
         (Case((PUSH, READ, LOSE, DEPART, RECOVER)), False, NOTHING),
         (Case((PUSH, READ, (READ, 2), LOSE, DEPART, RECOVER)), False, NOTHING),
         (Case((PUSH, DEPART, LOSE, RECOVER)), False, NOTHING),
@@ -72,6 +74,19 @@ def test_r6_in_all_orders(departure, is_elastic, servers, is_rushed):
 @pytest.mark.parametrize("start", range(0, 600, 200))
 def test_r6_with_several_departures_and_losses(start):
     assert sum(run_case(draw_case(seed))[0] for seed in range(start, start + 200)) > 10
+
+
+def test_r6_the_coordinator_repeats_a_finding_once_and_does_not_guess():
+    with run_job(Case(())) as job:
+        job.begin_value()
+        for event in (PUSH, DEPART, LOSE, RECOVER, READ):
+            job.apply(event)
+        assert not job.said("last pushes")
+        for event in ((PUSH, 1), LOSE, (DEPART, 1), RECOVER):
+            job.apply(event)
+        assert job.finish() and job.workers[0].told == {1: True}
+        (line,) = [line for line in job.coordinator.log if "last pushes" in line]
+        assert "worker 0 reports: the running value 'value' lacks the last pushes of rank 1" in line
 
 
 def test_r6_a_coordinator_of_0_8_turns_a_loss_into_a_doubt(monkeypatch):
