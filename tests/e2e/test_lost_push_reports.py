@@ -4,15 +4,27 @@ import sys
 
 import pytest
 
-from tests.nodes.test_mixed_releases import releases  # noqa: F401
+from benchmarks.harness.checkout import check_out
+from benchmarks.harness.errors import Failed
 from tests.support import ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 
 pytestmark = pytest.mark.long
 
+RELEASE = "1112e08c"
 LOST = "lacks the last pushes of rank 1"
 DOUBT = "may lack the last pushes of rank 1"
+
+
+@pytest.fixture(scope="module")
+def old_release():
+    """The variables of a process of 0.8.0."""
+    try:
+        with check_out(RELEASE) as tree:
+            yield {"PYTHONPATH": str(tree / "src"), "TEST_FORKS": "0"}
+    except Failed as why:
+        pytest.skip(f"this checkout lacks the history: {why}")
 
 
 @pytest.mark.parametrize(
@@ -32,7 +44,7 @@ def test_r6_a_rank_departs_while_the_only_server_is_down(
 ):
     env = {role: {} for role in ("coordinator", "server", "job")}
     for role in old:
-        env[role] = request.getfixturevalue("releases")["old"]
+        env[role] = request.getfixturevalue("old_release")
     daemons = Daemons(tmp_path, GRADSUM_CONNECT_TIMEOUT="120")
 
     def start_server():
