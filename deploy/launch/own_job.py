@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from gradsum.deploy.launch.service import ServicePlan, fetch_status
 from gradsum.errors import Unreachable, UsageError
-from gradsum.proto.shm.segment import machine
 from gradsum.settings.table import Settings
 
 OWNER_VARIABLE: Final = "GRADSUM_OWNER"
@@ -53,5 +52,7 @@ def fetch_own_status(
 
 def _is_elsewhere(status: Mapping[str, Any]) -> bool:
     """Return whether a coordinator of 0.8 runs a job that has no worker on this machine."""
+    from gradsum.proto.shm.segment import machine  # it needs numpy
+
     machines = {member["machine"] for member in status.get("members", ())}
     return bool(machines) and (machine() or socket.gethostname()) not in machines

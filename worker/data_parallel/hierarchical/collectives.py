@@ -51,6 +51,9 @@ class Collectives(Resource):
     """
 
     closes_last = True
+    is_spoiled = False
+    """Whether an abort may have interrupted an all-gather without the script's knowledge."""
+    _last_gather: Any = None  # an event on the GPU after it
 
     def __init__(
         self,
@@ -76,9 +79,6 @@ class Collectives(Resource):
         name = f"gradsum {ranks.token} {device.type} {ranks.here[0]}"
         self._store = store or get_default_store()  # torch would not keep one of Python alive
         prefixed = PrefixStore(name, self._store)
-        self._last_gather: Any = None  # an event on the GPU after it
-        self.is_spoiled = False
-        """Whether an abort may have interrupted an all-gather without the script's knowledge."""
         self._check_job = check_job
         self._fail_job = fail_job
         self._sums = self._results = self._open(PrefixStore("sums", prefixed), timeout)
