@@ -410,6 +410,9 @@ ORIGIN: Final = "\0origin"
 OWN_JOB: Final = "\0owner "
 """Followed by a launcher's ID, the ``job`` of a StatusQuery for the job of that launcher."""
 
+SETTLED: Final = "settled"
+"""The counter of a server that holds nothing for the remaining ranks: how many have left (E16)."""
+
 NODE: Final = "node"
 """The key under which the status shows the ranks of a worker's node."""
 

@@ -272,6 +272,9 @@ class CoordinatorCore:
             for daemon in self._owned.list_foreign():
                 self._resync.refuse(daemon.peer)
                 self._phases.depart(daemon, MemberState.LOST, self._now)
+                # An elastic job starts without a late machine, and so without its servers.
+                if not daemon.is_relay and len(self.members.workers) < self.members.size:
+                    self.members.needed_servers = max(1, self.members.needed_servers - 1)
         self._phases.advance(self._now)
 
     def _knows_its_workers(self) -> bool:

@@ -176,6 +176,8 @@ class Departures:
         else:
             phases.log_trouble("lost", member, text, now)
         unused = self._is_spare(member)
+        # A job must not fail for a server that it has only borrowed.
+        is_borrowed = self._config.one_job and member in self._members.list_borrowed()
         drained = member.is_draining and unused
         took_part = member.state in PARTICIPATING and not drained
         runs = member.is_worker and took_part and phases.phase is JobPhase.RUNNING
@@ -213,6 +215,7 @@ class Departures:
             text += f"; rank {first} had exited before"
         error = PeerLost(text, peer=member.name, hint=hint)
         may_recover = not job.left or job.registry.table.running or cause == _DROPPED_JOB
+        may_recover = may_recover or is_borrowed
         if member.is_worker and (job.survives or job.plans.can_wait()):
             self._evict(job, lost, now)
         elif not member.is_worker and may_recover:

@@ -235,7 +235,7 @@ class JobPhases:
             return
         if missing := set(range(self._config.workers)) - dict(plan.members).keys():
             self._log_missing(missing)
-        if len(plan.servers) < self._config.servers:
+        if self._config.min_servers and len(plan.servers) < self._config.servers:
             text = f"job {plan.job!r} starts with {len(plan.servers)} of {self._config.servers} "
             text += "servers (--min-servers); the others get their share when they come"
             self._outbox.log("warning", text)
@@ -346,7 +346,7 @@ class JobPhases:
         self._fence = max(self._fence, self.job.plans.fences.last if self.job else 0)
         how = outcome.state + (f", {outcome.failure}" if outcome.failure and not failed else "")
         self._outbox.log("info", f"job {name!r} is over: {how}")
-        owners = frozenset(self._members.list_owners())
+        owners = self._members.list_owners()
         self._members.reset(failed=failed, preempted=outcome.failure in (INTERRUPTED, EXPIRED))
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None

@@ -1,8 +1,10 @@
 """Lends a job servers beyond ``--servers``, and takes them back for other jobs (E16).
 
 - A job borrows only if it passes fences, at which slices can move, and has no running value.
-- A recalled server drains. If the job reaches no fence within a lease, the server's slices move in
+- A recalled server drains. If the job reaches no fence within seconds, the server's slices move in
   a forced epoch, as after its loss. That keeps all sums, since the workers push them again.
+- A rank that has left cannot push again. So the server must then confirm that it holds nothing for
+  the other ranks, such as a broadcast that they have yet to read.
 - A job returns its surplus just before its first running value is registered. A server that has
   served such a value may have the only copy of the pushes of a rank that is about to leave (R3).
 - The limit on a job's bytes does not count borrowed servers, so it always fits on the others.
@@ -13,13 +15,14 @@ from __future__ import annotations
 from typing import Final
 
 from gradsum.errors import PeerLost
-from gradsum.proto.control import JobEnd, Register
+from gradsum.proto.control import SETTLED, JobEnd, Register
 from gradsum.scheduler.changes.next_plan import frozen_reason
 from gradsum.scheduler.changes.registry import room
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.leases import USUAL_LEASE
 from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
@@ -59,27 +62,34 @@ class Loans:
         return [each for each in self._members.servers.values() if each.recalled is not None]
 
     def list_returnable(self) -> list[Member]:
-        """Return the servers of which the job could give back any one, the newest first."""
+        """Return the servers of which the job could give back any one, the borrowed ones first."""
         members = self._members
         staying = [members.servers[index] for index in sorted(members.staying_servers)]
         if len(staying) <= members.server_count or self._phases.phase is JobPhase.FAILED:
             return []
-        return [server for server in reversed(staying) if self._can_spare(server, staying)]
+        borrowed = members.list_borrowed()
+        own = [server for server in staying if server.hello.owner]
+        surplus = [*reversed(borrowed), *reversed(own)]
+        return [server for server in surplus if self._can_spare(server, staying)]
 
     def _can_spare(self, server: Member, staying: list[Member]) -> bool:
         job = self._phases.job
-        if server.closed is not None:
+        if server.closed is not None or server.is_draining:
             return False
         if job is None or not job.plans.needs(server):
             return True
-        if self._may_have_only_copy(job):
+        if self._may_have_only_copy(job, server):
             return False
+        if not server.hello.owner:  # it does not count toward the limit on the job's bytes
+            return True
         rest = room(other.hello for other in staying if other is not server)
         return bool(self._config.max_job_bytes) or not rest or job.registry.nbytes <= rest
 
-    def _may_have_only_copy(self, job: RunningJob) -> bool:
-        workers = self._members.workers.values()
-        return bool(job.registry.table.running) and not all(each.present for each in workers)
+    def _may_have_only_copy(self, job: RunningJob, server: Member) -> bool:
+        """Return whether a server may hold a push that a departed rank cannot repeat."""
+        if job.registry.table.running:
+            return not all(worker.present for worker in self._members.workers.values())
+        return bool(job.left) and server.info.get(SETTLED) != len(job.left)
 
     def recall(self, server: Member, reason: str, now: float) -> None:
         """Begin to give back one of ``list_returnable``."""
@@ -125,7 +135,7 @@ class Loans:
             workers = (members.workers[rank] for rank in members.training_ranks)
             if all(worker.epoch >= job.plans.current.epoch for worker in workers):
                 self._release(server, now)
-        elif self._may_have_only_copy(job):
+        elif self._may_have_only_copy(job, server):
             server.recalled = None
         elif self._must_force(job, server, now):
             self._force_out(job, server, now)
@@ -139,14 +149,9 @@ class Loans:
         """Return whether a recalled server's slices must move without a fence."""
         if job.plans.proposal is not None or server.recalled is None:
             return False
-        if frozen_reason(job.registry.table):
+        if frozen_reason(job.registry.table) or job.left:  # no further fence opens
             return True
-        if now - server.recalled < self._config.lease:
-            return False
-        # A rank that has left cannot push again, so none of its sums may be open.
-        present = (worker for worker in self._members.workers.values() if worker.present)
-        is_ending = bool(self._members.left) and not self._config.elastic
-        return not (is_ending and any(worker.report.waits for worker in present))
+        return now - server.recalled >= min(self._config.server_wait, USUAL_LEASE)
 
     def _release(self, server: Member, now: float) -> None:
         """Tell a server that its job is over, and that it must register again for the next."""

@@ -47,7 +47,9 @@ class OwnStatus:
         status: Mapping[str, Any] = _NO_JOB
         for core in self._view.cores:
             owners = core.members.list_owners()
-            if owner in owners or (self._is_launched and not owners):
+            daemons = core.members.everyone() if core.members.sealed else ()
+            is_served = any(daemon.hello.owner == owner for daemon in daemons)
+            if owner in owners or is_served or (self._is_launched and not owners):
                 status = core.status()
         extended = self._extend(status)
         finished = extended["service"]["finished"]

@@ -53,6 +53,7 @@ class Membership:
         self.server_count = servers
         self.needed_servers = servers  # to start; fewer once ``--min-servers`` applies
         self.is_gathering = False  # the service is handing over servers, so the start must wait
+        self.adopts_neighbors = False  # the job may use any launcher's daemons on its machines
         self.peak = 0  # the most members at any one time
         self._outdated: list[bytes] = []  # tokens of restored members of another protocol
         self.job: str | None = None
@@ -76,6 +77,7 @@ class Membership:
         self._peers: dict[bytes, Member] = {}
         self._tokens: dict[bytes, Member] = {}
         self._ranks: dict[tuple[MemberState, ...], frozenset[int]] = {}  # until a member changes
+        self._owners: frozenset[str] | None = None  # until a member changes
         self._changes: dict[Place, None] = {}
 
     def by_peer(self, peer: bytes) -> Member | None:
@@ -95,14 +97,28 @@ class Membership:
         """Return all current members, apart from relays that stand by (L6d)."""
         return [m for m in self.everyone() if not (m.is_relay and self.relays.stand_by)]
 
-    def list_owners(self) -> set[str]:
+    def list_owners(self) -> frozenset[str]:
         """Return the IDs of the launchers that have started the job's workers (E15)."""
-        return {worker.hello.owner for worker in self.workers.values()} - {""}
+        if self._owners is None:
+            self._owners = frozenset(worker.hello.owner for worker in self.workers.values()) - {""}
+        return self._owners
+
+    def owns(self, daemon: Hello) -> bool:
+        """Return whether a launcher's server or relay belongs to the job (E15)."""
+        if daemon.owner in self.list_owners():
+            return True
+        if not self.adopts_neighbors:
+            return False
+        machine = daemon.machine or daemon.host
+        return any(worker.machine == machine for worker in self.workers.values())
 
     def list_borrowed(self) -> list[Member]:
-        """Return the operator's servers beyond the first ``server_count`` of them (E16)."""
-        shared = [server for _, server in sorted(self.servers.items()) if not server.hello.owner]
-        return shared[self.server_count :]
+        """Return the operator's servers that the job has beyond ``server_count`` (E16)."""
+        staying = [server for _, server in sorted(self.servers.items()) if not server.is_draining]
+        shared = [server for server in staying if not server.hello.owner]
+        needed = max(0, self.server_count - (len(staying) - len(shared)))
+        recalled = [server for server in self.servers.values() if server.recalled is not None]
+        return shared[needed:] + [server for server in recalled if not server.hello.owner]
 
     def describe_network(self) -> dict[str, float] | None:
         """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""
@@ -133,6 +149,7 @@ class Membership:
     def _record_change(self, member: Member) -> None:
         self._changes[member.hello.role, member.rank] = None
         self._ranks.clear()
+        self._owners = None
 
     def take_changes(self) -> dict[Place, Member | None]:
         """Return the places whose member or state has changed since the last call."""
@@ -417,6 +434,7 @@ class Membership:
         for member in (*self.workers.values(), *self.relays.members.values()):
             self._record_change(member)
         self.workers, self.left = {}, set()
+        self.adopts_neighbors = False
         self.relays.reset()
         self.job, self.sealed, self.ending, self.stopped = None, False, False, False
 

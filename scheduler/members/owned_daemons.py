@@ -6,6 +6,8 @@
   register then, and the foreign ones are dismissed before the first plan.
 - A foreign daemon that comes later is held back. It repeats its Hello, and is admitted together
   with the first worker of its launcher.
+- If no worker of a job has an ID and the job cannot start otherwise, it gets the idle daemons on
+  its own machines after a while.
 """
 
 from __future__ import annotations
@@ -32,19 +34,18 @@ class OwnedDaemons:
         self._outbox = outbox
         self._held: dict[bytes, Hello] = {}  # by routing ID
 
-    def _is_foreign(self, hello: Hello, owners: set[str]) -> bool:
+    def _is_foreign(self, hello: Hello) -> bool:
         if hello.role == WORKER or not hello.owner:
             return False
         # A command may hide the launcher's ID from its workers, as a container does. A coordinator
         # that a launcher has started then has no other servers.
-        if self._config.is_launched and not owners:
+        if self._config.is_launched and not self._members.list_owners():
             return False
-        return hello.owner not in owners
+        return not self._members.owns(hello)
 
     def list_foreign(self) -> list[Member]:
         """Return the members that the job does not own. Its workers must be there."""
-        owners = self._members.list_owners()
-        return [each for each in self._members.everyone() if self._is_foreign(each.hello, owners)]
+        return [each for each in self._members.everyone() if self._is_foreign(each.hello)]
 
     def hold_back(self, peer: bytes, hello: Hello) -> bool:
         """Answer a Hello and return True if it is that of a new daemon that the job does not own.
@@ -52,7 +53,7 @@ class OwnedDaemons:
         The job's workers must be there.
         """
         members = self._members
-        if not self._is_foreign(hello, members.list_owners()):
+        if not self._is_foreign(hello):
             return False
         if members.known(peer, hello) or refuse_malformed(hello):
             return False

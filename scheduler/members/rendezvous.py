@@ -50,7 +50,7 @@ class Rendezvous:
         self._cached_text = (0.0, "")
         self._repeat = 0.0
         self._deadline = 0.0
-        self._servers_due = math.inf  # from then on, ``min_servers`` are enough
+        self._servers_due = math.inf  # from then on, the job starts with what it can get
         self.is_resumed = False  # the wait began under an earlier coordinator process
         self.silence: SilentJob | None = None  # of the current job
         self.obstacle = ""  # why the service cannot give the job its servers
@@ -59,8 +59,8 @@ class Rendezvous:
         """Start the timeout within which all members of a job must register."""
         self._deadline = now + self._config.start_timeout
         self._members.needed_servers = self._config.servers
-        if self._config.min_servers:
-            self._servers_due = now + self._config.server_wait
+        self._members.adopts_neighbors = False
+        self._servers_due = now + self._config.server_wait
         self.is_resumed = False
         self._repeat = now
         self._last = ""
@@ -93,7 +93,7 @@ class Rendezvous:
         """Return the workers with which the job starts now, in rank order, or none."""
         members, config = self._members, self._config
         if now >= self._servers_due:
-            members.needed_servers = config.min_servers
+            self._lower_demands()
         if members.complete:
             return [worker for _, worker in sorted(members.workers.items())]
         if not config.elastic or config.needs_all_to_start:
@@ -104,6 +104,15 @@ class Rendezvous:
             now += max(0.0, self._deadline - self._find_first_arrival() - config.start_timeout)
         whole = list_whole_nodes(members) if self._find_expired_limit(now) else []
         return whole if len(whole) >= config.min_workers else []
+
+    def _lower_demands(self) -> None:
+        """Let a job that has waited for servers start with fewer, or with those of its machines."""
+        members = self._members
+        if self._config.min_servers:
+            members.needed_servers = min(members.needed_servers, self._config.min_servers)
+        # A command may hide its launcher's ID from the workers, as a container does.
+        if len(members.workers) >= members.size and not (members.complete or members.list_owners()):
+            members.adopts_neighbors = True
 
     def _find_first_arrival(self) -> float:
         return min((w.heard - w.idle for w in self._members.workers.values()), default=math.inf)

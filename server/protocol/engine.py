@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
+from gradsum.proto.control import SETTLED
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
@@ -142,7 +143,12 @@ class Engine:
 
     def info(self) -> dict[str, Any]:
         """Return counters and link measurements."""
-        return self.counters | self.links.describe()
+        return self.counters | self.links.describe() | self.describe_departures()
+
+    def describe_departures(self) -> dict[str, int]:
+        """Return the counter that lets the coordinator take this server from an ending job."""
+        settled = self.state.count_settled()
+        return {SETTLED: settled} if settled else {}
 
     def admits(self, attach: peer.Attach) -> bool:
         """Return whether a connection request has a valid server, member and token (I2, I4)."""

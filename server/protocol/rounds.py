@@ -226,6 +226,7 @@ class Rounds:
         This applies only to a job with a running value (a total kept on the servers), which
         continues without them.
         """
+        self._state.parted = ranks
         if ranks != self._state.left and self._state.table.running:
             self._state.left = ranks
             for slot in list(self._state.slots.values()):

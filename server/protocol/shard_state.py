@@ -32,6 +32,7 @@ class ShardState:
         self.table = Table()
         self.exhausted: set[int] = set()
         self.left: frozenset[int] = frozenset()  # ranks that left but are still in the plan
+        self.parted: frozenset[int] = frozenset()  # the same, also without a running value
         self.slots: dict[tuple[int, int], Slot] = {}
         self.layout: Layout | None = None
         self._rosters: dict[Policy, Roster] = {}
@@ -88,6 +89,17 @@ class ShardState:
         """Record that ranks have called ``join()``, so that sums no longer wait for them (E7)."""
         self.exhausted |= ranks
         self._update_rosters()
+
+    def count_settled(self) -> int:
+        """Return how many ranks have left, or 0 if another one still needs something here."""
+        if not self.parted or self.plan is None:
+            return 0
+        peers = self.plan.peers
+        staying = {peer for peer in peers if not self.parted.issuperset(peers[peer].ranks)}
+        for slot in self.slots.values():
+            if slot.open is not None or (slot.done is not None and slot.done.owed & staying):
+                return 0
+        return len(self.parted)
 
     def _update_rosters(self) -> None:
         self._rosters.clear()

@@ -228,6 +228,16 @@ def test_a_job_does_not_start_below_its_minimum_of_servers():
     assert "2 of 3 servers" in driver.last(b"w0", Failed).message
 
 
+def test_an_elastic_job_starts_without_the_server_of_a_late_machine():
+    driver = CoreDriver(servers=2, min_workers=1, start_timeout=20.0)
+    for index, owner in enumerate(("ann", "bob")):
+        driver.send(b"s%d" % index, hello("server", index).with_owner(owner))
+    driver.send(b"w0", hello("worker", 0).with_owner("ann"))
+    driver.wait(20.5, (b"s0", b"s1", b"w0"))
+    assert len(driver.last(b"s0", PlanMessage).servers) == 1
+    assert not driver.got(b"s1", PlanMessage)
+
+
 def test_the_minimum_cannot_exceed_the_servers():
     with pytest.raises(ConfigError, match="--min-servers 3 is out of range"):
         config_of(Settings(), 2, 2, min_servers=3)

@@ -182,7 +182,7 @@ class Server(ServerPort):
     def flush(self):
         protocol, table = self._protocol, self.table
         protocol.record_activity(self.workers.heard)
-        info = protocol.describe_activity(self.clock.now)
+        info = protocol.describe_activity(self.clock.now) | self.engine.describe_departures()
         protocol.tick(self.clock.now, self.engine.epoch, len(table), table.digest, info)
         self._apply_events()
         self._link.send(protocol.outbox)

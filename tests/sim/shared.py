@@ -14,6 +14,7 @@ from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.session.session import Session
 from tests.scheduler.driver import spec
 from tests.sim import threads
@@ -23,6 +24,7 @@ from tests.sim.oracle import Box, digits, encoded, payload
 from tests.sim.service import CoordinatorPort, Server, simulate_sessions
 
 GRADIENT = spec("gradient", 48)
+FINAL = spec("final", 48)._replace(policy=Policy(kind="broadcast", root=1))
 START_TIMEOUT = 40.0
 LIMIT = 120.0
 RANKS = 2
@@ -112,6 +114,20 @@ class Worker:
             self.step += 1
             self.session.pass_fence_point()
         self._thread.wait(lambda: self.rank or not job.lingers, float("inf"))
+        if job.ends_with_broadcast:
+            self._broadcast()
+
+    def _broadcast(self):
+        (key,) = self.session.register([FINAL])
+        values = payload(FINAL, key, 1, 1)
+        box = Box(FINAL)
+        if self.rank == 1:
+            handle = self.session.submit(key, 1, memoryview(encoded(FINAL, values)), None)
+        else:
+            handle = self.session.submit(key, 1, None, box)
+        self._thread.wait(handle.done, 60.0)
+        assert handle.done(), "the broadcast is lost"
+        handle.wait()
 
     def _sum(self, key, version):
         source = encoded(GRADIENT, payload(GRADIENT, key, self.rank, version))
@@ -138,6 +154,7 @@ class Job:
         self.steps = float("inf")
         self.pace = service.rng.choice((0.1, 0.4))
         self.is_idle = False
+        self.ends_with_broadcast = False  # of rank 1, which exits before rank 0 reads it
         self.lingers = False
         self.is_patient = False
         self.machines = [f"{place or name}{rank}" for rank in range(RANKS)]

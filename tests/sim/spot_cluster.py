@@ -59,8 +59,12 @@ class Coordinator:
         self.launchers = self.rendezvous.launchers
 
     @property
+    def size(self):
+        return self.cluster.sizes[0]
+
+    @property
     def complete(self):
-        return len(self.workers) == self.cluster.sizes[0]
+        return len(self.workers) == self.size
 
     @property
     def members(self):

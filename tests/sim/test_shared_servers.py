@@ -89,6 +89,62 @@ def give_back(seed):
         assert not any(service.coordinator.core.evicted.values())
 
 
+def borrow(service):
+    a = service.start_job("a")
+    service.until(lambda: a.list_summing() == {"cpu0", "cpu1"})
+    a.train()
+    a.lingers = True
+    return a
+
+
+def keep_an_unread_broadcast(seed):
+    with run_shared(seed, machines=2) as service:
+        a = borrow(service)
+        a.ends_with_broadcast = True
+        a.end_training()
+        service.until(lambda: a.core.members.left)
+        b = service.start_job("b")
+        service.sleep(20.0)
+        a.finish()
+        b.train()
+        b.finish()
+
+
+def lose_a_borrowed_server_at_the_end(seed):
+    with run_shared(seed, machines=2) as service:
+        a = borrow(service)
+        a.end_training()
+        service.until(lambda: a.core.members.left)
+        (borrowed,) = a.core.members.list_borrowed()
+        next(each for each in service.servers if each.machine == borrowed.machine).stop()
+        service.sleep(15.0)
+        a.finish()
+
+
+def borrow_behind_a_firewall(seed):
+    with run_shared(seed) as service:
+        service.network.blocks = lambda one, other: (one.machine[0], other.machine) == ("a", "cpu1")
+        a = service.start_job("a")
+        a.train()
+        service.start_server("cpu1")
+        service.sleep(40.0)
+        b = service.start_job("b")
+        b.train()
+        assert b.list_summing() == {"cpu1"}
+        a.finish()
+        b.finish()
+
+
+def hide_the_launcher_from_the_workers(seed):
+    with run_shared(seed, jobs=seed % 2 * 3, machines=0) as service:
+        a = Job(service, "a", serves=True)
+        a.start_servers()
+        a.owners = [None, None]
+        a.start_workers()
+        service.until(lambda: a.list_summing() == {"a0", "a1"})
+        a.finish()
+
+
 def start_without_a_server(seed):
     with run_shared(seed, jobs=seed % 2 * 3, servers=2, min_servers=1) as service:
         a = Job(service, "a", serves=False)
@@ -101,7 +157,17 @@ def start_without_a_server(seed):
         a.finish()
 
 
-CASES = [serve_two_jobs, take_turns, refuse_a_launcher, give_back, start_without_a_server]
+CASES = [
+    serve_two_jobs,
+    take_turns,
+    refuse_a_launcher,
+    give_back,
+    keep_an_unread_broadcast,
+    lose_a_borrowed_server_at_the_end,
+    borrow_behind_a_firewall,
+    hide_the_launcher_from_the_workers,
+    start_without_a_server,
+]
 
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.long)])
@@ -124,9 +190,18 @@ def keep_waiting(rendezvous, now, original=Rendezvous.open):
         (refuse_a_launcher, OwnedDaemons, "hold_back", lambda *_: False),
         (give_back, service_core, "find_lender", lambda *_: None),
         (give_back, Loans, "_must_force", lambda *_: False),
+        (keep_an_unread_broadcast, Loans, "_may_have_only_copy", lambda *_: False),
         (start_without_a_server, Rendezvous, "open", keep_waiting),
     ],
-    ids=["no owner", "no dismissal", "no hold", "no recall", "no forced epoch", "no minimum"],
+    ids=[
+        "no owner",
+        "no dismissal",
+        "no hold",
+        "no recall",
+        "no forced epoch",
+        "forced too early",
+        "no minimum",
+    ],
 )
 def test_seeds_find_a_planted_bug(monkeypatch, case, owner, name, bug):
     monkeypatch.setattr(owner, name, bug)

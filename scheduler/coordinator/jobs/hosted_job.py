@@ -107,7 +107,7 @@ class HostedJob:
     def may_use(self, server: Hello) -> bool:
         """Return whether the job may get a server, given who has started that."""
         if server.owner:
-            return server.owner in self.core.members.list_owners()
+            return self.core.members.owns(server)
         return server.launcher not in self.agents
 
     def has_worker_on(self, machine: str) -> bool:

@@ -194,6 +194,11 @@ class ServiceCore:
                 self._unbind(peer)
                 yield from self._on_hello(peer, message, now)
                 return
+            case Hello() if hosted is not None and self._is_wanted_elsewhere(hosted, peer, message):
+                hosted.core.left_out.forget_server(peer)
+                self._unbind(peer)
+                yield from self._on_hello(peer, message, now)
+                return
             case Heartbeat() if message.token in self._reclaimed.failures:
                 yield Send(peer, self._reclaimed.failures[message.token])
                 return
@@ -216,6 +221,13 @@ class ServiceCore:
         if isinstance(message, Hello):
             message = self._scope_hello(hosted, message)
         yield from self._step_job(hosted, Received(peer, message), now)
+
+    def _is_wanted_elsewhere(self, hosted: HostedJob, peer: bytes, hello: Hello) -> bool:
+        """Return whether another job lacks a server that this one has left out (E9d)."""
+        if not hosted.core.left_out.holds(peer) or hosted.core.members.find_process(peer, hello):
+            return False
+        others = (job for job in self.active if job is not hosted)
+        return any(job.missing_servers and job.may_use(hello) for job in others)
 
     def _on_command(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
         """Route a status, stop or replan request to its job, or reply on behalf of the service."""
