@@ -20,7 +20,7 @@ __all__ = ["LossFreeBalancer", "MoE", "RoutingStats", "balance_loss", "replace",
 _Model = TypeVar("_Model", bound=nn.Module)
 
 
-def shard(model: _Model, replicas: int = 1) -> _Model:
+def shard(model: _Model, replicas: int = 1, *, by_machine: bool = False) -> _Model:
     """Split the experts of a model over all ranks.
 
     Call it on all ranks, before creating the optimizer. Afterwards all ranks must make every
@@ -32,6 +32,8 @@ def shard(model: _Model, replicas: int = 1) -> _Model:
         model: The whole model: one from Hugging Face, or one with ``MoE`` layers. It can be on the
             meta device.
         replicas: The number of copies of each expert. It must divide the number of ranks.
+        by_machine: Whether to send a token once to each machine instead of once to each rank, and
+            to sum its results there. This saves bytes between machines, and rounds differently.
 
     Returns:
         The same model, modified in place.
@@ -41,7 +43,7 @@ def shard(model: _Model, replicas: int = 1) -> _Model:
             has an optimizer.
         MismatchError: If the ranks pass different experts or arguments.
     """
-    shard_model(default.get(), model, replicas)
+    shard_model(default.get(), model, replicas, by_machine=by_machine)
     return model
 
 

@@ -17,7 +17,7 @@ from gradsum.worker.compat.library_versions import is_older
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from tests.frameworks.tiny_moe import UNUSUAL, make_model, make_tokens, seeded
-from tests.worker.sharded_experts import run_ranks
+from tests.worker.sharded_experts import run_ranks, shard_on
 
 STACKS = ["experts.gate_up_proj", "experts.down_proj"]
 TARGETS = {
@@ -99,6 +99,27 @@ def test_training(family, experts, targets, is_early, size, replicas):
         return count_trained(model)
 
     assert sum(run_ranks(size, work)) == count_trained(whole) * replicas > 0
+
+
+def test_training_and_generating_with_tokens_sent_by_machine(monkeypatch):
+    monkeypatch.setattr(torch.nn.utils.parametrize, "cached", contextlib.nullcontext)
+    base, batches = make_model(), make_tokens(2, 3, 3)
+    base.gradient_checkpointing_enable()
+    whole = adapt(copy.deepcopy(base))
+    train(whole, make_optimizer(whole), batches)
+
+    def generate(model, rank):
+        return model.eval().generate(batches[0, rank, None], max_new_tokens=1 + 2 * rank)
+
+    def work(client):
+        model, rank = copy.deepcopy(base), client.session.rank
+        shard_on("aab", client, model, by_machine=True)
+        model = adapt(model)
+        train(model, make_optimizer(model, client), batches[:, rank, None])
+        assert_same_weights(client, model, whole)
+        return generate(model, rank)
+
+    assert_close(run_ranks(3, work), [generate(whole, rank) for rank in range(3)])
 
 
 def test_several_adapters_disabling_and_merging(tmp_path):

@@ -60,6 +60,21 @@ def moe_layer(run, masks=False, replicas=1, **options):
     return [*weights, torch.tensor([*stats.tokens, stats.dropped])]
 
 
+@device_scenario(ranks=3)
+def moe_by_machine(run):
+    layer = gradsum.moe.MoE(32, 6, top_k=3, by_machine=True)
+    model = nn.ModuleDict({"moe": layer}).to(run.device)
+    with mock.patch("gradsum.worker.model_parallel.moe.shard.machine", lambda: str(run.rank // 2)):
+        gradsum.moe.shard(model)
+    assert layer.experts.sharding.machines
+
+    def compute_loss(model, step):
+        return model.moe(run.draw(step, 24, 32)).square().mean()
+
+    # Two ranks share a device, so that each of the eight all-to-alls passes through the host.
+    return train(run, model, compute_loss, waits=9)
+
+
 @device_scenario(plain={}, replicas={"replicas": 2}, ddp={"ddp": True, "scales": True})
 def mixtral(run, replicas=1, **options):
     from transformers import MixtralConfig, MixtralForCausalLM

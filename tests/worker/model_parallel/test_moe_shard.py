@@ -1,7 +1,6 @@
 """Sharded experts against a single process. Ranks are threads."""
 
 import copy
-import functools
 
 import pytest
 import torch
@@ -14,41 +13,7 @@ from gradsum.moe import stats
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.tensors.holders import Holders, get_holders
-from tests.worker.sharded_experts import WIDTH, Block, local_rows, make_model, run_ranks
-
-
-def compare(model, tokens, replicas=1, call=None, input_grad=None, atol=1e-6):
-    """Compare outputs and all gradients with one process; rank r has ``tokens[r]`` tokens."""
-    call = call or (lambda model, x: model(x))
-    dtype = next(model.parameters()).dtype
-    x, grad = torch.randn(2, sum(tokens), WIDTH, dtype=dtype)
-    grad = grad / 8
-    input_grad = input_grad or [True] * len(tokens)
-    close = functools.partial(assert_close, atol=atol, rtol=0)
-    parts = [copy.deepcopy(model) for _ in tokens]
-    expected = call(model, x.requires_grad_())
-    expected.backward(grad)
-
-    def work(client):
-        rank = client.session.rank
-        shard_model(client, parts[rank], replicas)
-        own = x.detach().split(tokens)[rank].requires_grad_(input_grad[rank])
-        output = call(parts[rank], own)
-        output.backward(grad.split(tokens)[rank])
-        close(output, expected.split(tokens)[rank])
-        if own.requires_grad:
-            close(own.grad, x.grad.split(tokens)[rank])
-
-    run_ranks(len(tokens), work)
-    for name, whole in model.named_parameters():
-        total = torch.zeros_like(whole)
-        for part in parts:
-            if (own := dict(part.named_parameters()).get(name)) is not None:
-                assert (own.grad is None) == (whole.grad is None), name
-                local_rows(total, own).add_(0 if own.grad is None else own.grad)
-        if whole.grad is not None:
-            close(total, whole.grad)
-    return parts
+from tests.worker.sharded_experts import WIDTH, Block, compare, local_rows, make_model, run_ranks
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 A forward pass reads the token counts from the device once, gathers them from all ranks, and makes
 two all-to-all exchanges; the backward pass makes two more. A token is sent once to each other rank
 that has any of its experts, together with its routing, and that rank returns one weighted sum.
+With ``by_machine``, each exchange has two hops; see ``machines``.
 
 All ranks must make the same exchanges in the backward pass, so they build the same autograd nodes
 even if they have no tokens, no experts, or nothing that requires a gradient.
@@ -11,7 +12,7 @@ even if they have no tokens, no experts, or nothing that requires a gradient.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -24,9 +25,9 @@ from gradsum.worker.model_parallel.moe.experts import count_indices
 from gradsum.worker.model_parallel.moe.huggingface import run_sorted, uses_grouped_mm
 from gradsum.worker.model_parallel.moe.kernels import avoid_empty_groups, find_row_experts
 from gradsum.worker.model_parallel.moe.placement import GENERATION, Sharding
+from gradsum.worker.model_parallel.moe.routing_table import DTYPES, Call, Row, decode_call
 from gradsum.worker.model_parallel.moe.statistics import pop_padding, record_routing
 
-DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 _numbers = itertools.count(1)
 
 
@@ -55,7 +56,9 @@ def run_experts(
     adapted = (getattr(experts, name) for name in getattr(experts, "parametrizations", ()))
     trainable += [weight for weight in adapted if weight.requires_grad]
     route = _Route(experts, sharding, hidden, index.long(), weights, bool(trainable))
-    record_routing(experts, route.counts[:-1], route.dropped)
+    record_routing(experts, route.counts, route.dropped)
+    if sharding.advice:
+        sharding.advice.give(sharding.num_experts, index.shape[1])
     if sharding.group.size == 1 and route.assignments and hidden.is_cpu and not takes_sorted:
         return forward(experts, hidden, index, weights)
 
@@ -81,31 +84,9 @@ def run_experts(
     return result
 
 
-class _Call(NamedTuple):
-    """The properties of a forward pass that must be equal on all ranks."""
-
-    width: int
-    top_k: int
-    dtype: int
-    weights_dtype: int
-    grad_enabled: int
-    adapters: int
-
-    def __str__(self) -> str:
-        return (
-            f"{DTYPES[self.dtype]} tokens of width {self.width}, "
-            f"top-{self.top_k} {DTYPES[self.weights_dtype]} weights "
-            f"and gradients {'enabled' if self.grad_enabled else 'disabled'}"
-            + (f", with the adapters of checksum {self.adapters:x}" if self.adapters else "")
-        )
-
-
-_TAIL = len(_Call._fields) + 3  # a row of the route's table: counts, call, number and two flags
-
-
 def create_empty_inputs(row: list[int], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
     """Return inputs without tokens for the pass that another rank's ``row`` describes."""
-    call = _Call(*row[-_TAIL:-3])
+    call = decode_call(row)
     return (
         torch.empty(0, call.width, dtype=DTYPES[call.dtype], device=device),
         torch.empty(0, call.top_k, dtype=torch.int64, device=device),
@@ -134,6 +115,47 @@ class _Selection:
         )
 
 
+class _Hop(NamedTuple):
+    """One all-to-all: the rows of the pool that it sends, and the counts for each member."""
+
+    sent: _Selection
+    send_counts: list[int]
+    recv_counts: list[int]
+
+
+def _mark_targets(targets: Tensor, size: int) -> Tensor:
+    """Return which tokens go to each of ``size`` members, given each assignment's member."""
+    marks = targets.new_zeros(size + 1, len(targets), dtype=torch.bool)
+    return marks.scatter_(0, targets.T, True)[:-1]
+
+
+def _create_hop(marks: Tensor, send_counts: list[int], recv_counts: list[int]) -> _Hop:
+    tokens = marks.shape[1]
+    positions = _nonzero(marks.flatten(), sum(send_counts))
+    return _Hop(_Selection(positions % max(tokens, 1), tokens), send_counts, recv_counts)
+
+
+def _gather_table(experts: nn.Module, sharding: Sharding, own: Row, device: str) -> list[Row]:
+    """Return the rows of all members. Raise MismatchError if their calls differ."""
+    group = sharding.group
+    if generation := vars(experts).get(GENERATION):
+        encoded = generation.gather_rows(experts, own.encode(), device)
+        finished = own.decode_other(next(filter(None, encoded))).remove_tokens()
+        table = [own.decode_other(values) if values else finished for values in encoded]
+    else:
+        encoded = group.all_gather_ints(own.encode(), f"the forward pass of {sharding.name!r}")
+        table = [own.decode_other(values) for values in encoded]
+    for rank, row in zip(group.ranks, table, strict=True):
+        if row.call != own.call:
+            raise MismatchError(
+                f"rank {group.ranks[group.index]} calls {sharding.name!r} with {own.call}, "
+                f"but rank {rank} with {row.call}",
+                hint="all ranks must make every forward pass, also in evaluation, "
+                "with the same autocast and no_grad settings and the same active adapters",
+            )
+    return table
+
+
 class _Route:
     """Where the tokens of one forward pass go. Creating it is a collective call.
 
@@ -153,56 +175,86 @@ class _Route:
         trainable: bool,
     ) -> None:
         self.sharding = sharding
-        group, (tokens, top_k) = sharding.group, index.shape
-        wanted = hidden.new_zeros(group.size + 1, tokens, dtype=torch.bool)
-        wanted = wanted.scatter_(0, sharding.find_owners(index).T, True)[:-1]
+        group = sharding.group
+        owners = sharding.find_owners(index)
+        wanted = _mark_targets(owners, group.size)
         wanted[group.index] = False
+        crossing = wanted[:0]
+        if sharding.machines:
+            gateways = sharding.machines.get_targets(index.device).across[owners]
+            crossing = _mark_targets(gateways, group.size)
         assigned = count_indices(index.flatten(), sharding.num_experts + 1)
         dropped = assigned[-1:] - pop_padding(experts)
-        counts = torch.cat([wanted.sum(1), assigned, dropped]).cpu()
-        counts, self.dropped = counts[:-1], int(counts[-1])
-        self.send_counts, self.counts = counts[: group.size].tolist(), counts[group.size :]
+        parts = [wanted.sum(1), crossing.sum(1), assigned[:-1], dropped]
+        on_host = torch.cat(parts).cpu().split([len(part) for part in parts])
+        wanted_counts, crossing_counts, self.counts, dropped = on_host
+        self.dropped = int(dropped)
 
-        dtypes = DTYPES.index(hidden.dtype), DTYPES.index(weights.dtype)
-        modes = int(torch.is_grad_enabled()), pop_adapters_checksum(experts)
-        call = _Call(hidden.shape[1], top_k, *dtypes, *modes)
-        flags = int(hidden.requires_grad or weights.requires_grad), int(trainable)
-        own = [*counts.tolist(), *call, next(_numbers), *flags]
-        if generation := vars(experts).get(GENERATION):
-            table = generation.gather_rows(experts, own, hidden.device.type)
-            finished = [0] * len(counts) + next(filter(None, table))[-_TAIL:]
-            table = [row or finished for row in table]
-        else:
-            table = group.all_gather_ints(own, f"the forward pass of {sharding.name!r}")
-        for rank, row in zip(group.ranks, table, strict=True):
-            if (other := _Call(*row[len(counts) : -3])) != call:
-                raise MismatchError(
-                    f"rank {group.ranks[group.index]} calls {sharding.name!r} with {call}, "
-                    f"but rank {rank} with {other}",
-                    hint="all ranks must make every forward pass, also in evaluation, "
-                    "with the same autocast and no_grad settings and the same active adapters",
-                )
-        self._number = table[0][-3]  # distinguishes the backward passes of two batches
-        self.recv_counts = [row[group.index] for row in table]
-        self.loads = [sum(row[group.size + e] for row in table) for e in sharding.local_experts]
+        call = Call(
+            width=hidden.shape[1],
+            top_k=index.shape[1],
+            dtype=DTYPES.index(hidden.dtype),
+            weights_dtype=DTYPES.index(weights.dtype),
+            grad_enabled=int(torch.is_grad_enabled()),
+            adapters=pop_adapters_checksum(experts),
+        )
+        own = Row(
+            call,
+            next(_numbers),
+            inputs_need_grad=hidden.requires_grad or weights.requires_grad,
+            is_trainable=trainable,
+            wanted=wanted_counts.tolist(),
+            crossing=crossing_counts.tolist(),
+            assigned=self.counts.tolist(),
+        )
+        table = _gather_table(experts, sharding, own, hidden.device.type)
+        self._number = table[0].number
+        self.loads = [sum(row.assigned[e] for row in table) for e in sharding.local_experts]
         self.assignments = sum(self.loads)
-        self.inputs_need_grad = any(row[-2] for row in table)
-        self.needs_grad = any(row[-2] or row[-1] for row in table)
-        positions = _nonzero(wanted.flatten(), sum(self.send_counts))
-        self.sent = _Selection(positions % max(tokens, 1), tokens)
+        self.inputs_need_grad = any(row.inputs_need_grad for row in table)
+        self.needs_grad = self.inputs_need_grad or any(row.is_trainable for row in table)
+        if sharding.machines:
+            arriving = [row.crossing[group.index] for row in table]
+            self._hops = [_create_hop(crossing, own.crossing, arriving)]
+            self._second_counts = sharding.machines.count_second_hop(table)
+        else:
+            arriving = [row.wanted[group.index] for row in table]
+            self._hops = [_create_hop(wanted, own.wanted, arriving)]
 
-    def scatter(self, tensors: Sequence[Tensor], phase: str) -> list[Tensor]:
-        """Send the rows of each tensor to the ranks of their experts, and return the pools."""
-        rows = [tensor.index_select(0, self.sent.index) for tensor in tensors]
-        received = self._exchange(rows, self.send_counts, self.recv_counts, phase)
+    def send_tokens(self, hidden: Tensor, index: Tensor, weights: Tensor) -> list[Tensor]:
+        """Send the tokens with their routing to the ranks of their experts, and return the pools.
+
+        The second hop is planned here, since it depends on the routing that the first delivers.
+        """
+        pools = self.scatter([hidden, index, weights], "forward")
+        if machines := self.sharding.machines:
+            owners = self.sharding.find_owners(pools[1].long())
+            neighbors = machines.get_targets(index.device).within[owners]
+            marks = _mark_targets(neighbors, self.sharding.group.size)
+            self._hops.append(_create_hop(marks, *self._second_counts))
+            pools = self._send_hop(self._hops[-1], pools, "forward")
+        return pools
+
+    def scatter(self, tensors: list[Tensor], phase: str) -> list[Tensor]:
+        """Send the rows of each tensor the way of their tokens, and return the pools."""
+        for hop in self._hops:
+            tensors = self._send_hop(hop, tensors, phase)
+        return tensors
+
+    def _send_hop(self, hop: _Hop, tensors: list[Tensor], phase: str) -> list[Tensor]:
+        rows = [tensor.index_select(0, hop.sent.index) for tensor in tensors]
+        received = self._exchange(rows, hop.send_counts, hop.recv_counts, phase)
         return [torch.cat(pair) for pair in zip(tensors, received, strict=True)]
 
-    def reduce(self, pools: Sequence[Tensor], phase: str) -> list[Tensor]:
+    def reduce(self, pools: list[Tensor], phase: str) -> list[Tensor]:
         """Send the rows of each pool back to their ranks, and return the sums for each token."""
-        own = self.sent.size
-        rows = [pool[own:] for pool in pools]
-        received = self._exchange(rows, self.recv_counts, self.send_counts, phase)
-        return [self.sent.sum(r).add_(p[:own]) for r, p in zip(received, pools, strict=True)]
+        for hop in reversed(self._hops):
+            kept = hop.sent.size
+            rows = [pool[kept:] for pool in pools]
+            received = self._exchange(rows, hop.recv_counts, hop.send_counts, phase)
+            pairs = zip(received, pools, strict=True)
+            pools = [hop.sent.sum(part).add_(pool[:kept]) for part, pool in pairs]
+        return pools
 
     def _exchange(
         self, tensors: list[Tensor], send: list[int], recv: list[int], phase: str
@@ -235,7 +287,7 @@ class _Dispatch(torch.autograd.Function):
     def forward(
         ctx: Any, route: _Route, hidden: Tensor, index: Tensor, weights: Tensor, anchor: Tensor
     ) -> tuple[Tensor, Tensor]:
-        hidden, index, weights = route.scatter([hidden, index.int(), weights], "forward")
+        hidden, index, weights = route.send_tokens(hidden, index.int(), weights)
         local = route.sharding.local_experts
         experts = index.flatten() - local.start
         slots = _nonzero((experts >= 0) & (experts < len(local)), route.assignments)

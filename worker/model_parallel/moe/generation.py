@@ -15,8 +15,9 @@ from torch import nn
 from gradsum.errors import MismatchError
 from gradsum.worker.compat import patches
 from gradsum.worker.model_parallel.moe.adapters import list_wrappers
-from gradsum.worker.model_parallel.moe.dispatch import DTYPES, create_empty_inputs
+from gradsum.worker.model_parallel.moe.dispatch import create_empty_inputs
 from gradsum.worker.model_parallel.moe.placement import GENERATION, find_sharded
+from gradsum.worker.model_parallel.moe.routing_table import DTYPES
 
 _WHAT = "generate() of a model with sharded experts"
 

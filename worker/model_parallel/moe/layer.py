@@ -62,9 +62,12 @@ class MoELayer(nn.Module):
         dropout: The dropout probability of the output.
         global_batch: Whether the capacity and ``balance_loss`` count the tokens of all ranks, which
             makes them collective calls. Local SGD, DiLoCo and ``slack`` require False.
+        by_machine: Whether ``shard`` makes this layer send a token once to each machine.
         device: The device of the gate and the feed-forward experts.
         dtype: Their dtype.
     """
+
+    sends_by_machine = False  # also for layers that an earlier release has pickled
 
     def __init__(
         self,
@@ -84,6 +87,7 @@ class MoELayer(nn.Module):
         noise: bool = True,
         dropout: float = 0.0,
         global_batch: bool = True,
+        by_machine: bool = False,
         device: torch.device | str | None = None,
         dtype: torch.dtype | None = None,
     ) -> None:
@@ -101,6 +105,7 @@ class MoELayer(nn.Module):
                 hint="pass a function such as F.silu, or your own module as expert=",
             )
         self.capacity_factor, self.global_batch = capacity_factor, global_batch
+        self.sends_by_machine = by_machine
         self.history = ForwardHistory()
 
         factory: dict[str, Any] = {"device": device, "dtype": dtype}

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from gradsum.worker.compat.modules import get_child_dict
 from gradsum.worker.exchange.group import Group
 from gradsum.worker.model_parallel.blocks import list_named_tensors
+from gradsum.worker.model_parallel.moe.machines import Advice, Machines
 from gradsum.worker.tensors.holders import Holders, find_holders, set_holders
 
 GENERATION: Final = "_gradsum_generation"
@@ -32,6 +33,8 @@ class Sharding:
         group: The ranks of this replica, which exchange tokens.
         world: All ranks.
         notes: The session's notes, where token counts are published.
+        machines: The machines of ``group``, if a token is sent once to each.
+        advice: Recommends that, if it is not.
     """
 
     name: str
@@ -39,6 +42,8 @@ class Sharding:
     group: Group
     world: Group
     notes: dict[str, Any]
+    machines: Machines | None = None
+    advice: Advice | None = None
 
     def find_owners(self, experts: torch.Tensor) -> torch.Tensor:
         """Map expert indices to group members, and dropped assignments to the group's size."""

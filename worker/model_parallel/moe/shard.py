@@ -6,6 +6,7 @@ import functools
 import gc
 import inspect
 import itertools
+import socket
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,6 +19,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.integers import require_int
+from gradsum.proto.shm.segment import machine
 from gradsum.system.garbage import collect_garbage
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat import patches
@@ -36,6 +38,8 @@ from gradsum.worker.model_parallel.moe.experts import ExpertList
 from gradsum.worker.model_parallel.moe.families import find_experts, get_family
 from gradsum.worker.model_parallel.moe.generation import patch_generate
 from gradsum.worker.model_parallel.moe.huggingface import use_global_balance_loss
+from gradsum.worker.model_parallel.moe.layer import MoELayer
+from gradsum.worker.model_parallel.moe.machines import Advice, Machines
 from gradsum.worker.model_parallel.moe.placement import (
     Sharding,
     find_sharded,
@@ -48,7 +52,9 @@ from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.tensors.holders import set_holders
 
 
-def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
+def shard_model(
+    client: Client, model: nn.Module, replicas: int = 1, *, by_machine: bool = False
+) -> None:
     """Keep only this rank's experts in ``model``; see ``gradsum.moe.shard``."""
     if not isinstance(model, nn.Module):
         raise TypeError(f"model must be a torch.nn.Module, got {type(model).__name__}")
@@ -70,7 +76,11 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
     world = exchange.group()
     summary = [f"replicas={replicas}", *itertools.starmap(_describe, layers.items())]
     summary += [f"{n!r} of shape {list(p.shape)}" for n, p in _list_adapters(outermost)]
-    summaries = world.all_gather_object(summary, "gradsum.moe.shard()")
+    two_hops = [name for name in layers if by_machine or _asks_for_two_hops(model, name)]
+    summary.insert(1, f"by_machine=True for {two_hops}" if two_hops else "by_machine=False")
+    host = machine() or socket.gethostname()
+    gathered = world.all_gather_object((summary, host), "gradsum.moe.shard()")
+    summaries, hosts = zip(*gathered, strict=True)
     for rank, other in zip(world.ranks, summaries, strict=True):
         for first, second in itertools.zip_longest(summaries[0], other, fillvalue="no such layer"):
             if first != second:
@@ -84,9 +94,16 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
     start = world.index // size * size
     group = world if replicas == 1 else exchange.group(world.ranks[start : start + size])
     kinds = {type(experts) for experts in layers.values()}
+    machines = Machines(hosts[start : start + size], group.index)
+    advice = Advice(machines) if world.index == 0 else None
     for name, experts in layers.items():
         count = get_family(type(experts)).count_experts(experts)
-        _shard_layer(model, name, Sharding(name, count, group, world, client.session.notes))
+        sharding = Sharding(name, count, group, world, client.session.notes)
+        if machines.allows_two_hops and name in two_hops:
+            sharding = replace(sharding, machines=machines)
+        elif machines.allows_two_hops:
+            sharding = replace(sharding, advice=advice)
+        _shard_layer(model, name, sharding)
     if group.size > 1 and (isinstance(experts, ExpertList) or count < 2 * group.size):
         _warn_of_whole_copies(client, kinds)
     _finish_sharding(model)
@@ -96,6 +113,11 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
     if group.size > 1:
         patch_peft()
         patches.SYNC_REFERENCE.install(_shard_reference)
+
+
+def _asks_for_two_hops(model: nn.Module, name: str) -> bool:
+    block = _get_block(model, name)
+    return isinstance(block, MoELayer) and block.sends_by_machine
 
 
 def _shard_layer(model: nn.Module, name: str, sharding: Sharding) -> None:
