@@ -33,9 +33,11 @@ class Pipeline(_Pipeline):
         example: The arguments of a typical ``step``, as a dict or a tuple. If it is
             ``Microbatches``, the pipeline never splits a batch.
         stages: The number of stages of each pipeline, a list of such numbers, or a list of each
-            pipeline's ranks. Defaults to one pipeline of all ranks.
+            pipeline's ranks. Defaults to one pipeline of all ranks. "auto" chooses the pipelines,
+            their ``plan.shares`` and their micro-batches; ``example`` is then the global batch.
         microbatches: The number of parts into which a batch is split, or "auto" to choose it
-            by timing the first steps, and again after each ``rebalance``.
+            by timing the first steps, and again after each ``rebalance``. With ``stages="auto"``,
+            a number is a limit. With ``shares``, it may be a list with one for each pipeline.
         loss_fn: Computes the loss from the output and the last argument of ``step``. Omit it if
             the model returns its loss.
         count_fn: Takes the arguments of ``step``, and returns the number of terms that the loss
@@ -56,6 +58,8 @@ class Pipeline(_Pipeline):
             in a single process. Overrides ``microbatches``.
         slack: With ``in_flight``, the number of waves by which a pipeline may run ahead.
         adapt: What ``rebalance`` may change: any of "cut", "stages" and "microbatches".
+        shares: Each pipeline's part of the global batch, in any unit, to repeat a plan of
+            ``stages="auto"``. ``example`` is then the global batch.
 
     Attributes:
         model: The cut model, for ``gradsum.save_checkpoint`` and ``gradsum.full_state_dict``.

@@ -13,14 +13,20 @@ from gradsum.worker.model_parallel.pipeline.partition import Device
 _NOISE: Final = 1.15
 """Devices of one model count as equally fast if their times are within this factor."""
 
+_CLOSE: Final = 1.03
+"""The same for devices whose names are not considered."""
 
-def pool_timings(devices: Sequence[Device]) -> tuple[Device, ...]:
+
+def pool_timings(devices: Sequence[Device], by_name: bool = True) -> tuple[Device, ...]:
     """Give equally fast devices the same times, so that noise affects neither order nor shares."""
     pooled, totals = list(devices), [sum(device.seconds) for device in devices]
     rest = sorted((r for r, t in enumerate(totals) if math.isfinite(t)), key=totals.__getitem__)
     while rest:
         name, limit = devices[rest[0]].name, totals[rest[0]] * _NOISE
-        same = [rank for rank in rest if devices[rank].name == name and totals[rank] <= limit]
+        if by_name:
+            same = [rank for rank in rest if devices[rank].name == name and totals[rank] <= limit]
+        else:
+            same = [rank for rank in rest if totals[rank] <= totals[rest[0]] * _CLOSE]
         by_block = zip(*(devices[rank].seconds for rank in same), strict=True)
         seconds = tuple(statistics.median_low(times) for times in by_block)
         for rank in same:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
 import os
 import sys
 import time
@@ -41,7 +42,7 @@ from gradsum.worker.model_parallel.pipeline.arguments import (
     parse_example,
 )
 from gradsum.worker.model_parallel.pipeline.batches import EpochBatches
-from gradsum.worker.model_parallel.pipeline.chain import Batch, Chain
+from gradsum.worker.model_parallel.pipeline.chain import Batch, Chain, LossFn
 from gradsum.worker.model_parallel.pipeline.current_device import CurrentDevice
 from gradsum.worker.model_parallel.pipeline.microbatch_search import MicrobatchSearch
 from gradsum.worker.model_parallel.pipeline.microbatches import (
@@ -68,11 +69,13 @@ from gradsum.worker.model_parallel.pipeline.plan import PipelinePlan, parse_requ
 from gradsum.worker.model_parallel.pipeline.planner import (
     count_stashed_copies,
     plan_pipelines,
+    plan_shares,
     require_same_options,
 )
 from gradsum.worker.model_parallel.pipeline.probe import eval_mode
 from gradsum.worker.model_parallel.pipeline.replanning import ADAPTABLE, Replanner, discount_frozen
 from gradsum.worker.model_parallel.pipeline.schedule import StageLoop
+from gradsum.worker.model_parallel.pipeline.sizing import DEFAULT_MICROBATCHES, Sizing, parse_sizing
 from gradsum.worker.model_parallel.pipeline.splitting import Splitter
 from gradsum.worker.model_parallel.pipeline.stage import Stage
 from gradsum.worker.model_parallel.pipeline.synchronous import (
@@ -116,6 +119,8 @@ class Pipeline:
     replicas: int
     plan: PipelinePlan
     _loop: StageLoop
+    _info: ModelInfo
+    _microbatches: int
 
     def __init__(
         self,
@@ -124,8 +129,8 @@ class Pipeline:
         make_optimizer: OptimizerFactory,
         *,
         example: Mapping[str, Any] | Sequence[Any] | Tensor,
-        stages: int | Sequence[Any] | None = None,
-        microbatches: int | Literal["auto"] = 4,
+        stages: int | Sequence[Any] | Literal["auto"] | None = None,
+        microbatches: int | Sequence[int] | Literal["auto"] = DEFAULT_MICROBATCHES,
         loss_fn: Callable[..., Tensor] | None = None,
         count_fn: Callable[..., Any] | None = None,
         cut: Sequence[Any] | None = None,
@@ -140,51 +145,37 @@ class Pipeline:
         in_flight: int | None = None,
         slack: int = 0,
         adapt: Collection[str] = ADAPTABLE,
+        shares: Sequence[float] | None = None,
     ) -> None:
         self._client = client
         check_model(client, model, pretrained)
-        if not callable(make_optimizer):
-            raise TypeError("make_optimizer must be a function, such as lambda p: AdamW(p)")
-        if max_grad_norm is not None and not max_grad_norm > 0:
-            raise ValueError(f"max_grad_norm must be positive, got {max_grad_norm}")
-        is_collection = isinstance(adapt, Collection)
-        if not is_collection or not set(adapt) <= set(ADAPTABLE):
-            raise ValueError(f"adapt must be a subset of {ADAPTABLE}, got {adapt!r:.300}")
-        self._adapt = set(adapt) - ({"microbatches"} if in_flight else set())
+        _check_arguments(make_optimizer, max_grad_norm, adapt)
         self.frozen = 0
+        self._adapt = set(adapt) - ({"microbatches"} if in_flight else set())
         self._grouping, self._has_limit = grouping, memory is not None
         self._step_hooks: OrderedDict[int, Callable[[], object]] = OrderedDict()
         self._former_replica: int | None = None  # until the first batch after a transition
-        self._slack = slack = require_int(slack, "slack", 0)
-        if in_flight is not None:
-            microbatches = in_flight = require_int(in_flight, "in_flight", 1)
-        elif slack:
-            raise UsageError("slack requires in_flight", hint="pass in_flight=<number of stages>")
-        self.has_waves = (in_flight or 1) > 1 or slack > 0
-        if self.has_waves:
-            compression = require_cast(client, compression)
+        self._search: MicrobatchSearch | None = None
+        self._max_grad_norm, self._scaler, self._compression = max_grad_norm, scaler, compression
+        self._is_ready_made = isinstance(example, Microbatches)
+        self._sizing = parse_sizing(
+            stages,
+            shares,
+            microbatches,
+            self._is_ready_made,
+            cut=cut is not None,
+            grouping=grouping != "node",
+            in_flight=in_flight is not None,
+        )
+        self._set_waves(in_flight, slack)
         self.model, self.device = model, choose_device(client, model, device)
         self.__current = CurrentDevice(self.device, leaves_device_open(model, device))
         check_gpu(client.session, self.device)
-        self._is_tuned = microbatches == "auto"
-        self._search: MicrobatchSearch | None = None
-        self._microbatches = 4 if self._is_tuned else require_int(microbatches, "microbatches", 1)
-        self._loss_fn = loss_fn
-        self._max_grad_norm, self._scaler, self._compression = max_grad_norm, scaler, compression
-        self._is_ready_made = isinstance(example, Microbatches)
+        self._set_microbatches(1 if self._sizing else self._in_flight or microbatches)
         given = parse_example(example)
         batch = find_largest(given)
-        if self._is_ready_made and self._is_tuned:
-            raise UsageError(
-                "microbatches='auto' cannot change ready-made micro-batches", hint="omit it"
-            )
-        chain = Chain(model, blocks, loss_fn)
-        ForeignTensor.behavior = behavior = client.session.settings.behavior
-        self._splitter = Splitter(chain, self.device, behavior)
-        if not self._is_ready_made:
-            given = self._splitter.split(batch, self._microbatches)
-            if len(given) > 1:
-                check_splittable(example, self._splitter.count_rows(batch), "example")
+        given = self._split_example(example, given, Chain(model, blocks, loss_fn))
+        self._loss_fn = loss_fn
         if loss_fn is not None and len(batch.args) > 1:
             self._loss_fn = functools.partial(_compute_loss, loss_fn)
         self._takes_keywords = not batch.args
@@ -193,68 +184,20 @@ class Pipeline:
             mark_split(client)
             accept_stage_files()
             self._exchange = open_exchange(client)
-            self._probe = WeightingProbe(
-                self._exchange, self._splitter, batch, self._is_ready_made, count_fn, behavior
-            )
+            self._probe = self._create_probe(batch, count_fn)
             self._placement = Placement(self._exchange.group(), model)
             self._check_same_options()
-            with self._exchange.report_errors():
-                if self._is_ready_made:
-                    self._adapt.discard("microbatches")
-                    counts = self._exchange.group().all_gather_object(
-                        len(given), "gradsum.Pipeline()"
-                    )
-                    self._microbatches = in_flight or max(counts)
-
-                def analyze_blocks(path: str) -> ModelInfo:
-                    info = analyze(model, find_largest(given), loss_fn, path, self.device)
-                    if blocks is None and path != find_candidates(model).inner:
-                        parse_request(stages, cut, grouping, client.session.size, info.num_blocks)
-                    return info
-
-                with self._explain_errors(len(given) > 1 and not self._is_ready_made):
-                    self._info = try_blocks(model, blocks, analyze_blocks)
-                self._placement.share_positions(self._info)
-            self._initial_plan = plan = plan_pipelines(
-                client,
-                model,
-                self._info,
-                make_optimizer,
-                device=self.device,
-                stages=stages,
-                microbatches=self._microbatches,
-                in_flight=in_flight,
-                slack=slack,
-                cut=cut,
-                grouping=grouping,
-                memory=memory,
-            )
-            with self._exchange.report_errors():
-                self._apply_plan(plan)
-                if pretrained is not None:
-                    load_pretrained(client.session.rank, model, os.fspath(pretrained), self.device)
-                broadcast.among_holders(client, list_named_tensors(model), 0)
-            if self.stages > 1 and self.stage == 0:
-                warn_of_python_values(self._info)
-            is_divided = self.has_waves or (self._is_ready_made and self._microbatches > 1)
-            self._probe.update_rule(
-                self._loop, self._count_parts(), is_divided or self.replicas > 1
-            )
-            if not self._probe.has_rule and (rule := self._probe.read_rule()):
-                # A lone loss needs no weight, but may have no labels.
-                self._probe.rule = rule._replace(allows_masks=True)
-            if self.has_waves and self.replicas > 1:
-                self._probe.warn_of_own_mask("between pipelines with waves")
-            with self._exchange.report_errors():
-                self.optimizer = create_optimizer(
-                    make_optimizer, self._loop.stage, self._exchange.group()
+            self._analyze_model(given, loss_fn, blocks, stages, cut)
+            options = {"stages": stages, "cut": cut, "grouping": grouping, "memory": memory}
+            if self._sizing:
+                plan = self._plan_shares(
+                    self._sizing, batch, given, loss_fn, make_optimizer, options
                 )
-                track_schedulers(self.optimizer)
-                if not self.has_waves:
-                    wrap(client, self.optimizer, model.named_parameters(), compression)
-                self._policy = self._create_policy()
-            for optimizer in (self.optimizer, *self.optimizers):
-                mark_pipelined(model, optimizer)
+            else:
+                plan = self._plan_pipelines(make_optimizer, options)
+            self._cut_model(plan, pretrained)
+            self._find_weighting()
+            self._create_optimizer(make_optimizer)
             if self._is_tuned:
                 self._start_search(Replanner(plan, plan.costs, (), ()))
 
@@ -343,6 +286,11 @@ class Pipeline:
             grow: Whether each added pipeline gets a full batch, which shortens the epoch. By
                 default, the global batch and the number of steps stay the same.
         """
+        if self._sizing:
+            raise UsageError(
+                f"Pipeline.batches() gives all pipelines equal batches, unlike {self._sizing.name}",
+                hint="give each pipeline the fraction plan.shares[replica] of the global batch",
+            )
         return iter(EpochBatches(self, loader, None if grow else len(self._initial_plan.pipelines)))
 
     def rebalance(
@@ -368,6 +316,11 @@ class Pipeline:
         """
         world, blocks, request = self._exchange.group(), self._info.num_blocks, None
         frozen = require_int(frozen, "frozen", 0, blocks)
+        if self._sizing and not (stages is None and cut is None and microbatches is None):
+            raise UsageError(
+                f"rebalance() cannot change the plan of a Pipeline with {self._sizing.name}",
+                hint="create the Pipeline with a list as stages=, and without shares=",
+            )
         if microbatches is not None:
             microbatches = require_int(microbatches, "microbatches", 1)
             if self.has_waves:
@@ -382,6 +335,11 @@ class Pipeline:
             trainable = self._placement.agree_on_trainable(self._loop.stage, frozen)
             initial, self.frozen = self._initial_plan, frozen
             if not (self._adapt or request or microbatches):
+                return
+            if self._sizing:
+                if frozen and world.index == 0:
+                    text = "with %s, Pipeline keeps its plan when blocks are frozen"
+                    self._client.warn_once(text, self._sizing.name)
                 return
             costs = discount_frozen(initial.costs, trainable, frozen, any(caches))
             copies = count_stashed_copies(self.model, self._microbatches, self._slack, True)
@@ -432,6 +390,8 @@ class Pipeline:
 
         Only a pipeline with the same key may adopt them.
         """
+        if self._sizing:  # the plan never changes
+            return "shares", {}
         key = f"{sorted(map(len, self._initial_plan.stages))} {sorted(self._adapt)}"
         microbatches = None if self._is_tuned else self._microbatches
         return key, {"stages": self.plan.stages, "cut": self.plan.cut, "microbatches": microbatches}
@@ -552,6 +512,165 @@ class Pipeline:
 
     # -- set-up -------------------------------------------------------------------------------
 
+    def _set_waves(self, in_flight: int | None, slack: int) -> None:
+        self._slack = require_int(slack, "slack", 0)
+        self._in_flight = None if in_flight is None else require_int(in_flight, "in_flight", 1)
+        if self._slack and in_flight is None:
+            raise UsageError("slack requires in_flight", hint="pass in_flight=<number of stages>")
+        self.has_waves = (self._in_flight or 1) > 1 or self._slack > 0
+        if self.has_waves:
+            self._compression = require_cast(self._client, self._compression)
+
+    def _set_microbatches(self, microbatches: Any) -> None:
+        self._is_tuned = microbatches == "auto"
+        count = 4 if self._is_tuned else require_int(microbatches, "microbatches", 1)
+        self._microbatches = int(count)
+
+    def _split_example(self, example: Any, given: list[Batch], chain: Chain) -> list[Batch]:
+        """Return the example's micro-batches, or with shares its units. Create the splitter."""
+        if self._is_ready_made and self._is_tuned:
+            raise UsageError(
+                "microbatches='auto' cannot change ready-made micro-batches", hint="omit it"
+            )
+        session = self._client.session
+        ForeignTensor.behavior = session.settings.behavior
+        self._splitter = Splitter(chain, self.device, session.settings.behavior)
+        if self._is_ready_made:
+            if self._sizing:
+                self._sizing.count_units(len(given), session.size, 1)
+            return given
+        (batch,) = given
+        count = self._microbatches
+        if self._sizing:
+            rows = self._splitter.count_rows(batch) if self._splitter.can_split(batch) else 1
+            has_norm = any(isinstance(module, BatchNorm) for module in self.model.modules())
+            count = self._sizing.count_units(rows, session.size, 2 if has_norm else 1)
+        parts = self._splitter.split(batch, count)
+        if len(parts) > 1:
+            check_splittable(example, self._splitter.count_rows(batch), "example")
+        return parts
+
+    def _create_probe(self, batch: Batch, count_fn: Callable[..., Any] | None) -> WeightingProbe:
+        behavior = self._client.session.settings.behavior
+        return WeightingProbe(
+            self._exchange, self._splitter, batch, self._is_ready_made, count_fn, behavior
+        )
+
+    def _analyze_model(
+        self, given: list[Batch], loss_fn: LossFn | None, blocks: str | None, stages: Any, cut: Any
+    ) -> None:
+        """Trace the largest micro-batch, and agree on where the model's tensors are used."""
+        model, world = self.model, self._exchange.group()
+        is_auto = self._sizing is not None and self._sizing.shares is None
+
+        def analyze_blocks(path: str) -> ModelInfo:
+            info = analyze(model, find_largest(given), loss_fn, path, self.device)
+            if blocks is None and path != find_candidates(model).inner and not is_auto:
+                parse_request(stages, cut, self._grouping, world.size, info.num_blocks)
+            return info
+
+        with self._exchange.report_errors():
+            if self._is_ready_made:
+                self._adapt.discard("microbatches")
+                counts = world.all_gather_object(len(given), "gradsum.Pipeline()")
+                self._microbatches = self._in_flight or max(counts)
+            with self._explain_errors(len(given) > 1 and not self._is_ready_made):
+                self._info = try_blocks(model, blocks, analyze_blocks)
+            self._placement.share_positions(self._info)
+
+    def _plan_pipelines(
+        self, make_optimizer: OptimizerFactory, options: dict[str, Any]
+    ) -> PipelinePlan:
+        return plan_pipelines(
+            self._client,
+            self.model,
+            self._info,
+            make_optimizer,
+            device=self.device,
+            microbatches=self._microbatches,
+            in_flight=self._in_flight,
+            slack=self._slack,
+            **options,
+        )
+
+    def _plan_shares(
+        self,
+        sizing: Sizing,
+        batch: Batch,
+        units: list[Batch],
+        loss_fn: LossFn | None,
+        make_optimizer: OptimizerFactory,
+        options: dict[str, Any],
+    ) -> PipelinePlan:
+        """Plan pipelines that divide the global ``batch``, whose smallest parts are ``units``."""
+
+        def take(count: float) -> Batch:
+            rows = self._splitter.count_rows(batch)
+            return self._splitter.select(batch, list(range(math.ceil(rows * count / len(units)))))
+
+        def analyze_units(count: int) -> ModelInfo:
+            if count == 1:
+                return self._info
+            with self._exchange.report_errors(), self._explain_errors(True):
+                info = analyze(self.model, take(count), loss_fn, self._info.path, self.device)
+            info.tensors = self._info.tensors  # on which the ranks have agreed
+            return info
+
+        plan = plan_shares(
+            self._client,
+            self.model,
+            analyze_units,
+            make_optimizer,
+            sizing=sizing,
+            units=len(units),
+            device=self.device,
+            **options,
+        )
+        if not self._is_ready_made:
+            # The first pipeline examines the loss, and has room for only one of its micro-batches.
+            size = len(units) * plan.shares[0] / plan.microbatches[0]
+            example = take(min(max(size, 2), len(units)))
+            self._probe = self._create_probe(example, self._probe.rule.count_fn)
+        self._microbatches = max(plan.microbatches)  # until all ranks have examined the loss
+        self._warn_of_batch_norm()
+        return plan
+
+    def _cut_model(self, plan: PipelinePlan, pretrained: str | os.PathLike[str] | None) -> None:
+        """Keep this rank's stage, with the weights of each tensor's first holder."""
+        client = self._client
+        self._initial_plan = plan
+        with self._exchange.report_errors():
+            self._apply_plan(plan)
+            if pretrained is not None:
+                load_pretrained(client.session.rank, self.model, os.fspath(pretrained), self.device)
+            broadcast.among_holders(client, list_named_tensors(self.model), 0)
+        if self.stages > 1 and self.stage == 0:
+            warn_of_python_values(self._info)
+
+    def _find_weighting(self) -> None:
+        """Find out how the losses of micro-batches and pipelines must be weighted."""
+        is_divided = self.has_waves or (self._is_ready_made and self._microbatches > 1)
+        self._probe.update_rule(self._loop, self._count_parts(), is_divided or self.replicas > 1)
+        if not self._probe.has_rule and (rule := self._probe.read_rule()):
+            # A lone loss needs no weight, but may have no labels.
+            self._probe.rule = rule._replace(allows_masks=True)
+        if self.has_waves and self.replicas > 1:
+            self._probe.warn_of_own_mask("between pipelines with waves")
+        if self._sizing:
+            self._microbatches = self.plan.microbatches[self.replica]
+
+    def _create_optimizer(self, make_optimizer: OptimizerFactory) -> None:
+        with self._exchange.report_errors():
+            world = self._exchange.group()
+            self.optimizer = create_optimizer(make_optimizer, self._loop.stage, world)
+            track_schedulers(self.optimizer)
+            if not self.has_waves:
+                named = self.model.named_parameters()
+                wrap(self._client, self.optimizer, named, self._compression)
+            self._policy = self._create_policy()
+        for optimizer in (self.optimizer, *self.optimizers):
+            mark_pipelined(self.model, optimizer)
+
     def _apply_plan(self, plan: PipelinePlan, tensors: Mapping[str, Tensor] | None = None) -> None:
         """Create this rank's stage, holders and groups. All ranks must call this.
 
@@ -614,12 +733,17 @@ class Pipeline:
             clipping=f"max_grad_norm={self._max_grad_norm}",
             scaler=f"{scaler and scaler.state_dict()}",
             adapt=f"{sorted(self._adapt)}",
+            shares=self._sizing.name if self._sizing else "None",
             microbatches="'auto'" if self._is_tuned else "a fixed number",
             example="Microbatches" if self._is_ready_made else "a plain batch",
             count_fn="a function" if self._probe.rule.count_fn else "None",
         )
+        self._warn_of_batch_norm()
+
+    def _warn_of_batch_norm(self) -> None:
         norms = (m for m in self.model.modules() if isinstance(m, BatchNorm))
-        if world.index == 0 and self._microbatches > 1 and any(norm.training for norm in norms):
+        is_first = self._exchange.group().index == 0
+        if is_first and self._microbatches > 1 and any(norm.training for norm in norms):
             _log.warning("BatchNorm computes its statistics over each micro-batch, not the batch")
 
     def _update_weighting(self, is_needed: bool) -> None:
@@ -633,6 +757,15 @@ class Pipeline:
     def _replace_policy(self) -> None:
         norm, self._policy = self.grad_norm, self._create_policy()
         self._policy.grad_norm = norm
+
+
+def _check_arguments(make_optimizer: object, max_grad_norm: float | None, adapt: object) -> None:
+    if not callable(make_optimizer):
+        raise TypeError("make_optimizer must be a function, such as lambda p: AdamW(p)")
+    if max_grad_norm is not None and not max_grad_norm > 0:
+        raise ValueError(f"max_grad_norm must be positive, got {max_grad_norm}")
+    if not isinstance(adapt, Collection) or not set(adapt) <= set(ADAPTABLE):
+        raise ValueError(f"adapt must be a subset of {ADAPTABLE}, got {adapt!r:.300}")
 
 
 def _compute_loss(loss_fn: Callable[..., Tensor], output: Any, targets: Any = None) -> Any:

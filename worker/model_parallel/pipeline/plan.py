@@ -52,24 +52,42 @@ class PipelinePlan:
     @property
     def bubbles(self) -> tuple[float, ...]:
         """The estimated fraction of time that each pipeline's devices are idle."""
-        seconds, interval = self.costs.estimate_seconds, self.costs.estimate_interval
-        return tuple(
-            max(0.0, 1 - sum(seconds(p)) / len(p.ranks) / interval(p)) for p in self.pipelines
-        )
+        bubbles = []
+        for index, layout in enumerate(self.pipelines):
+            costs = self.get_costs(index)
+            busy = sum(costs.estimate_seconds(layout)) / len(layout.ranks)
+            bubbles.append(max(0.0, 1 - busy / costs.estimate_interval(layout)))
+        return tuple(bubbles)
+
+    @property
+    def microbatches(self) -> tuple[int, ...]:
+        """The number of micro-batches for which each pipeline was planned."""
+        return tuple(self.get_costs(index).microbatches for index in range(len(self.pipelines)))
+
+    def get_costs(self, pipeline: int) -> Costs:
+        """Return the costs of one pipeline's step."""
+        return self.costs
 
     def __str__(self) -> str:
         lines = []
         for index, (share, bubble) in enumerate(zip(self.shares, self.bubbles, strict=True)):
-            lines.append(f"pipeline {index}: batch share {share:.0%}, bubble {bubble:.0%}")
-            lines += self._format_stages(self.pipelines[index])
+            heading = f"pipeline {index}: batch share {share:.0%}, bubble {bubble:.0%}"
+            lines.append(heading + self._format_sizes(index))
+            lines += self._format_stages(self.pipelines[index], self.get_costs(index))
         if self.costs.measured:
-            lines.append(f"To reuse this plan, pass stages={self.stages}, cut={self.cut}.")
+            lines.append(f"To reuse this plan, pass {self._format_arguments()}.")
         else:
             lines.append("Times were not measured: the bubble assumes equal blocks and devices.")
         return "\n".join(lines)
 
-    def _format_stages(self, layout: Layout) -> list[str]:
-        needs, seconds = self.costs.estimate_memory(layout), self.costs.estimate_seconds(layout)
+    def _format_arguments(self) -> str:
+        return f"stages={self.stages}, cut={self.cut}"
+
+    def _format_sizes(self, pipeline: int) -> str:
+        return ""
+
+    def _format_stages(self, layout: Layout, costs: Costs) -> list[str]:
+        needs, seconds = costs.estimate_memory(layout), costs.estimate_seconds(layout)
         rows = [["stage", "rank", "device", "cut", "time", *Memory._fields, "memory", "limit"]]
         for stage, rank in enumerate(layout.ranks):
             device, need = self.costs.devices[rank], needs[stage]

@@ -23,6 +23,8 @@ from gradsum.worker.model_parallel.pipeline.grouping import pool_timings
 from gradsum.worker.model_parallel.pipeline.optimizers import OptimizerFactory
 from gradsum.worker.model_parallel.pipeline.partition import Costs, Device, Weight
 from gradsum.worker.model_parallel.pipeline.plan import PipelinePlan, build_plan, parse_request
+from gradsum.worker.model_parallel.pipeline.scaling import fit_costs
+from gradsum.worker.model_parallel.pipeline.sizing import Sizing
 from gradsum.worker.tensors.accelerators import identify_gpu
 
 
@@ -46,12 +48,9 @@ def plan_pipelines(
     ``info`` describes one micro-batch. Its size, ``device`` and ``memory`` may differ by rank.
     """
     group, place = open_exchange(client).group(), torch.device(device)
-    tensors = [(n, p.shape, p.dtype, p.requires_grad) for n, p in model.named_parameters()]
-    checksum = zlib.crc32(repr((info.path, tensors)).encode())
     require_same_options(
         group,
-        model=f"{info.num_blocks} blocks (checksum of names, shapes, dtypes and requires_grad: "
-        f"{checksum:08x})",
+        model=_describe_model(model, info),
         stages=repr(stages),
         cut=repr(cut),
         grouping=repr(grouping),
@@ -61,19 +60,9 @@ def plan_pipelines(
     )
     request = parse_request(stages, cut, grouping, group.size, info.num_blocks)
     timed = request.needs_timings
-    reports = _gather(group, lambda: _describe_rank(model, info, place, memory, timed))
-    weights = _gather(
-        group,
-        lambda: group.index or list(map(tuple, measure.list_weights(model, info, make_optimizer))),
-    )[0]
-    largest = max(reports, key=lambda report: sum(report["outputs"]))
-    costs = Costs(
-        _list_devices(reports, sum(largest["outputs"])),
-        tuple(Weight(*fields) for fields in weights),
-        tuple(largest["activations"]),
-        tuple(largest["outputs"]),
-        microbatches=in_flight or microbatches,
-        measured=timed,
+    costs = _measure_costs(group, model, info, make_optimizer, place, memory, timed)
+    costs = dataclasses.replace(
+        costs, devices=pool_timings(costs.devices), microbatches=in_flight or microbatches
     )
     if (in_flight or 1) > 1 or slack:
         copies = count_stashed_copies(model, in_flight or 1, slack, len(request.sizes) > 1)
@@ -81,6 +70,91 @@ def plan_pipelines(
     if timed and max(request.sizes) > 1:
         costs = dataclasses.replace(costs, seconds_per_byte=_time_links(group, costs, place))
     return build_plan(costs, request)
+
+
+def plan_shares(
+    client: Client,
+    model: Module,
+    analyze_units: Callable[[int], ModelInfo],
+    make_optimizer: OptimizerFactory,
+    *,
+    sizing: Sizing,
+    units: int,
+    device: torch.device,
+    stages: Any,
+    cut: Any,
+    grouping: str,
+    memory: int | str | None,
+) -> PipelinePlan:
+    """Like ``plan_pipelines``, for pipelines that divide a global batch of ``units``.
+
+    ``analyze_units`` describes a micro-batch of a given size.
+    """
+    group = open_exchange(client).group()
+    info = analyze_units(1)
+    require_same_options(
+        group,
+        model=_describe_model(model, info),
+        stages=repr(stages),
+        cut=repr(cut),
+        grouping=repr(grouping),
+        shares=repr(sizing.shares),
+        microbatches=repr(sizing.microbatches),
+        example=f"a global batch of {units} parts",
+    )
+    request = None
+    if sizing.shares is not None:
+        request = parse_request(stages, cut, grouping, group.size, info.num_blocks)
+    timed = request is None or request.needs_timings
+
+    def measure_costs(info: ModelInfo) -> Costs:
+        costs = _measure_costs(group, model, info, make_optimizer, device, memory, timed)
+        return dataclasses.replace(costs, devices=pool_timings(costs.devices, by_name=False))
+
+    small = measure_costs(info)
+    size = sizing.choose_probe_size(small, units)
+    large = measure_costs(analyze_units(size)) if size > 1 else small
+    if timed:
+        large = dataclasses.replace(large, seconds_per_byte=_time_links(group, large, device))
+    costs = fit_costs(small, large, size)
+    if request is not None:
+        return sizing.build_plan(costs, units, request)
+    chosen = _gather(group, lambda: None if group.index else sizing.allocate(costs, units))[0]
+    return sizing.adopt_allocation(costs, units, chosen)
+
+
+def _describe_model(model: Module, info: ModelInfo) -> str:
+    tensors = [(n, p.shape, p.dtype, p.requires_grad) for n, p in model.named_parameters()]
+    checksum = zlib.crc32(repr((info.path, tensors)).encode())
+    return (
+        f"{info.num_blocks} blocks (checksum of names, shapes, dtypes and requires_grad: "
+        f"{checksum:08x})"
+    )
+
+
+def _measure_costs(
+    group: Group,
+    model: Module,
+    info: ModelInfo,
+    make_optimizer: OptimizerFactory,
+    device: torch.device,
+    memory: int | str | None,
+    timed: bool,
+) -> Costs:
+    """Return the costs of a step with the one micro-batch that ``info`` describes."""
+    reports = _gather(group, lambda: _describe_rank(model, info, device, memory, timed))
+    weights = _gather(
+        group,
+        lambda: group.index or list(map(tuple, measure.list_weights(model, info, make_optimizer))),
+    )[0]
+    largest = max(reports, key=lambda report: sum(report["outputs"]))
+    return Costs(
+        _list_devices(reports, sum(largest["outputs"])),
+        tuple(Weight(*fields) for fields in weights),
+        tuple(largest["activations"]),
+        tuple(largest["outputs"]),
+        measured=timed,
+    )
 
 
 def count_stashed_copies(model: Module, in_flight: int, slack: int, replicated: bool) -> float:
@@ -148,7 +222,7 @@ def _list_devices(reports: list[dict[str, Any]], output_bytes: int) -> tuple[Dev
         scale = max(sum(report["outputs"]), 1) / max(output_bytes, 1)
         seconds = tuple(time / scale for time in report["seconds"])
         devices.append(Device(report["name"], hosts.index(host), limit, seconds, scale))
-    return pool_timings(devices)
+    return tuple(devices)
 
 
 def _time_links(group: Group, costs: Costs, device: torch.device) -> tuple[float, float]:
