@@ -43,6 +43,20 @@ def warn_of_kept_call(client: Client, reason: str) -> None:
         log.info("%s", reason)
 
 
+def announce_sparse_sums(client: Client, crosses_network: bool) -> None:
+    """Say once that keys do not cover sparse all-reduces. On one machine, it is no warning."""
+    session = client.session
+    text = (
+        "all_reduce of sparse tensors runs on Gloo, so gradients in it are not encrypted; keys "
+        "cover the gradient of a dense embedding (see docs/security.md)"
+    )
+    if crosses_network:
+        client.warn_once(text)
+    elif session.settings.keys and session.rank == 0 and session.size > 1:
+        if not client.turn("sparse plaintext note"):
+            log.info("%s", text)
+
+
 def warn_of_gradients(client: Client, name: str, arguments: Any) -> None:
     """Warn once if the call ``name``, which Gloo or NCCL runs, may carry gradients."""
     settings = client.session.settings

@@ -73,7 +73,7 @@ from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls,
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
 from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.order import CallOrder
-from gradsum.worker.data_parallel.backend.plaintext import warn_of_gradients
+from gradsum.worker.data_parallel.backend.plaintext import announce_sparse_sums, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_scales import Change, SameScales
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
@@ -536,10 +536,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         kwargs: dict[str, Any],
     ) -> Any:
         """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
-        if any(op == each for each in _SUMS):
+        is_sparse = any(t.is_sparse for t in tensors)
+        if is_sparse and self.parts.client.session.settings.drop_in:
+            announce_sparse_sums(self.parts.client, self.parts.warns_of_plaintext)
+        elif any(op == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
         start = partial(self._forward, call, method)
-        is_rejected = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
+        is_rejected = is_sparse or any(op == each for each in _BITWISE)
         if is_rejected and method == "allreduce":
             start = partial(self._calls.forward, call, self._gloo, method)
             call.uses_gloo = True
