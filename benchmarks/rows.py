@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from itertools import product
+from itertools import chain, product
 from statistics import median
 from typing import Any, Final
 
@@ -668,6 +668,22 @@ def _list_moe_rows() -> Iterator[Row]:
         }
         claim, title = claims.FASTMOE if count == 64 else None, f"{count} experts, top-{top_k}"
         yield _speedup(f"moe-{count}", f"small Mixtral, {title}", jobs, 15, claim=claim)
+    for count, top_k, least_saving, least_speedup in (128, 8, 3.7, 2.5), (8, 2, 1.2, None):
+        by_rank = Spec(workload="moe_links.LayerPass", workers=8, per_machine=4, mbit=50)
+        by_rank = replace(by_rank, servers=0, colocated=True, keys=True)
+        by_rank = by_rank.with_options(experts=count, top_k=top_k)
+        jobs = {
+            "gradsum": by_rank.with_options(by_machine=True),
+            "gradsum, by rank": by_rank,
+            "DeepSpeed MoE, capacity 1": replace(by_rank.with_gloo(), needs=("deepspeed",)),
+        }
+        title = f"top-{top_k} of {count} experts, 2 x 4 ranks, by machine"
+        saved = f"{title}: DeepSpeed's bytes / ours"
+        yield from _group(
+            3,
+            _speedup(f"moe-link-{count}", f"{title}, 50 Mbit/s", jobs, 3, target=least_speedup),
+            Row(f"moe-bytes-{count}", saved, jobs, measures.LINK_BYTES, least_saving),
+        )
     for tokens in (256, 1024, 4096):
         ours = in_one_process("moe_experts.ExpertPass").with_options(tokens=tokens)
         jobs = {"gradsum": ours, "loop": ours.with_options(loop=True)}
@@ -695,6 +711,11 @@ def _list_pipeline_rows() -> Iterator[Row]:
         "DDP, batches sized by speed": fitting.with_options(by_speed=True),
     }
     yield _speedup("pipeline-mixed", "8 unequal emulated devices", jobs, 4, claim=claims.HETPIPE)
+    jobs = {
+        "gradsum": on_one_machine("pipelines.MixedCluster", 8).with_options(auto=True),
+        "DDP, batches sized by speed": fitting.with_options(by_speed=True),
+    }
+    yield _speedup("pipeline-auto", 'the same devices with stages="auto"', jobs, 6, target=1.08)
 
 
 def _list_wave_rows() -> Iterator[Row]:
@@ -819,6 +840,31 @@ def _list_hosted_rows() -> Iterator[Row]:
         jobs = {f"gradsum, auto {n}": auto.with_options(name=f"auto{n}") for n in (1, 2, 3)}
         jobs |= {f"{n} partitions": small.with_options(partitions=n) for n in (1, 2, 3, 4)}
         yield _speedup(f"partitions-{name}", f"automatic partitions, {rate}", jobs, 20)
+
+
+def _list_table_link_rows() -> Iterator[Row]:
+    table = Spec(GIB // 8, workload="hosted_tables.Hosted", servers=0, colocated=True, keys=True)
+    table = table.with_options(zipf=1.1, spread=True, compared=False)
+    for ranks, mbit, targets in (4, 200, (1.8, 2.5)), (8, 50, (2.0, 1.8)):
+        base = replace(table, workers=ranks, mbit=mbit)
+        ours = replace(base, table_servers=ranks, tables_colocated=True)
+        ours = ours.with_options(partitions=ranks)
+        gloo = replace(base.with_gloo(), workload="hosted_tables.Replicated")
+        torchrec = replace(gloo, workload="hosted_tables.TorchRec", needs=("torchrec",))
+        peers = (
+            ("gloo", "DDP over Gloo", gloo),
+            ("torchrec", "TorchRec", torchrec.with_options(pooled=False)),  # bags send more bytes
+        )
+        title = f"{ranks} ranks, Zipf ids, {mbit} Mbit/s, keys"
+        rows = [
+            _speedup(f"links-{ranks}-{name}", title, {"gradsum": ours, label: job}, 3, target=least)
+            for (name, label, job), least in zip(peers, targets, strict=True)
+        ]
+        yield from _group(3, *rows)
+    dense = replace(table, workload="hosted_tables.Replicated", nbytes=32 * MB, workers=4)
+    dense = replace(dense, mbit=1000, front_end="backend").with_options(sparse=False)
+    row = _gloo("links-dense", "a dense table under DDP", dense, None, measures.LINK_BYTES)
+    yield replace(row, turns=2)
 
 
 def _list_sharing_rows() -> Iterator[Row]:
@@ -950,7 +996,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Waves": _list_wave_rows(),
     "Freezing": _list_freezing_rows(),
     "Sparse gradients": _list_sparse_rows(),
-    "Hosted tables": _list_hosted_rows(),
+    "Hosted tables": chain(_list_hosted_rows(), _list_table_link_rows()),
     "Several jobs on one link": _list_sharing_rows(),
     "Lost nodes": _list_failure_rows(),
     "Large jobs": _list_large_job_rows(),

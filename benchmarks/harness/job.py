@@ -179,7 +179,8 @@ class Job:
                 self._start_proxy(self._start("servers", node, [*words, "--advertise", proxy.NEAR]))
             else:
                 self._start("servers", node, words)
-        for node in (f"c{number}" for number in range(spec.table_servers)):
+        kind = "w" if spec.tables_colocated else "c"
+        for node in (f"{kind}{number}" for number in range(spec.table_servers)):
             words = ["gradsum", "table-server", "--bind", self._host(node), *security]
             self._start("servers", node, words)
         for node in machines * spec.relays:

@@ -62,6 +62,7 @@ class Spec:
     per_machine: int = 1  # workers
     servers: int = 1  # on machines of their own
     table_servers: int = 0  # the n-th shares the machine of the n-th server
+    tables_colocated: bool = False  # whether it shares the n-th workers' machine instead
     colocated: bool = False  # whether each workers' machine also has a server
     relays: bool = False  # whether it has a relay; needs shaped links
     tenants: tuple[tuple[str, int], ...] = ()  # names and sizes of jobs that share the workers
@@ -116,7 +117,7 @@ class Spec:
     @property
     def nodes(self) -> list[str]:
         """The names of all machines."""
-        others = range(max(self.servers, self.table_servers))
+        others = range(max(self.servers, 0 if self.tables_colocated else self.table_servers))
         return [f"w{n}" for n in range(self.machines)] + [f"c{n}" for n in others]
 
     @property

@@ -17,6 +17,7 @@ import gradsum
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload, read_peak_memory
 from benchmarks.workloads.ids import ROW_BYTES, WIDTH, draw_ids
+from benchmarks.workloads.sent_bytes import count_sent_bytes
 
 STEPS: Final = 10  # of a round, and of the comparison with one process
 TOLERANCE: Final = 1e-6
@@ -35,6 +36,7 @@ class TableSteps(Workload):
 
     ids: int = 4096  # of each rank and step
     zipf: float = 0.0
+    spread: bool = False  # whether the frequent rows are scattered over the table
     optimizer: str = "sgd"
     dense: bool = False  # whether a linear layer follows
     prefetch: bool = False
@@ -114,9 +116,14 @@ class TableSteps(Workload):
 
     def prepare_round(self) -> None:
         self._batches = [
-            self._prepare(draw_ids(self._rows, self.ids, self.zipf, self.rank, step))
+            self._prepare(self._draw_ids(step))
             for step in range(self.round * STEPS, (self.round + 1) * STEPS)
         ]
+        self._sent = count_sent_bytes()
+
+    def _draw_ids(self, step: int) -> Tensor:
+        ids = draw_ids(self._rows, self.ids, self.zipf, self.rank, step)
+        return (ids + 1) * 2_654_435_761 % self._rows if self.spread else ids
 
     def time_round(self) -> float:
         start = time.perf_counter()
@@ -124,7 +131,11 @@ class TableSteps(Workload):
         return (time.perf_counter() - start) / STEPS
 
     def check_round(self) -> int:
+        self._sent = count_sent_bytes() - self._sent
         return int(not math.isfinite(self._loss.item()))
+
+    def read_details(self) -> dict[str, float]:
+        return {"link_bytes": self._sent / STEPS} if self.spec.needs_lab else {}
 
     def read_summary(self) -> dict[str, Any]:
         return {"peak_gb": read_peak_memory() / 1e9} | (
@@ -183,6 +194,21 @@ class ServerLoad(Hosted):
         ranges = torch.cat([ids.unique() for ids in self._batches]) * len(servers) // self._rows
         counts["contiguous"] = ranges.bincount(minlength=len(servers))
         return {name: (rows / rows.sum()).tolist() for name, rows in counts.items()}
+
+
+@dataclass
+class Replicated(TableSteps):
+    """An ``nn.Embedding`` under unedited DDP, on the job's backend."""
+
+    sparse: bool = True
+
+    def _build(self) -> None:
+        weight = torch.ones(self._rows, WIDTH)
+        table = nn.Embedding.from_pretrained(weight, freeze=False, sparse=self.sparse)
+        self._table = nn.parallel.DistributedDataParallel(table, init_sync=False)
+        self._head = nn.Identity()
+        kind, lr = OPTIMIZERS[self.optimizer]
+        self._optimizer = kind(table.parameters(), lr)
 
 
 @dataclass

@@ -110,6 +110,17 @@ def make_step(pipe: Any) -> Step:
     return step
 
 
+def make_shared_step(pipe: Any) -> Step:
+    """Like ``make_step``, with the shares of the pipeline's plan."""
+    bounds = list(accumulate(pipe.plan.shares, initial=0.0))[pipe.replica : pipe.replica + 2]
+
+    def step(inputs: Tensor, targets: Tensor) -> float:
+        rows = slice(*(round(len(inputs) * bound) for bound in bounds))
+        return float(pipe.step(inputs[rows], targets[rows])) / gradsum.size()
+
+    return step
+
+
 def build_torch(model: nn.Sequential, microbatches: int) -> Step:
     """Run the halves of the model with torch's 1F1B schedule, without collecting the outputs."""
     pipelining = importlib.import_module("torch.distributed.pipelining")
@@ -257,6 +268,7 @@ class MixedCluster(GlobalBatchStep):
     replicas: int = 2  # devices of each kind
     microbatches: int = 16
     by_speed: bool = False  # whether DDP's batches are sized by speed
+    auto: bool = False  # whether gradsum chooses the pipelines
 
     def draw_batch(self, generator: torch.Generator) -> Batch:
         return draw_digits(self.replicas * self.microbatches * EMULATED_MICROBATCH, generator)
@@ -267,6 +279,9 @@ class MixedCluster(GlobalBatchStep):
         if self.spec.system == "gloo":
             return build_ddp(model, [device.tflops if self.by_speed else 1.0 for device in devices])
         state_bytes = 3 * sum(weight.nbytes for weight in model.parameters())  # grad and momentum
+        memory = state_bytes * devices[self.rank].gigabytes // MODEL_GIGABYTES
+        if self.auto:
+            return make_shared_step(build_pipeline(model, example, stages="auto", memory=memory))
         inputs, targets = (tensor.chunk(self.replicas)[0] for tensor in example)
         pipe = build_pipeline(
             model,
@@ -274,7 +289,7 @@ class MixedCluster(GlobalBatchStep):
             stages=len(CLUSTER),
             grouping="equal",
             microbatches=self.microbatches,
-            memory=state_bytes * devices[self.rank].gigabytes // MODEL_GIGABYTES,
+            memory=memory,
         )
         return make_step(pipe)
 
