@@ -715,7 +715,9 @@ def _list_pipeline_rows() -> Iterator[Row]:
         "gradsum": on_one_machine("pipelines.MixedCluster", 8).with_options(auto=True),
         "DDP, batches sized by speed": fitting.with_options(by_speed=True),
     }
-    yield _speedup("pipeline-auto", 'the same devices with stages="auto"', jobs, 6, target=1.08)
+    yield _speedup(
+        "pipeline-auto", '8 unequal emulated devices, stages="auto"', jobs, 6, target=1.08
+    )
 
 
 def _list_wave_rows() -> Iterator[Row]:

@@ -57,25 +57,31 @@ class FineTuning(Workload):
     traits = Traits(warmup_rounds=0, deadline=900.0)
 
     freezes: bool = True  # by the gradient-norm rule, with the cache
+    schedule: tuple[int, ...] = ()  # replaces the rule: the frozen blocks after each epoch
+    first_seed: int = 0
     samples: int = 2048
     epochs: int = 4
     tested: int = TEST_SAMPLES
 
     def prepare_round(self) -> None:
         self._tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
-        self._training, self._test = split_data(self.samples, self.round - 1)
-        self._model = load_model(self.round - 1)
+        self._seed = self.first_seed + self.round - 1
+        self._training, self._test = split_data(self.samples, self._seed)
+        self._model = load_model(self._seed)
 
     def time_round(self) -> float:
         model, encode = self._model, partial(sentences.encode, self._tokenizer)
-        order = torch.Generator().manual_seed(self.round - 1)
+        order = torch.Generator().manual_seed(self._seed)
         loader = DataLoader(self._training, BATCH_SIZE, True, generator=order, collate_fn=encode)
         optimizer = make_optimizer(model.parameters())
         scheduler = LinearLR(optimizer, 1.0, 0.0, self.epochs * len(loader))
         freezer, cache, self._frozen, start = None, None, [], time.perf_counter()
         if self.freezes:
             cache = gradsum.FeatureCache(model, self.folder / f"cache{self.round}")
-            freezer = gradsum.AutoFreeze(model, optimizer, every=len(loader), cache=cache)
+            schedule = list(self.schedule) or None
+            freezer = gradsum.AutoFreeze(
+                model, optimizer, every=len(loader), cache=cache, schedule=schedule
+            )
         for _ in range(self.epochs):
             self._frozen.append(freezer.frozen if freezer else 0)
             for batch in loader:

@@ -3,6 +3,8 @@
 The error is relative to the weights' change in training. No case uses transformers.
 """
 
+from unittest import mock
+
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -167,15 +169,46 @@ def hetpipe():
     return _measure_error(_train_waves(None), _train_waves("cpu"), _make_blocks().state_dict())
 
 
+def hetpipe_auto():
+    """No GPU has room for the model, so that the plan joins them."""
+    _start()
+    model, alone = _make_blocks(), _make_blocks()
+
+    def draw(step):
+        return tuple(map(torch.cat, zip(*(_draw(step, n) for n in range(SIZE)), strict=True)))
+
+    memory = 2 * sum(weight.nbytes for weight in model.parameters()) - 1
+    pipe = gradsum.Pipeline(
+        model, _make_optimizer, example=draw(0), loss_fn=F.mse_loss, stages="auto", memory=memory
+    )
+    assert pipe.stages > 1
+    start = sum(pipe.plan.shares[: pipe.replica])
+    rows = slice(*(round(8 * SIZE * x) for x in (start, start + pipe.plan.shares[pipe.replica])))
+    for step in range(STEPS):
+        pipe.step(*(tensor[rows] for tensor in draw(step)))
+    found = gradsum.full_state_dict(model)
+    return _measure_error(found, _train_alone(alone), _make_blocks().state_dict())
+
+
 def _make_experts():
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(WIDTH, WIDTH), gradsum.moe.MoE(WIDTH, 2 * SIZE))
 
 
+def fastmoe_by_machine():
+    return _train_experts(by_machine=True)
+
+
 def fastmoe():
+    return _train_experts()
+
+
+def _train_experts(by_machine=False):
     _start()
     model = _make_experts()
-    gradsum.moe.shard(model)
+    with mock.patch("gradsum.worker.model_parallel.moe.shard.machine", lambda: str(RANK // 2)):
+        gradsum.moe.shard(model, by_machine=by_machine)
+    assert (model[1].experts.sharding.machines is not None) == by_machine
     model.cuda()
     _train(model, gradsum.DistributedOptimizer(_make_optimizer(model.parameters()), model=model))
     expected = _train_alone(_make_experts())

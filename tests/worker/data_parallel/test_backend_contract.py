@@ -18,6 +18,7 @@ from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.protocol.handle import Handle
 from tests.support.process_groups import KEPT, process_group
+from tests.worker.naive import NaiveCluster
 
 
 @pytest.mark.parametrize(
@@ -102,6 +103,22 @@ def test_gradients_outside_the_service_are_announced(name, tensor, warns):
     client = Mock(session=Mock(settings=Settings(drop_in=True)))
     plaintext.warn_of_gradients(client, name, [[tensor]])
     assert client.warn_once.called == warns
+
+
+@pytest.mark.parametrize(
+    "keys, crosses_network, level",
+    [("k", True, "WARNING"), ("k", False, "INFO"), (None, False, "")],
+)
+def test_sparse_sums_are_announced_once(caplog, keys, crosses_network, level):
+    def work(client):
+        client.session.settings = Mock(keys=keys)
+        client.warn_once("another call is not protected")
+        for _ in range(2 * (client.session.rank == 0)):
+            plaintext.announce_sparse_sums(client, crosses_network)
+
+    with caplog.at_level("INFO"), caplog.at_level("INFO", plaintext.log.name):
+        NaiveCluster(2).run(work)
+    assert "".join(r.levelname for r in caplog.records if "sparse" in r.message) == level
 
 
 @pytest.mark.parametrize("drop_in", [True, False])
