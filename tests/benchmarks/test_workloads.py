@@ -30,6 +30,7 @@ TINY = {
     "freezing.FreezingPipeline": {"samples": 32, "epochs": 2},
     "gpt2.Gpt2Steps": {"batch": 1},
     "hosted_tables.Hosted": {"ids": 64},
+    "hosted_tables.Replicated": {"ids": 64},
     "hosted_tables.ServerLoad": {"ids": 64},
     "hosted_tables.TorchRec": {"ids": 64},
     "large_shards.LargeShards": {"layers": 2},
@@ -63,6 +64,7 @@ NAMES = """
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-cpu python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
     lost-machine shards-host machines-growth machines-16-keys real-bytes-2+0-10g real-server
+    moe-bytes-8 links-4-gloo pipeline-auto
 """.split()
 DOWNLOADING = "finetune-384 freeze-cache amp-bits ring-ddp-last ring-lora ring-zero2".split()
 

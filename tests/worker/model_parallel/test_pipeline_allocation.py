@@ -135,6 +135,14 @@ def test_a_limit_on_the_micro_batches_shrinks_the_share():
     assert plan.microbatches == (1,) * len(plan.pipelines)
 
 
+def test_devices_are_joined_if_they_hold_the_model_but_not_the_batch():
+    plan = choose_plan(make_costs([(10, 8)] * 3, 7), most=1)  # each has room for 31 samples
+    assert max(map(len, plan.stages)) > 1
+    assert sum(plan.parts) == 256
+    with pytest.raises(UsageError, match="no layout.*lacks"):
+        choose_plan(make_costs([(10, 8)] * 3, 7), units=600, most=1)
+
+
 def test_a_cluster_with_more_devices_than_blocks():
     hosts = [rank // 8 * 8 for rank in range(64)]
     allocator = Allocator(make_costs([(10, 8)] * 64, 26, hosts=hosts), 1024, sys.maxsize, False)

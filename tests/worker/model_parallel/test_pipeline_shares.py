@@ -54,7 +54,7 @@ def create_pipe(client, model, example, seconds=1.0, **options):
     for block in getattr(model, "layers", model):
         block.register_forward_pre_hook(advance_clock)
     if not isinstance(model, LanguageModel):
-        options["loss_fn"] = F.cross_entropy
+        options.setdefault("loss_fn", F.cross_entropy)
     return Pipeline(client, model, make_sgd, example=example, device="cpu", **options)
 
 
@@ -126,6 +126,51 @@ def test_ready_made_micro_batches_are_shared_out_whole():
         return pipe.plan.shares, pipe.plan.microbatches
 
     assert run_ranks(2, work) == [((0.75, 0.25), (6, 2))] * 2
+
+
+def divide_by_labels(output, labels):
+    return F.cross_entropy(output, labels, reduction="sum") / (labels != -100).sum()
+
+
+def squeeze_first(output, labels):
+    return F.binary_cross_entropy_with_logits(output[:, 0].squeeze(), labels.clamp(0, 1).float())
+
+
+@pytest.mark.parametrize(
+    "loss_fn, options", [(divide_by_labels, {}), (squeeze_first, {"microbatches": 1})]
+)
+def test_losses_that_some_samples_of_the_example_would_misrepresent(loss_fn, options):
+    model, batches = make_model(), make_points((24, 24))
+    for _, labels in batches:
+        labels[20:] = -100
+    expected = train_whole(model, batches, loss_fn)[:2]
+
+    def work(client):
+        pipe = create_pipe(client, model, batches[0], stages="auto", loss_fn=loss_fn, **options)
+        found = train(client, pipe, batches, lambda batch: pipe.step(*take_share(pipe, batch)))
+        assert_same(found, expected)
+
+    run_ranks(2, work)
+
+
+def test_a_subclass_keeps_its_own_private_names():
+    class Subclass(Pipeline):
+        def _create_optimizer(self, parameters):
+            return make_sgd(parameters)
+
+        def __init__(self, client, model, **options):
+            super().__init__(client, model, self._create_optimizer, **options)
+            self._sizing = self._in_flight = {"mine": 1}
+
+    model, (batch,) = make_model(), make_points((8,))
+
+    def work(client):
+        options = {"example": batch, "loss_fn": F.cross_entropy, "cut": [2], "device": "cpu"}
+        pipe = Subclass(client, copy.deepcopy(model), **options)
+        pipe.rebalance(0, cut=[1])
+        return pipe.plan.cut
+
+    assert run_ranks(2, work) == [[[1]]] * 2
 
 
 def test_batch_norm_never_gets_a_single_sample():

@@ -37,6 +37,14 @@ class Allocation(NamedTuple):
     microbatches: list[int]
 
 
+class _Candidate(NamedTuple):
+    """A pipeline with its units per second, and the most units that it has memory for."""
+
+    throughput: float
+    capacity: int
+    model: StepModel
+
+
 class Allocator:
     """Searches the groupings of a job's devices.
 
@@ -60,7 +68,7 @@ class Allocator:
             for device, growth in zip(self._devices, costs.time_growth, strict=True)
         ]
         self._kinds = [kinds.index(kind) for kind in kinds]
-        self._throughputs: dict[tuple[tuple[int, int], ...], float] = {}
+        self._candidates: dict[tuple[tuple[int, int], ...], _Candidate] = {}
         self._trials = 0
 
     def allocate(self) -> Allocation:
@@ -69,7 +77,7 @@ class Allocator:
         if not starts:
             raise self._explain_shortage()
         groups = max(map(self._improve, starts[:3]), key=self._add_throughputs)
-        models = [self._choose_layout(group, True)[1] for group in sorted(groups, key=min)]
+        models = [self._choose_layout(group, True).model for group in sorted(groups, key=min)]
         shares = _divide_batch(models, self._units)
         counts = [m.estimate_step(n).microbatches for m, n in zip(models, shares, strict=True)]
         return Allocation([model.layout for model in models], shares, counts)
@@ -83,17 +91,20 @@ class Allocator:
 
     def _estimate_throughput(self, group: _Group) -> float:
         """Return the units per second of a pipeline, or 0 if the model does not fit it."""
-        if len(group) > self._num_blocks:
-            return 0.0
+        return 0.0 if len(group) > self._num_blocks else self._get_candidate(group).throughput
+
+    def _get_candidate(self, group: _Group) -> _Candidate:
+        """Return the pipeline of a group, or of an earlier one with equal devices."""
         ranks = self._order_ranks(group)
         hosts = [self._devices[rank].host for rank in ranks]
         key = tuple((self._kinds[r], hosts.index(self._devices[r].host)) for r in ranks)
-        if key not in self._throughputs:
-            self._throughputs[key] = self._choose_layout(group, len(group) <= _MOST_REORDERED)[0]
-        return self._throughputs[key]
+        if key not in self._candidates:
+            reorder = len(group) <= _MOST_REORDERED or len(group) == len(self._devices)
+            self._candidates[key] = self._choose_layout(group, reorder)
+        return self._candidates[key]
 
-    def _choose_layout(self, group: _Group, reorder: bool) -> tuple[float, StepModel]:
-        """Return a group's best throughput and cut, for a share that matches its speed."""
+    def _choose_layout(self, group: _Group, reorder: bool) -> _Candidate:
+        """Return a group's fastest pipeline, for a share that matches its speed."""
         ranks = self._order_ranks(group)
         share = sum(self._speeds[rank] for rank in ranks) / (sum(self._speeds) or 1)
         units = max(round(self._units * share), 1)
@@ -107,11 +118,12 @@ class Allocator:
             layout = partition(self._resize(size, live), ranks, is_reordered)
             one = self._resize(1, 1)
             model = StepModel(layout, one, self._resize(2, 1), self._most, self._is_ready_made)
-            fitting = units
-            while fitting > 1 and math.isinf(model.estimate_step(fitting).seconds):
-                fitting //= 2
-            options.append((fitting / model.estimate_step(fitting).seconds, model))
-        return max(options, key=lambda option: option[0])
+            capacity = model.find_capacity(self._units)
+            fitting = min(units, capacity)
+            throughput = fitting / model.estimate_step(max(fitting, 1)).seconds
+            # A pipeline that has no room for its share is idle for the rest of the step.
+            options.append(_Candidate(throughput * fitting / units, capacity, model))
+        return max(options, key=lambda option: option.throughput)
 
     # -- groupings ----------------------------------------------------------------------------
 
@@ -119,6 +131,12 @@ class Allocator:
         """Return the throughput of several pipelines, or 0 if the model does not fit one."""
         throughputs = [self._estimate_throughput(group) for group in groups]
         return sum(throughputs) if all(throughputs) else 0.0
+
+    def _holds_batch(self, groups: Sequence[_Group]) -> bool:
+        """Return whether all pipelines fit the model, and together the global batch."""
+        if not self._add_throughputs(groups):
+            return False
+        return sum(self._get_candidate(group).capacity for group in groups) >= self._units
 
     def _list_starts(self) -> list[list[_Group]]:
         """Return groupings that fit, with several numbers of devices that train alone."""
@@ -129,15 +147,12 @@ class Allocator:
         for count in sorted({len(alone), max(len(alone) - 1, 0), len(alone) // 2, 0}):
             singles: list[_Group] = [(rank,) for rank in alone[:count]]
             rest = sorted(set(everyone) - set(alone[:count]))
-            if not rest:
+            if not rest and self._holds_batch(singles):
                 starts.append(singles)
-            starts += [singles + groups for groups in self._split_evenly(rest)]
-        if not starts and len(everyone) <= self._num_blocks:  # another order may fit
-            if self._choose_layout(tuple(everyone), True)[0]:
-                starts.append([tuple(everyone)])
+            starts += self._split_evenly(rest, singles)
         return starts
 
-    def _split_evenly(self, ranks: list[int]) -> Iterator[list[_Group]]:
+    def _split_evenly(self, ranks: list[int], others: list[_Group]) -> Iterator[list[_Group]]:
         """Yield groupings that fit, with the three largest numbers of equally long pipelines."""
         devices = [self._devices[rank]._replace(name="") for rank in ranks]
         counts = {len(ranks) // stages for stages in range(1, len(ranks) + 1)}
@@ -146,20 +161,19 @@ class Allocator:
             sizes = [len(range(first, len(ranks), count)) for first in range(count)]
             for policy in (group_by_node, group_equally):
                 groups = [tuple(ranks[i] for i in group) for group in policy(devices, sizes)]
-                if self._add_throughputs(groups):
+                if self._holds_batch(others + groups):
                     fitting.add(count)
-                    yield groups
+                    yield others + groups
             if len(fitting) == 3:
                 return
 
     def _improve(self, groups: list[_Group]) -> list[_Group]:
-        while change := self._find_change(groups):
-            old, new = change
-            groups = [group for group in groups if group not in old] + new
+        while better := self._find_better(groups):
+            groups = better
         return groups
 
-    def _find_change(self, groups: list[_Group]) -> tuple[list[_Group], list[_Group]] | None:
-        """Return one or two pipelines, and faster ones of the same devices."""
+    def _find_better(self, groups: list[_Group]) -> list[_Group] | None:
+        """Return a faster grouping in which one or two pipelines have changed."""
         for group in filter(self._is_wasteful, groups):
             for other in [(), *groups]:
                 if other == group:
@@ -168,10 +182,12 @@ class Allocator:
                 needed = self._add_throughputs(old) * _GAIN
                 for new in _list_regroupings(group, other):
                     self._trials += 1
-                    if len(self._throughputs) >= _MOST_CUTS or self._trials > _MOST_TRIALS:
+                    if len(self._candidates) >= _MOST_CUTS or self._trials > _MOST_TRIALS:
                         return None
                     if self._add_throughputs(new) > needed:
-                        return old, new
+                        better = [each for each in groups if each not in old] + new
+                        if self._holds_batch(better):
+                            return better
         return None
 
     def _is_wasteful(self, group: _Group) -> bool:
@@ -182,9 +198,12 @@ class Allocator:
         size = len(self._devices)
         count = math.ceil(size / self._num_blocks)
         sizes = [len(range(first, size, count)) for first in range(count)]
-        text = "stages='auto' finds no layout that fits in memory, even with the smallest batches"
+        text = "stages='auto' finds no layout that fits in memory"
+        smallest = math.ceil(self._units / count / self._most)
         for index, ranks in enumerate(group_equally(self._devices, sizes)):
-            costs = self._resize(1, min(len(ranks), self._most))
+            costs = self._resize(
+                1 if self._is_ready_made else smallest, min(len(ranks), self._most)
+            )
             layout = partition(costs, ranks)
             try:
                 check_memory(costs, layout, index)

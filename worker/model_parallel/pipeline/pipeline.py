@@ -158,7 +158,7 @@ class Pipeline:
         self._search: MicrobatchSearch | None = None
         self._max_grad_norm, self._scaler, self._compression = max_grad_norm, scaler, compression
         self._is_ready_made = isinstance(example, Microbatches)
-        self._sizing = parse_sizing(
+        self.__sizing = parse_sizing(
             stages,
             shares,
             microbatches,
@@ -167,14 +167,14 @@ class Pipeline:
             grouping=grouping != "node",
             in_flight=in_flight is not None,
         )
-        self._set_waves(in_flight, slack)
+        self.__set_waves(in_flight, slack)
         self.model, self.device = model, choose_device(client, model, device)
         self.__current = CurrentDevice(self.device, leaves_device_open(model, device))
         check_gpu(client.session, self.device)
-        self._set_microbatches(1 if self._sizing else self._in_flight or microbatches)
+        self.__set_microbatches(1 if self.__sizing else self.__in_flight or microbatches)
         given = parse_example(example)
         batch = find_largest(given)
-        given = self._split_example(example, given, Chain(model, blocks, loss_fn))
+        given = self.__split_example(example, given, Chain(model, blocks, loss_fn))
         self._loss_fn = loss_fn
         if loss_fn is not None and len(batch.args) > 1:
             self._loss_fn = functools.partial(_compute_loss, loss_fn)
@@ -184,20 +184,20 @@ class Pipeline:
             mark_split(client)
             accept_stage_files()
             self._exchange = open_exchange(client)
-            self._probe = self._create_probe(batch, count_fn)
+            self._probe = self.__create_probe(batch, count_fn)
             self._placement = Placement(self._exchange.group(), model)
             self._check_same_options()
-            self._analyze_model(given, loss_fn, blocks, stages, cut)
+            self.__analyze_model(given, loss_fn, blocks, stages, cut)
             options = {"stages": stages, "cut": cut, "grouping": grouping, "memory": memory}
-            if self._sizing:
-                plan = self._plan_shares(
-                    self._sizing, batch, given, loss_fn, make_optimizer, options
+            if self.__sizing:
+                plan = self.__plan_shares(
+                    self.__sizing, batch, given, loss_fn, make_optimizer, options
                 )
             else:
-                plan = self._plan_pipelines(make_optimizer, options)
-            self._cut_model(plan, pretrained)
-            self._find_weighting()
-            self._create_optimizer(make_optimizer)
+                plan = self.__plan_pipelines(make_optimizer, options)
+            self.__cut_model(plan, pretrained)
+            self.__find_weighting()
+            self.__create_optimizer(make_optimizer)
             if self._is_tuned:
                 self._start_search(Replanner(plan, plan.costs, (), ()))
 
@@ -286,9 +286,9 @@ class Pipeline:
             grow: Whether each added pipeline gets a full batch, which shortens the epoch. By
                 default, the global batch and the number of steps stay the same.
         """
-        if self._sizing:
+        if self.__sizing:
             raise UsageError(
-                f"Pipeline.batches() gives all pipelines equal batches, unlike {self._sizing.name}",
+                f"Pipeline.batches() divides a batch equally, unlike {self.__sizing.name}",
                 hint="give each pipeline the fraction plan.shares[replica] of the global batch",
             )
         return iter(EpochBatches(self, loader, None if grow else len(self._initial_plan.pipelines)))
@@ -316,9 +316,9 @@ class Pipeline:
         """
         world, blocks, request = self._exchange.group(), self._info.num_blocks, None
         frozen = require_int(frozen, "frozen", 0, blocks)
-        if self._sizing and not (stages is None and cut is None and microbatches is None):
+        if self.__sizing and not (stages is None and cut is None and microbatches is None):
             raise UsageError(
-                f"rebalance() cannot change the plan of a Pipeline with {self._sizing.name}",
+                f"rebalance() cannot change the plan of a Pipeline with {self.__sizing.name}",
                 hint="create the Pipeline with a list as stages=, and without shares=",
             )
         if microbatches is not None:
@@ -336,10 +336,12 @@ class Pipeline:
             initial, self.frozen = self._initial_plan, frozen
             if not (self._adapt or request or microbatches):
                 return
-            if self._sizing:
+            if self.__sizing:
                 if frozen and world.index == 0:
-                    text = "with %s, Pipeline keeps its plan when blocks are frozen"
-                    self._client.warn_once(text, self._sizing.name)
+                    self._client.warn_once(
+                        "with %s, Pipeline keeps its plan when blocks are frozen",
+                        self.__sizing.name,
+                    )
                 return
             costs = discount_frozen(initial.costs, trainable, frozen, any(caches))
             copies = count_stashed_copies(self.model, self._microbatches, self._slack, True)
@@ -390,7 +392,7 @@ class Pipeline:
 
         Only a pipeline with the same key may adopt them.
         """
-        if self._sizing:  # the plan never changes
+        if self.__sizing:  # the plan never changes
             return "shares", {}
         key = f"{sorted(map(len, self._initial_plan.stages))} {sorted(self._adapt)}"
         microbatches = None if self._is_tuned else self._microbatches
@@ -512,21 +514,21 @@ class Pipeline:
 
     # -- set-up -------------------------------------------------------------------------------
 
-    def _set_waves(self, in_flight: int | None, slack: int) -> None:
+    def __set_waves(self, in_flight: int | None, slack: int) -> None:
         self._slack = require_int(slack, "slack", 0)
-        self._in_flight = None if in_flight is None else require_int(in_flight, "in_flight", 1)
+        self.__in_flight = None if in_flight is None else require_int(in_flight, "in_flight", 1)
         if self._slack and in_flight is None:
             raise UsageError("slack requires in_flight", hint="pass in_flight=<number of stages>")
-        self.has_waves = (self._in_flight or 1) > 1 or self._slack > 0
+        self.has_waves = (self.__in_flight or 1) > 1 or self._slack > 0
         if self.has_waves:
             self._compression = require_cast(self._client, self._compression)
 
-    def _set_microbatches(self, microbatches: Any) -> None:
+    def __set_microbatches(self, microbatches: Any) -> None:
         self._is_tuned = microbatches == "auto"
         count = 4 if self._is_tuned else require_int(microbatches, "microbatches", 1)
         self._microbatches = int(count)
 
-    def _split_example(self, example: Any, given: list[Batch], chain: Chain) -> list[Batch]:
+    def __split_example(self, example: Any, given: list[Batch], chain: Chain) -> list[Batch]:
         """Return the example's micro-batches, or with shares its units. Create the splitter."""
         if self._is_ready_made and self._is_tuned:
             raise UsageError(
@@ -536,32 +538,32 @@ class Pipeline:
         ForeignTensor.behavior = session.settings.behavior
         self._splitter = Splitter(chain, self.device, session.settings.behavior)
         if self._is_ready_made:
-            if self._sizing:
-                self._sizing.count_units(len(given), session.size, 1)
+            if self.__sizing:
+                self.__sizing.count_units(len(given), session.size, False)
             return given
         (batch,) = given
         count = self._microbatches
-        if self._sizing:
+        if self.__sizing:
             rows = self._splitter.count_rows(batch) if self._splitter.can_split(batch) else 1
             has_norm = any(isinstance(module, BatchNorm) for module in self.model.modules())
-            count = self._sizing.count_units(rows, session.size, 2 if has_norm else 1)
+            count = self.__sizing.count_units(rows, session.size, has_norm)
         parts = self._splitter.split(batch, count)
         if len(parts) > 1:
             check_splittable(example, self._splitter.count_rows(batch), "example")
         return parts
 
-    def _create_probe(self, batch: Batch, count_fn: Callable[..., Any] | None) -> WeightingProbe:
+    def __create_probe(self, batch: Batch, count_fn: Callable[..., Any] | None) -> WeightingProbe:
         behavior = self._client.session.settings.behavior
         return WeightingProbe(
             self._exchange, self._splitter, batch, self._is_ready_made, count_fn, behavior
         )
 
-    def _analyze_model(
+    def __analyze_model(
         self, given: list[Batch], loss_fn: LossFn | None, blocks: str | None, stages: Any, cut: Any
     ) -> None:
         """Trace the largest micro-batch, and agree on where the model's tensors are used."""
         model, world = self.model, self._exchange.group()
-        is_auto = self._sizing is not None and self._sizing.shares is None
+        is_auto = self.__sizing is not None and self.__sizing.shares is None
 
         def analyze_blocks(path: str) -> ModelInfo:
             info = analyze(model, find_largest(given), loss_fn, path, self.device)
@@ -573,12 +575,12 @@ class Pipeline:
             if self._is_ready_made:
                 self._adapt.discard("microbatches")
                 counts = world.all_gather_object(len(given), "gradsum.Pipeline()")
-                self._microbatches = self._in_flight or max(counts)
+                self._microbatches = self.__in_flight or max(counts)
             with self._explain_errors(len(given) > 1 and not self._is_ready_made):
                 self._info = try_blocks(model, blocks, analyze_blocks)
             self._placement.share_positions(self._info)
 
-    def _plan_pipelines(
+    def __plan_pipelines(
         self, make_optimizer: OptimizerFactory, options: dict[str, Any]
     ) -> PipelinePlan:
         return plan_pipelines(
@@ -588,12 +590,12 @@ class Pipeline:
             make_optimizer,
             device=self.device,
             microbatches=self._microbatches,
-            in_flight=self._in_flight,
+            in_flight=self.__in_flight,
             slack=self._slack,
             **options,
         )
 
-    def _plan_shares(
+    def __plan_shares(
         self,
         sizing: Sizing,
         batch: Batch,
@@ -606,7 +608,7 @@ class Pipeline:
 
         def take(count: float) -> Batch:
             rows = self._splitter.count_rows(batch)
-            return self._splitter.select(batch, list(range(math.ceil(rows * count / len(units)))))
+            return self._splitter.select_typical(batch, math.ceil(rows * count / len(units)))
 
         def analyze_units(count: int) -> ModelInfo:
             if count == 1:
@@ -629,13 +631,13 @@ class Pipeline:
         if not self._is_ready_made:
             # The first pipeline examines the loss, and has room for only one of its micro-batches.
             size = len(units) * plan.shares[0] / plan.microbatches[0]
-            example = take(min(max(size, 2), len(units)))
-            self._probe = self._create_probe(example, self._probe.rule.count_fn)
+            example = take(min(max(size, 3), len(units)))
+            self._probe = self.__create_probe(example, self._probe.rule.count_fn)
         self._microbatches = max(plan.microbatches)  # until all ranks have examined the loss
-        self._warn_of_batch_norm()
+        self.__warn_of_batch_norm()
         return plan
 
-    def _cut_model(self, plan: PipelinePlan, pretrained: str | os.PathLike[str] | None) -> None:
+    def __cut_model(self, plan: PipelinePlan, pretrained: str | os.PathLike[str] | None) -> None:
         """Keep this rank's stage, with the weights of each tensor's first holder."""
         client = self._client
         self._initial_plan = plan
@@ -647,7 +649,7 @@ class Pipeline:
         if self.stages > 1 and self.stage == 0:
             warn_of_python_values(self._info)
 
-    def _find_weighting(self) -> None:
+    def __find_weighting(self) -> None:
         """Find out how the losses of micro-batches and pipelines must be weighted."""
         is_divided = self.has_waves or (self._is_ready_made and self._microbatches > 1)
         self._probe.update_rule(self._loop, self._count_parts(), is_divided or self.replicas > 1)
@@ -656,10 +658,10 @@ class Pipeline:
             self._probe.rule = rule._replace(allows_masks=True)
         if self.has_waves and self.replicas > 1:
             self._probe.warn_of_own_mask("between pipelines with waves")
-        if self._sizing:
+        if self.__sizing:
             self._microbatches = self.plan.microbatches[self.replica]
 
-    def _create_optimizer(self, make_optimizer: OptimizerFactory) -> None:
+    def __create_optimizer(self, make_optimizer: OptimizerFactory) -> None:
         with self._exchange.report_errors():
             world = self._exchange.group()
             self.optimizer = create_optimizer(make_optimizer, self._loop.stage, world)
@@ -733,14 +735,14 @@ class Pipeline:
             clipping=f"max_grad_norm={self._max_grad_norm}",
             scaler=f"{scaler and scaler.state_dict()}",
             adapt=f"{sorted(self._adapt)}",
-            shares=self._sizing.name if self._sizing else "None",
+            shares=self.__sizing.name if self.__sizing else "None",
             microbatches="'auto'" if self._is_tuned else "a fixed number",
             example="Microbatches" if self._is_ready_made else "a plain batch",
             count_fn="a function" if self._probe.rule.count_fn else "None",
         )
-        self._warn_of_batch_norm()
+        self.__warn_of_batch_norm()
 
-    def _warn_of_batch_norm(self) -> None:
+    def __warn_of_batch_norm(self) -> None:
         norms = (m for m in self.model.modules() if isinstance(m, BatchNorm))
         is_first = self._exchange.group().index == 0
         if is_first and self._microbatches > 1 and any(norm.training for norm in norms):

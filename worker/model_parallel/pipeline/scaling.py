@@ -5,6 +5,7 @@ Sizes are in *units*, the smallest parts of the global batch. A unit is usually 
 
 from __future__ import annotations
 
+import bisect
 import math
 import statistics
 from dataclasses import dataclass, replace
@@ -126,6 +127,16 @@ class StepModel:
         if math.isinf(best):
             return steps[-1]
         return next(step for step in steps if step.seconds <= best * _TIE)
+
+    def find_capacity(self, most: int) -> int:
+        """Return the most units, up to ``most``, for which a step fits in memory."""
+
+        def is_too_large(units: int) -> bool:
+            return math.isinf(self.estimate_step(units).seconds)
+
+        if not is_too_large(most):
+            return most
+        return bisect.bisect_left(range(1, most), True, key=is_too_large)
 
     def _list_counts(self, units: int) -> list[int]:
         if self._is_ready_made:

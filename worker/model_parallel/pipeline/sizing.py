@@ -75,12 +75,18 @@ class Sizing(NamedTuple):
         """The argument that has asked for shares."""
         return "stages='auto'" if self.shares is None else "shares="
 
-    def count_units(self, size: int, ranks: int, least: int) -> int:
+    def count_units(self, size: int, ranks: int, needs_pairs: bool) -> int:
         """Return the number of units in an example of ``size`` samples or micro-batches.
 
         Args:
-            least: The fewest samples that a micro-batch may have.
+            needs_pairs: Whether a micro-batch needs two samples.
         """
+        # A limit on the micro-batches is the remedy for a model that fails on a single sample.
+        if self.shares is None:
+            prefers_pairs = self.microbatches[0] != sys.maxsize and size >= 2 * ranks
+        else:
+            prefers_pairs = sum(self.shares) == size // 2  # as in the plan that these repeat
+        least = 2 if needs_pairs or prefers_pairs else 1
         units = size if self.is_ready_made else min(size // least, _UNITS_PER_RANK * ranks)
         needed = ranks if self.shares is None else len(self.shares)
         if units < needed:

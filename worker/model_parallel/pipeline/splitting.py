@@ -16,6 +16,7 @@ from gradsum.worker.model_parallel.pipeline.microbatches import (
     READY_MADE_HINT,
     count_samples,
     list_sizes,
+    list_tensors,
     select_samples,
     split_batch,
 )
@@ -56,6 +57,16 @@ class Splitter:
     def select(self, batch: Batch, rows: list[int]) -> Batch:
         """Return some samples of a batch that can be split."""
         return select_samples(batch, rows, locate_images(batch.kwargs, self._tokens))
+
+    def select_typical(self, batch: Batch, count: int) -> Batch:
+        """Return ``count`` samples, of which one has masked labels if any sample has."""
+        size = self.count_rows(batch)
+        is_masked = torch.zeros(size, dtype=torch.bool, device="cpu")
+        for tensor in list_tensors(batch).values():
+            if tensor.dtype in (torch.int32, torch.int64) and tensor.shape[:1] == (size,):
+                is_masked |= (tensor < 0).reshape(size, -1).any(1).cpu()
+        rows = is_masked.argsort(stable=True).tolist()  # those with masks come last
+        return self.select(batch, sorted([*rows[: count - 1], rows[-1]]))
 
     def split(self, batch: Batch, parts: int) -> list[Batch]:
         """Return at most ``parts`` micro-batches of a batch that is not empty."""
