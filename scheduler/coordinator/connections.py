@@ -3,7 +3,8 @@
 A member connects to every address in its list and uses the connections in turn, so it has several
 if those addresses lead to one coordinator.
 
-- Connections belong together if they have shown the same token, or the same Hello.
+- Connections belong together if they have shown the same token, or the same Hello. Once a
+  process has sent more than Hellos, a Hello without its token cannot displace its connection.
 - The newest one is the *main* connection, since the others may be left over from an outage. The
   cores see all messages as coming from it, and reply on it.
 - Another one takes its place if it closes, or if it falls silent while the others are in use.
@@ -26,6 +27,7 @@ class _Process:
     peers: set[bytes]
     proofs: dict[type, Any] = field(default_factory=dict)  # the latest, by the kind of message
     missed: int = 0
+    is_welcomed: bool = False  # whether it has sent anything but Hellos
 
 
 class Connections:
@@ -41,10 +43,13 @@ class Connections:
         if proof is not None:
             known = self._by_proof.get(proof)
             if known is not None and known is not process:
+                if message.token and message.token != known.proofs.get(Heartbeat):
+                    return [Received(peer, message)]  # only the cores can check this token
                 self.close(peer)
                 known.peers.add(peer)
-                self._by_peer[peer] = known
-                return _take_over(known, peer, message)
+                process = self._by_peer[peer] = known
+                if message.token or not known.is_welcomed:
+                    return _take_over(known, peer, message)
             if process is None:
                 process = self._by_peer[peer] = _Process(peer, {peer})
             if known is None:
@@ -53,6 +58,8 @@ class Connections:
                 process.proofs[type(message)] = proof
         if process is None:
             return [Received(peer, message)]
+        if not isinstance(message, Hello):
+            process.is_welcomed = True
         if peer == process.main:
             process.missed = 0
         elif proof is not None:
@@ -78,7 +85,8 @@ def _read_proof(message: Any) -> Any:
     if isinstance(message, Heartbeat) and message.token:
         return message.token
     if isinstance(message, Hello) and message.pulse:
-        return message.pulse, message.role, message.job, message.host, message.pid, message.data
+        process = message.host, message.pid, message.protocol
+        return message.pulse, message.role, message.job, message.data, *process
     return None
 
 

@@ -6,8 +6,17 @@ from typing import Any
 
 import pytest
 
-from gradsum.proto.control import Gather, Gathered, Heartbeat, HeartbeatReply, Refusal, Welcome
+from gradsum.proto.control import (
+    Gather,
+    Gathered,
+    Heartbeat,
+    HeartbeatReply,
+    Leave,
+    Refusal,
+    Welcome,
+)
 from gradsum.scheduler.coordinator.connections import MAX_MISSED, Connections
+from gradsum.scheduler.members.events import Received
 
 from .driver import CoreDriver, hello
 from .service_driver import ServiceDriver
@@ -84,3 +93,16 @@ def test_a_worker_that_repeats_its_hello_keeps_its_rank() -> None:
     assert list(driver.core.members.workers) == [0]
     assert driver.last(b"y", Welcome).token == driver.last(b"x", Welcome).token
     assert not driver.got(b"y", Refusal)
+
+
+@pytest.mark.parametrize("token", [b"guess", b""])
+@pytest.mark.parametrize("has_beaten", [True, False])
+def test_a_copy_of_a_hello_does_not_displace_its_sender(token: bytes, has_beaten: bool) -> None:
+    connections, greeting = Connections(), hello("worker", 0)._replace(pulse=b"random")
+    later = Heartbeat(b"token", 0, 0, 0, b"", 0.0, {}) if has_beaten else Leave("done")
+    connections.receive(b"x", greeting)
+    connections.receive(b"x", later)
+    copy = greeting._replace(token=token)
+    assert connections.receive(b"y", copy) == [Received(b"y" if token else b"x", copy)]
+    connections.close(b"y")
+    assert connections.receive(b"x", later) == [Received(b"x", later)]
