@@ -140,7 +140,7 @@ def test_a_lent_server_is_usable_and_that_of_a_launcher_is_not_shared(service: S
     service.server(2, local="a launcher")
     pool = service.monitoring.extend(service.core.status())["service"]["pool"]
     assert [(row["state"], row["shared"], row["available"]) for row in pool] == [
-        ("serving", True, True),
+        ("serving", True, False),  # the job needs one server, and gives back only the other
         ("serving", True, True),
         ("idle", False, False),
     ]
