@@ -200,7 +200,11 @@ def a_rank_saves_alone():
         def after_step(self, step):
             super().after_step(step)
             if RANK == 0:
-                torch.save(self.model.state_dict(), io.BytesIO())
+                state = self.model.state_dict()
+                # torch.save holds the GIL while it waits for the device. Unlike a real GPU, the
+                # fake needs the GIL to free the arguments of a kernel.
+                torch.cuda.synchronize()
+                torch.save(state, io.BytesIO())
             gradsum.barrier()
 
     return _compare(Saving)
