@@ -16,7 +16,11 @@ from typing import Final, NamedTuple, TypeAlias
 
 from gradsum.errors import UsageError
 from gradsum.ranges import format_bytes
-from gradsum.worker.model_parallel.pipeline.grouping import group_by_node, group_equally
+from gradsum.worker.model_parallel.pipeline.grouping import (
+    compute_speed,
+    group_by_node,
+    group_equally,
+)
 from gradsum.worker.model_parallel.pipeline.partition import Layout, check_memory, partition
 from gradsum.worker.model_parallel.pipeline.scaling import ScalableCosts, StepModel
 
@@ -62,7 +66,8 @@ class Allocator:
         self._most = most
         self._is_ready_made = is_ready_made
         size = 1 if is_ready_made else units // len(self._devices)
-        self._speeds = [size * _compute_speed(d.seconds) for d in self._resize(size, 1).devices]
+        sized = self._resize(size, 1).devices
+        self._speeds = [size * compute_speed(device) / self._num_blocks for device in sized]
         kinds = [
             (device._replace(name="", host=0), growth)
             for device, growth in zip(self._devices, costs.time_growth, strict=True)
@@ -158,7 +163,7 @@ class Allocator:
         counts = {len(ranks) // stages for stages in range(1, len(ranks) + 1)}
         fitting = set()
         for count in sorted(counts, reverse=True):
-            sizes = [len(range(first, len(ranks), count)) for first in range(count)]
+            sizes = _list_sizes(len(ranks), count)
             for policy in (group_by_node, group_equally):
                 groups = [tuple(ranks[i] for i in group) for group in policy(devices, sizes)]
                 if self._holds_batch(others + groups):
@@ -197,7 +202,7 @@ class Allocator:
         """Return the error for the longest pipelines, which need the least memory."""
         size = len(self._devices)
         count = math.ceil(size / self._num_blocks)
-        sizes = [len(range(first, size, count)) for first in range(count)]
+        sizes = _list_sizes(size, count)
         text = "stages='auto' finds no layout that fits in memory"
         smallest = math.ceil(self._units / count / self._most)
         for index, ranks in enumerate(group_equally(self._devices, sizes)):
@@ -217,10 +222,9 @@ class Allocator:
         return UsageError(text, hint="add devices, or pass the pipelines as stages=")
 
 
-def _compute_speed(seconds: Sequence[float]) -> float:
-    """Return a device's passes through the model per second, from the blocks that it can run."""
-    finite = [each for each in seconds if math.isfinite(each)]
-    return len(finite) / len(seconds) / sum(finite) if any(finite) else 0.0
+def _list_sizes(devices: int, pipelines: int) -> list[int]:
+    """Return numbers of stages that differ by at most one."""
+    return [len(range(first, devices, pipelines)) for first in range(pipelines)]
 
 
 def _list_regroupings(first: _Group, second: _Group) -> Iterator[list[_Group]]:

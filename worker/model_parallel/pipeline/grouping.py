@@ -54,7 +54,7 @@ def group_by_node(devices: Sequence[Device], sizes: Sequence[int]) -> list[list[
 
 def group_equally(devices: Sequence[Device], sizes: Sequence[int]) -> list[list[int]]:
     """Give each pipeline the same mix of devices (HetPipe's equal distribution)."""
-    keys = [(-_get_speed(d), d.name, -d.memory, d.host) for d in devices]
+    keys = [(-compute_speed(d), d.name, -d.memory, d.host) for d in devices]
     ranks = iter(sorted(range(len(devices)), key=keys.__getitem__))
     groups: list[list[int]] = [[] for _ in sizes]
     for _, index in itertools.product(range(max(sizes)), range(len(sizes))):
@@ -68,7 +68,7 @@ def group_hybrid(devices: Sequence[Device], sizes: Sequence[int]) -> list[list[i
 
     Starts from the node partition, and swaps devices while that narrows the gap of two pipelines.
     """
-    speeds = [_get_speed(device) for device in devices]
+    speeds = [compute_speed(device) for device in devices]
     # Integers make every swap a strict improvement, so the loop ends.
     values = [
         (round(1000 * speed / (max(speeds) or 1)), device.memory)
@@ -93,7 +93,8 @@ def group_hybrid(devices: Sequence[Device], sizes: Sequence[int]) -> list[list[i
     return [sorted(group) for group in groups]
 
 
-def _get_speed(device: Device) -> float:
+def compute_speed(device: Device) -> float:
+    """Return the blocks per second of a device, among those that it can run."""
     times = [seconds for seconds in device.seconds if math.isfinite(seconds)]
     return len(times) / sum(times) if any(times) else 0.0
 
