@@ -119,5 +119,6 @@ class CutOffWatch:
 
     def awaits_member(self, now: float) -> bool:
         """Return whether some member is excused, so that the members' reports are incomplete."""
-        everyone = self._members.everyone()
-        return self.is_in_doubt(now) and any(self.excuses(member, now) for member in everyone)
+        if not self.is_in_doubt(now):
+            return False
+        return any(self.excuses(member, now) for member in self._members.everyone())
