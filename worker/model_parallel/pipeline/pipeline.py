@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import math
 import os
 import sys
 import time
@@ -28,7 +27,7 @@ from gradsum.worker.checkpoint.pretrained import load_pretrained
 from gradsum.worker.compat.modules import BatchNorm
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed, wrap
 from gradsum.worker.exchange import open_exchange
-from gradsum.worker.model_parallel.blocks import find_candidates, list_named_tensors, try_blocks
+from gradsum.worker.model_parallel.blocks import list_named_tensors
 from gradsum.worker.model_parallel.pipeline.analysis import (
     ModelInfo,
     analyze,
@@ -37,19 +36,17 @@ from gradsum.worker.model_parallel.pipeline.analysis import (
 from gradsum.worker.model_parallel.pipeline.arguments import (
     check_model,
     choose_device,
-    find_largest,
     leaves_device_open,
-    parse_example,
 )
 from gradsum.worker.model_parallel.pipeline.batches import EpochBatches
-from gradsum.worker.model_parallel.pipeline.chain import Batch, Chain, LossFn
+from gradsum.worker.model_parallel.pipeline.chain import Batch
 from gradsum.worker.model_parallel.pipeline.current_device import CurrentDevice
+from gradsum.worker.model_parallel.pipeline.example import Example
 from gradsum.worker.model_parallel.pipeline.microbatch_search import MicrobatchSearch
 from gradsum.worker.model_parallel.pipeline.microbatches import (
     READY_MADE_HINT,
     Microbatch,
     Microbatches,
-    check_splittable,
     estimate_samples,
     is_empty,
     join_outputs,
@@ -76,7 +73,6 @@ from gradsum.worker.model_parallel.pipeline.probe import eval_mode
 from gradsum.worker.model_parallel.pipeline.replanning import ADAPTABLE, Replanner, discount_frozen
 from gradsum.worker.model_parallel.pipeline.schedule import StageLoop
 from gradsum.worker.model_parallel.pipeline.sizing import DEFAULT_MICROBATCHES, Sizing, parse_sizing
-from gradsum.worker.model_parallel.pipeline.splitting import Splitter
 from gradsum.worker.model_parallel.pipeline.stage import Stage
 from gradsum.worker.model_parallel.pipeline.synchronous import (
     GlobalLoss,
@@ -92,7 +88,6 @@ from gradsum.worker.model_parallel.split.marking import mark_split
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.wrapping import mark_pipelined
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.tensors.foreign import ForeignTensor
 from gradsum.worker.tensors.shared_gpus import check_gpu
 
 _log = logging.getLogger("gradsum.worker")
@@ -172,9 +167,14 @@ class Pipeline:
         self.__current = CurrentDevice(self.device, leaves_device_open(model, device))
         check_gpu(client.session, self.device)
         self.__set_microbatches(1 if self.__sizing else self.__in_flight or microbatches)
-        given = parse_example(example)
-        batch = find_largest(given)
-        given = self.__split_example(example, given, Chain(model, blocks, loss_fn))
+        sample = Example(client, model, example, device=self.device, blocks=blocks, loss_fn=loss_fn)
+        if self._is_ready_made and self._is_tuned:
+            raise UsageError(
+                "microbatches='auto' cannot change ready-made micro-batches", hint="omit it"
+            )
+        sample.split(self._microbatches, self.__sizing)
+        self._splitter = sample.splitter
+        batch = sample.batch
         self._loss_fn = loss_fn
         if loss_fn is not None and len(batch.args) > 1:
             self._loss_fn = functools.partial(_compute_loss, loss_fn)
@@ -187,12 +187,10 @@ class Pipeline:
             self._probe = self.__create_probe(batch, count_fn)
             self._placement = Placement(self._exchange.group(), model)
             self._check_same_options()
-            self.__analyze_model(given, loss_fn, blocks, stages, cut)
+            self.__analyze_model(sample, stages, cut)
             options = {"stages": stages, "cut": cut, "grouping": grouping, "memory": memory}
             if self.__sizing:
-                plan = self.__plan_shares(
-                    self.__sizing, batch, given, loss_fn, make_optimizer, options
-                )
+                plan = self.__plan_shares(self.__sizing, sample, make_optimizer, options)
             else:
                 plan = self.__plan_pipelines(make_optimizer, options)
             self.__cut_model(plan, pretrained)
@@ -528,56 +526,27 @@ class Pipeline:
         count = 4 if self._is_tuned else require_int(microbatches, "microbatches", 1)
         self._microbatches = int(count)
 
-    def __split_example(self, example: Any, given: list[Batch], chain: Chain) -> list[Batch]:
-        """Return the example's micro-batches, or with shares its units. Create the splitter."""
-        if self._is_ready_made and self._is_tuned:
-            raise UsageError(
-                "microbatches='auto' cannot change ready-made micro-batches", hint="omit it"
-            )
-        session = self._client.session
-        ForeignTensor.behavior = session.settings.behavior
-        self._splitter = Splitter(chain, self.device, session.settings.behavior)
-        if self._is_ready_made:
-            if self.__sizing:
-                self.__sizing.count_units(len(given), session.size, False)
-            return given
-        (batch,) = given
-        count = self._microbatches
-        if self.__sizing:
-            rows = self._splitter.count_rows(batch) if self._splitter.can_split(batch) else 1
-            has_norm = any(isinstance(module, BatchNorm) for module in self.model.modules())
-            count = self.__sizing.count_units(rows, session.size, has_norm)
-        parts = self._splitter.split(batch, count)
-        if len(parts) > 1:
-            check_splittable(example, self._splitter.count_rows(batch), "example")
-        return parts
-
     def __create_probe(self, batch: Batch, count_fn: Callable[..., Any] | None) -> WeightingProbe:
         behavior = self._client.session.settings.behavior
         return WeightingProbe(
             self._exchange, self._splitter, batch, self._is_ready_made, count_fn, behavior
         )
 
-    def __analyze_model(
-        self, given: list[Batch], loss_fn: LossFn | None, blocks: str | None, stages: Any, cut: Any
-    ) -> None:
+    def __analyze_model(self, example: Example, stages: Any, cut: Any) -> None:
         """Trace the largest micro-batch, and agree on where the model's tensors are used."""
-        model, world = self.model, self._exchange.group()
-        is_auto = self.__sizing is not None and self.__sizing.shares is None
+        world = self._exchange.group()
 
-        def analyze_blocks(path: str) -> ModelInfo:
-            info = analyze(model, find_largest(given), loss_fn, path, self.device)
-            if blocks is None and path != find_candidates(model).inner and not is_auto:
-                parse_request(stages, cut, self._grouping, world.size, info.num_blocks)
-            return info
+        def check_count(blocks: int) -> None:
+            if self.__sizing is None or self.__sizing.shares is not None:
+                parse_request(stages, cut, self._grouping, world.size, blocks)
 
         with self._exchange.report_errors():
             if self._is_ready_made:
                 self._adapt.discard("microbatches")
-                counts = world.all_gather_object(len(given), "gradsum.Pipeline()")
+                counts = world.all_gather_object(len(example.parts), "gradsum.Pipeline()")
                 self._microbatches = self.__in_flight or max(counts)
-            with self._explain_errors(len(given) > 1 and not self._is_ready_made):
-                self._info = try_blocks(model, blocks, analyze_blocks)
+            with self._explain_errors(len(example.parts) > 1 and not self._is_ready_made):
+                self._info = example.analyze_model(check_count)
             self._placement.share_positions(self._info)
 
     def __plan_pipelines(
@@ -598,25 +567,18 @@ class Pipeline:
     def __plan_shares(
         self,
         sizing: Sizing,
-        batch: Batch,
-        units: list[Batch],
-        loss_fn: LossFn | None,
+        example: Example,
         make_optimizer: OptimizerFactory,
         options: dict[str, Any],
     ) -> PipelinePlan:
-        """Plan pipelines that divide the global ``batch``, whose smallest parts are ``units``."""
-
-        def take(count: float) -> Batch:
-            rows = self._splitter.count_rows(batch)
-            return self._splitter.select_typical(batch, math.ceil(rows * count / len(units)))
+        """Plan pipelines that divide a global batch like ``example``."""
+        units = len(example.parts)
 
         def analyze_units(count: int) -> ModelInfo:
             if count == 1:
                 return self._info
             with self._exchange.report_errors(), self._explain_errors(True):
-                info = analyze(self.model, take(count), loss_fn, self._info.path, self.device)
-            info.tensors = self._info.tensors  # on which the ranks have agreed
-            return info
+                return example.analyze_units(count, self._info)
 
         plan = plan_shares(
             self._client,
@@ -624,15 +586,15 @@ class Pipeline:
             analyze_units,
             make_optimizer,
             sizing=sizing,
-            units=len(units),
+            units=units,
             device=self.device,
             **options,
         )
         if not self._is_ready_made:
             # The first pipeline examines the loss, and has room for only one of its micro-batches.
-            size = len(units) * plan.shares[0] / plan.microbatches[0]
-            example = take(min(max(size, 3), len(units)))
-            self._probe = self.__create_probe(example, self._probe.rule.count_fn)
+            size = units * plan.shares[0] / plan.microbatches[0]
+            batch = example.select_units(min(max(size, 3), units))
+            self._probe = self.__create_probe(batch, self._probe.rule.count_fn)
         self._microbatches = max(plan.microbatches)  # until all ranks have examined the loss
         self.__warn_of_batch_norm()
         return plan

@@ -107,13 +107,13 @@ def plan_shares(
         request = parse_request(stages, cut, grouping, group.size, info.num_blocks)
     timed = request is None or request.needs_timings
 
-    def measure_costs(info: ModelInfo) -> Costs:
-        costs = _measure_costs(group, model, info, make_optimizer, device, memory, timed)
+    def measure_costs(info: ModelInfo, weights: tuple[Weight, ...] = ()) -> Costs:
+        costs = _measure_costs(group, model, info, make_optimizer, device, memory, timed, weights)
         return dataclasses.replace(costs, devices=pool_timings(costs.devices, by_name=False))
 
     small = measure_costs(info)
     size = sizing.choose_probe_size(small, units)
-    large = measure_costs(analyze_units(size)) if size > 1 else small
+    large = measure_costs(analyze_units(size), small.weights) if size > 1 else small
     if timed:
         large = dataclasses.replace(large, seconds_per_byte=_time_links(group, large, device))
     costs = fit_costs(small, large, size)
@@ -140,17 +140,24 @@ def _measure_costs(
     device: torch.device,
     memory: int | str | None,
     timed: bool,
+    weights: tuple[Weight, ...] = (),
 ) -> Costs:
-    """Return the costs of a step with the one micro-batch that ``info`` describes."""
+    """Return the costs of a step with the one micro-batch that ``info`` describes.
+
+    The ``weights`` are measured unless they are given.
+    """
+
+    def list_weights() -> list[tuple[Any, ...]]:
+        return list(map(tuple, measure.list_weights(model, info, make_optimizer)))
+
     reports = _gather(group, lambda: _describe_rank(model, info, device, memory, timed))
-    weights = _gather(
-        group,
-        lambda: group.index or list(map(tuple, measure.list_weights(model, info, make_optimizer))),
-    )[0]
+    if not weights:
+        listed = _gather(group, lambda: group.index or list_weights())[0]
+        weights = tuple(Weight(*fields) for fields in listed)
     largest = max(reports, key=lambda report: sum(report["outputs"]))
     return Costs(
         _list_devices(reports, sum(largest["outputs"])),
-        tuple(Weight(*fields) for fields in weights),
+        weights,
         tuple(largest["activations"]),
         tuple(largest["outputs"]),
         measured=timed,
