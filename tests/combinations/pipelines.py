@@ -15,10 +15,12 @@ from torch import nn
 
 import gradsum
 from gradsum.errors import UsageError
+from gradsum.worker.model_parallel.pipeline.allocation import Allocation, Allocator
+from gradsum.worker.model_parallel.pipeline.partition import Layout
 from tests.combinations import practices
 from tests.combinations.cases import COMPRESSIONS, TOPOLOGIES
 from tests.combinations.practices import MIXES, PRACTICES, History, OptimizerWrapper
-from tests.combinations.problems import Regression
+from tests.combinations.problems import BATCH, Regression
 from tests.combinations.reference import LockStep
 from tests.combinations.ways import Way
 from tests.combinations.worker import MACHINE_ID
@@ -40,6 +42,7 @@ class PipelineCase(NamedTuple):
     practice: str
     topology: str = "direct"
     replicas: int = 2
+    stages: str = "given"
 
     way = "pipeline"
 
@@ -58,9 +61,13 @@ class PipelineCase(NamedTuple):
 
 _MIXES = [mix for mix in MIXES if not REFUSALS.keys() & mix.split("+")]
 QUICK = [PipelineCase("none", name, replicas=1) for name in (*_MIXES, "no_sync")]
+QUICK.append(PipelineCase("none", "scaler+accumulation+added", replicas=1, stages="auto"))
 CASES = [
     *QUICK,
     *(PipelineCase("none", name) for name in PRACTICES),
+    *(PipelineCase("none", name, stages="auto") for name in PRACTICES),
+    PipelineCase("topk:0.1+ef", "scaler+accumulation", stages="auto"),
+    PipelineCase("none", "scaler+accumulation+added", "group", stages="auto"),
     *itertools.starmap(
         PipelineCase, itertools.product(COMPRESSIONS[1:], ("scaler+accumulation", "resume"))
     ),
@@ -72,12 +79,13 @@ class ChainedRegression(Regression):
     """Runs ``first`` and ``second`` one after the other, so that they can be blocks."""
 
     def forward(self, batch, use_expert):
-        inputs, targets = batch.flatten(0, -3)
+        inputs, targets = batch.view(-1, *batch.shape[-3:]).transpose(0, 1).flatten(1, 2)
         hidden = self.second(self.first(inputs)[:, ::2].tanh()).tanh()
         output = self.last(hidden)
         if use_expert:
             output = output + self.expert(hidden)
-        return (self.bias(output).float() - targets).square().mean()
+        output = self.bias(output.unflatten(0, (-1, BATCH))).flatten(0, 1)
+        return (output.float() - targets).square().mean()
 
 
 class Pipelined(Way):
@@ -89,9 +97,7 @@ class Pipelined(Way):
         self.pipe = gradsum.Pipeline(
             torch.compile(model, backend="eager") if is_compiled else model,
             self.make_optimizer,
-            example=self.make_batch(3),  # a step that uses all parameters
-            stages=torch.arange(gradsum.size()).view(-1, STAGES).tolist(),
-            cut=[1],
+            **self.choose_layout(self.make_batch(3)),  # a step that uses all parameters
             adapt=(),
             device="cpu",
             microbatches=script.passes,
@@ -104,6 +110,10 @@ class Pipelined(Way):
         script.forward, script.optimizer, script.train = self.pipe, self.pipe.optimizer, self.train
         with mock.patch.object(script, "optimizer", None):
             script.set_up()
+
+    def choose_layout(self, example):
+        stages = torch.arange(gradsum.size()).view(-1, STAGES).tolist()
+        return {"example": example, "stages": stages, "cut": [1]}
 
     def make_optimizer(self, parameters):
         """Create the script's optimizer again, for the parameters of a stage."""
@@ -130,6 +140,20 @@ class Pipelined(Way):
                 if script.uses_no_sync:
                     stack.enter_context(script.optimizer.no_sync())
                 self.pipe.step(*self.make_batch(step))
+
+
+class Allocated(Pipelined):
+    """``stages="auto"``. The ranks measure themselves, but the layout is that of the reference."""
+
+    def choose_layout(self, example):
+        layouts = [Layout(tuple(r), (0, 1, 2)) for r in super().choose_layout(example)["stages"]]
+        passes = (self.script.passes,) * len(layouts)
+        found = Allocation(layouts, passes, passes)
+        self.stack.enter_context(mock.patch.object(Allocator, "allocate", return_value=found))
+        batches, flag, factors = example
+        copies = gradsum.size()
+        whole = torch.cat([batches] * copies), flag, factors.repeat(copies)
+        return {"example": whole, "stages": "auto"}
 
 
 def find_practice(case):
@@ -161,7 +185,8 @@ class Worker:
                 store = dist.FileStore(str(stage.folder / "store"), stage.size)
                 stack.enter_context(process_group("gloo", store, stage.rank, stage.size))
             script.split_model()
-            script.way = Pipelined(script, case.compression, stack)
+            way = Allocated if case.stages == "auto" else Pipelined
+            script.way = way(script, case.compression, stack)
             yield script
             self.weights.append(dict(gradsum.full_state_dict(script.model)))
 

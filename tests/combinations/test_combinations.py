@@ -13,6 +13,7 @@ from tests.combinations import (
     comparison,
     crossing,
     division,
+    experts,
     pipelines,
     shards,
     sparse,
@@ -178,6 +179,17 @@ def test_nonblocking(case, run_scenario):
     must_wait = "+ef" in case.compression or SCRIPTS[case.practice].needs_process_group
     for result in results:
         assert set(result["postponed"]) == {not must_wait}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(c, marks=[] if c in experts.QUICK else pytest.mark.long) for c in experts.CASES],
+)
+def test_experts_by_machine(case, run_scenario):
+    for result in run_scenario(experts.make_scenario(case)):  # the workers compare the weights
+        is_refused = case.split("-")[1] in experts.REFUSED
+        assert ("split over the ranks" in result["refusal"]) == is_refused, result
+        assert bool(result["refusal"]) == is_refused, result
 
 
 def test_the_quick_cases_cover_every_pair():

@@ -159,6 +159,22 @@ def test_collators_with_lora(collate):
     compare(model, [collate(rows)], [Microbatches([collate(rows[:2]), collate(rows[2:])])])
 
 
+def test_lora_with_chosen_pipelines():
+    model, ids = add_lora(make_llama()), torch.randint(3, 32, (8, 6))
+    whole = copy.deepcopy(model)
+    (loss := whole(input_ids=ids, labels=ids).loss).backward()
+    make_sgd(whole.parameters()).step()
+
+    def script(client):
+        pipe = make_pipe(client, model, {"input_ids": ids, "labels": ids}, stages="auto")
+        own = ids.split([round(len(ids) * share) for share in pipe.plan.shares])[pipe.replica]
+        found = pipe.step(input_ids=own, labels=own)
+        return [found], dict(gather_state_dict(client, pipe.model, False))
+
+    for found in NaiveCluster(2).run(script):
+        assert_same(found, ([loss.detach()], dict(whole.state_dict())))
+
+
 class Preference(nn.Module):
     def __init__(self):
         super().__init__()
