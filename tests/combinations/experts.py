@@ -1,4 +1,4 @@
-"""Experts whose tokens are sent by machine: each way, with accumulation, GradScaler and clipping."""
+"""Experts that get their tokens by machine, in each way, with a GradScaler and clipping."""
 
 import contextlib
 import math
