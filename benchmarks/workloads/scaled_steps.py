@@ -25,7 +25,7 @@ from benchmarks.scale.machines import MACHINES, Machine
 from benchmarks.scale.nccl_charges import charge_diverted_shards, charge_nccl
 from benchmarks.scale.resources import Resources
 from benchmarks.workloads.cuda_steps import TOKENS, CudaSteps, ZeroSteps
-from gradsum.system.verdict_file import read_verdict
+from gradsum.system.summary_notes import read_verdict
 from gradsum.worker.data_parallel.backend.comparison import Comparison
 from gradsum.worker.data_parallel.backend.comparison_core import Path
 from gradsum.worker.session.global_session import default

@@ -12,10 +12,8 @@ from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.ranges import format_bytes
-from gradsum.system.division_note import has_early_division
-from gradsum.system.kept_backend import read_kept_calls, read_large_transfers
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
-from gradsum.system.verdict_file import Verdict, read_verdict, read_verification
+from gradsum.system.summary_notes import Topic, Verdict, read_notes, read_verdict, read_verification
 
 _MAX_REASONS: Final = 6
 _FLOW_HINT: Final = (
@@ -51,7 +49,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if verdict := read_verdict(folder):
         lines.append(printable(f"{verdict.flag.removeprefix('--')}: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
-    if kinds := " and ".join(read_large_transfers(folder)):
+    if kinds := " and ".join(read_notes(folder, Topic.TRANSFERS)):
         text = f"{kinds} between machines were a large part of it, and stayed with Gloo or NCCL"
         lines.append(printable(f"traffic: {text}"))
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
@@ -59,7 +57,8 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         lines.append(_describe_network(network))
     if any(worker.shards_plain for worker in workers):
         lines += _describe_shards(workers, verdict)
-    lines += [printable(f"shards: {reason}") for reason in read_kept_calls(folder)[:_MAX_REASONS]]
+    for reason in read_notes(folder, Topic.KEPT_CALLS)[:_MAX_REASONS]:
+        lines.append(printable(f"shards: {reason}"))
     bottleneck = _describe_bottleneck(job, verdict)
     is_unmeasured = job is not None and not job.get("bottleneck")
     if latest.carried > latest.served and is_unmeasured and not _has_left_exchange(verdict):
@@ -69,7 +68,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         )
     lines += [bottleneck, *map(printable, _describe_slow(job or {}))]
     lines += _advise_on_condensing(job or {})
-    if has_early_division(folder) and _gains_from_shorter_sums(job or {}):
+    if read_notes(folder, Topic.EARLY_DIVISION) and _gains_from_shorter_sums(job or {}):
         lines.append(_DIVISION_HINT)
     return lines
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from _gradsum_autoload import JOINED, NODE_VARIABLE, OVERRIDE_VARIABLE, STARTED, WORKER_VARIABLE
 from gradsum.deploy.launch.node import has_all_markers
-from gradsum.system.kept_backend import read_kept_backend
+from gradsum.system.summary_notes import Topic, read_notes
 
 _SITE: Final = Path(__file__).with_name("startup")
 
@@ -53,7 +53,8 @@ def describe_unused_service(
     folders = {Path(env[NODE_VARIABLE]) for env in envs if NODE_VARIABLE in env}
     if any((folder / JOINED).exists() or not has_all_markers(folder) for folder in folders):
         return None
-    if reason := next(filter(None, map(read_kept_backend, folders)), ""):
+    reasons = (note for folder in folders for note in read_notes(folder, Topic.KEPT_BACKEND))
+    if reason := next(reasons, ""):
         return (
             "no worker joined the job, so gradsum was not used; the script's process group kept "
             f"its own backend: {reason}"

@@ -6,9 +6,8 @@ import pytest
 
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.top.tracker import JobTracker
-from gradsum.system.division_note import record_early_division
 from gradsum.system.progress_file import ProgressFile, Totals
-from gradsum.system.verdict_file import Verdict, write_verdict
+from gradsum.system.summary_notes import Topic, Verdict, add_notes, write_verdict
 from tests.deploy.statuses import member, status
 
 
@@ -94,5 +93,5 @@ def test_dividing_last_is_suggested_where_it_would_pay(tmp_path, kind, plain, se
     network = {"gradients": plain, "gradients_condensed": sent, "sums": 9, "sums_condensed": 8}
     job = {"bottleneck": {"kind": kind, "text": "why"}, "network": network}
     assert "--divide-last" not in describe_run(tmp_path, job)[-1]
-    record_early_division(str(tmp_path))
+    add_notes(str(tmp_path), Topic.EARLY_DIVISION, "DDP")
     assert ("--divide-last" in describe_run(tmp_path, job)[-1]) == is_suggested

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from gradsum.system.kept_backend import record_large_transfers
+from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.steps.traffic import traffic
 
@@ -44,7 +44,7 @@ class TransferCheck:
     def _report(self, kinds: list[str]) -> None:
         session, settings = self._client.session, self._client.session.settings
         self._named.update(kinds)
-        is_first = record_large_transfers(settings.node, kinds)
+        is_first = add_notes(settings.node, Topic.TRANSFERS, *kinds)
         is_first_machine = session.rank == settings.local_rank
         # Without drop_in, the process group has warned of these calls at its start.
         if settings.keys and settings.drop_in and is_first and is_first_machine:

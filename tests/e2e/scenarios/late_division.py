@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 import gradsum.torch
 from gradsum.errors import GradsumError
-from gradsum.system.division_note import has_early_division
+from gradsum.system.summary_notes import Topic, read_notes
 from tests.e2e.scenarios.backend import group
 from tests.e2e.stage import Stage, close, equal, scenario
 from tests.support.process_groups import KEPT
@@ -217,9 +217,9 @@ def divide_last_is_off_and_suggested_only_for_short_values(stage: Stage) -> None
     with group(stage):
         model = DDP(Weights())
         compute_gradients(model, draw(stage.rank).sin())
-        assert not has_early_division(folder)
+        assert not read_notes(folder, Topic.EARLY_DIVISION)
         compute_gradients(model, draw(stage.rank).sin().bfloat16().float())
-        assert has_early_division(folder)
+        assert read_notes(folder, Topic.EARLY_DIVISION)
         equal(compute_gradients(model, draw(0) * (stage.rank == 0))[0], draw(0) * (1 / 3))
         assert not torch.equal(draw(0) * (1 / 3), draw(0) / 3)
 

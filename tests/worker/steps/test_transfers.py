@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from gradsum.deploy.launch.summary import describe_run
-from gradsum.system.kept_backend import read_large_transfers
 from gradsum.system.progress_file import ProgressFile, Totals
+from gradsum.system.summary_notes import Topic, read_notes
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.steps.transfers import TransferCheck
 
@@ -41,13 +41,13 @@ def train(folder, name, sizes, peer=1, remote=(1,), rank=0, keys="keys"):
     ],
 )
 def test_large_and_recurring_transfers_are_named(tmp_path, name, sizes, more, named):
-    assert train(tmp_path, name, sizes, **more) == read_large_transfers(tmp_path) == named
+    assert train(tmp_path, name, sizes, **more) == read_notes(tmp_path, Topic.TRANSFERS) == named
 
 
 @pytest.mark.parametrize("more", [{"keys": None}, {"rank": 2}])
 def test_only_the_first_machine_of_a_job_with_keys_warns(tmp_path, more):
     assert train(tmp_path, "send", [50] * 4, **more) == []
-    assert read_large_transfers(tmp_path) == ["sends"]
+    assert read_notes(tmp_path, Topic.TRANSFERS) == ["sends"]
 
 
 def test_one_rank_warns_and_the_summary_names_all_kinds(tmp_path):

@@ -31,7 +31,7 @@ import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from gradsum.ranges import format_ranges
-from gradsum.system.verdict_file import Verdict, write_verdict
+from gradsum.system.summary_notes import Verdict, write_verdict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.dynamo import untraced

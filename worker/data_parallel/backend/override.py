@@ -30,7 +30,7 @@ from gradsum.proto.transport.client import request as ask_coordinator
 from gradsum.proto.transport.keys import keys_of
 from gradsum.scheduler.members.admission import OTHER_SIZE
 from gradsum.settings.table import Settings
-from gradsum.system.kept_backend import record_kept_backend
+from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import (
     BEFORE_TORCH_2_6,
@@ -225,7 +225,7 @@ def _warn_not_replaced(
         reason,
         remedy,
     )
-    record_kept_backend(settings.node, f"{reason}{remedy}")
+    add_notes(settings.node, Topic.KEPT_BACKEND, f"{reason}{remedy}")
 
 
 def _stays_local(request: GroupRequest) -> bool:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from gradsum.errors import UsageError
 from gradsum.ranges import format_ranges
-from gradsum.system.kept_backend import record_kept_calls
+from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.stack import find_origin, is_scheduled_gather
@@ -154,7 +154,7 @@ class ShardedCalls(Resource):
         reason = f"{call.name} stays with Gloo or NCCL, because {obstacle}"
         if reason not in self._reported:
             self._reported.add(reason)
-            record_kept_calls(self._client.session.settings.node, reason)
+            add_notes(self._client.session.settings.node, Topic.KEPT_CALLS, reason)
             if self._rank == 0:
                 warn_of_kept_call(self._client, reason)
         return None
