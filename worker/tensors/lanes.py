@@ -7,6 +7,7 @@ copies would wait for other tensors and for the user's streams.
 - Staging rings have an outbound stream of their own. They launch copies late, which would queue
   behind that of any tensor that the device has yet to compute.
 - The gathers of sharded models have a download and an upload stream, since the GPU waits for them.
+  Asynchronous reduce-scatters are launched on a third one, and share that upload stream.
 - On GPUs, lanes come from the pool of high priority. The callbacks of futures make each stream of
   the other pool wait in turn.
 - Only ``Ready.wait`` blocks the host on the device.
@@ -92,8 +93,12 @@ class Lanes:
         self._module = module = accelerators.get_module(device.type)
         options = {"priority": -1} if device.type == "cuda" else {}
         self._out, self._in, self._staged = (module.Stream(device, **options) for _ in range(3))
+        # Each priority has a pool of its own. A stream that a script takes from that of -1 must not
+        # be one of these, since it may wait for a rank that is waiting for this rank's shards.
+        options = {"priority": -2} if device.type == "cuda" else {}
         self._download = module.Stream(device, **options)
         self._upload = module.Stream(device, **options)
+        self._scatter = module.Stream(device, **options)
 
     @property
     def device(self) -> torch.device:
@@ -153,6 +158,14 @@ class Lanes:
         """Run ``work`` on the gathers' stream to the device. The caller keeps its tensors alive."""
         return self._run(self._upload, work, (), ())
 
+    def run_scatter(self, work: Callable[[], None], uses: Sequence[torch.Tensor]) -> None:
+        """Run ``work`` on the stream of asynchronous scatters, behind the current stream."""
+        self._run(self._scatter, work, uses, [self.record_event()])
+
+    def upload_stream(self) -> AbstractContextManager[Any]:
+        """Return a context manager that makes the stream of ``run_upload`` current."""
+        return self._on(self._upload)
+
     def _run(
         self,
         stream: Any,
@@ -189,6 +202,11 @@ class Lanes:
         _wait_for_event(caller, end)
         for tensor in tensors:
             _record_stream(tensor, caller)
+
+    def record_use(self, *tensors: torch.Tensor) -> None:
+        """Keep the memory of tensors from being reused until the current stream is done."""
+        for tensor in tensors:
+            _record_stream(tensor, self._module.current_stream(self._device))
 
 
 def _record_stream(tensor: torch.Tensor, stream: Any) -> None:
