@@ -23,6 +23,7 @@ import threading
 import time
 import uuid
 import weakref
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -64,6 +65,11 @@ _KEPT_SHARDS: Final = (
     " The shards of --collectives stayed with gradsum in all steps; "
     "--compare-all compares them too."
 )
+_MIXTURE: Final = (
+    " The job has large all-reduces and large shards. With --compare instead, {backend} can take "
+    "the all-reduces while gradsum keeps the shards, which may be faster than either."
+)
+_LARGE_SHARE: Final = 0.1  # of the elements in all compared calls
 _NO_STEPS: Final = "nothing to compare: no step of an uncompiled torch.optim optimizer was seen."
 
 
@@ -126,6 +132,7 @@ class Comparison(Resource):
         self.schedule = core.Schedule()
         self._holders: weakref.WeakSet[Route] = weakref.WeakSet()
         self._carried = traffic.carried  # before this comparison
+        self._moved: Counter[bool] = Counter()  # elements, by whether they were shards
         self._first_parameter = 0  # its ID, in the last step that summed gradients
         self._store: Any = None
         self._prefix = ""
@@ -199,6 +206,7 @@ class Comparison(Resource):
             if has_shards and route.path is Path.SERVICE:
                 self._holders.add(route)
             for tensor in tensors:
+                self._moved[has_shards] += tensor.numel()
                 if has_shards or (tensor.is_floating_point() and tensor.numel() > 1):
                     self._elements += math.inf if is_in_backward() else tensor.numel()
                     if route.has_nccl and tensor.is_cuda:
@@ -288,6 +296,8 @@ class Comparison(Resource):
                 return
             path, verdict = core.choose_path(times), core.describe_verdict(times, self._backend)
             verdict += self._describe_kept_shards()
+            if path is Path.BACKEND and self._has_both_kinds():
+                verdict += _MIXTURE.format(backend=self._backend)
         with suppress(RuntimeError, ReferenceError):  # after the last step, the store may be gone
             self._advance(*agree_on(self._store, self._name_next_block(), (path.value, verdict)))
 
@@ -297,6 +307,10 @@ class Comparison(Resource):
             if (seconds := start.measure_until(end)) is not None:
                 times[path].append(seconds / steps)
         return times
+
+    def _has_both_kinds(self) -> bool:
+        least = min(self._moved[True], self._moved[False])
+        return least > _LARGE_SHARE * self._moved.total()
 
     def _describe_kept_shards(self) -> str:
         return _KEPT_SHARDS if traffic.carried > self._carried and not self.covers_shards else ""
