@@ -66,7 +66,9 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
             "bottleneck: not measured; that takes some seconds of steps in which gradsum sends at "
             "least a third of the bytes"
         )
-    lines += [bottleneck, *map(printable, _describe_slow(job or {}))]
+    sums, gathers = _list_blocked_calls(folder, job or {}, verdict)
+    lines.append(". Also, ".join([bottleneck, *map(printable, [*sums, *gathers])]))
+    lines += map(printable, _describe_slow(job or {}, has_blocked_sums=bool(sums)))
     lines += _advise_on_condensing(job or {})
     if read_notes(folder, Topic.EARLY_DIVISION) and _gains_from_shorter_sums(job or {}):
         lines.append(_DIVISION_HINT)
@@ -99,6 +101,16 @@ def _advise_on_condensing(job: Mapping[str, Any]) -> list[str]:
     if not _BARELY_CONDENSED * plain < sent < _CONDENSED * plain:
         return []
     return [_CONDENSING_HINT.format(saved=1 - sent / plain)]
+
+
+def _list_blocked_calls(
+    folder: Path, job: Mapping[str, Any], verdict: Verdict | None
+) -> tuple[list[str], list[str]]:
+    """Return why sums and why gathers block, unless that cannot have slowed the job down."""
+    if (job.get("bottleneck") or {}).get("kind") == "computation" or _has_left_exchange(verdict):
+        return [], []
+    sums = read_notes(folder, Topic.BLOCKED_SUMS)[:_MAX_REASONS]
+    return sums, read_notes(folder, Topic.BLOCKED_GATHERS)
 
 
 def _has_left_exchange(verdict: Verdict | None) -> bool:
@@ -188,13 +200,14 @@ def _describe_shards(workers: Sequence[Totals], verdict: Verdict | None) -> Iter
     )
 
 
-def _describe_slow(job: Mapping[str, Any]) -> Iterator[str]:
+def _describe_slow(job: Mapping[str, Any], *, has_blocked_sums: bool) -> Iterator[str]:
     """Yield the slow link, the remedies, and the shares of the slowest machines."""
     for label, text in describe_slow_link(job):
         yield f"{label}: {text}"
     pushed = (job.get("network") or {}).get("gradients", 0)
     uses_connections = pushed > (job.get("shards") or {}).get("sent", 0)  # shards do not
-    if uses_connections and (job.get("bottleneck") or {}).get("kind") == "link":
+    is_link = (job.get("bottleneck") or {}).get("kind") == "link"
+    if uses_connections and is_link and not has_blocked_sums:
         yield _FLOW_HINT
     yield from describe_slow_machines(list_shares(job))
 

@@ -55,6 +55,7 @@ def test_each_use_of_the_relay_names_the_setting(tmp_path):
     lines = re.findall("gradients take the relay.*", job.log)
     reasons = ["own optimizer", "sums them itself", "neither from DDP", "join()"]
     assert [sum(reason in line for line in lines) for reason in reasons] == [1] * len(lines), lines
-    assert all(line.endswith(REMEDY) for line in lines), lines
+    for line in lines:  # the setting would make the sums of join() block the backward pass
+        assert line.endswith(REMEDY) == ("--local group" in line) == ("join()" not in line), line
     for record in job.read_records("machine_sums.error_feedback"):
         assert REMEDY in record["error"]

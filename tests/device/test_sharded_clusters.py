@@ -11,7 +11,7 @@ import pytest
 
 from tests.device.cluster import GRADIENT_BYTES, STAGING_BYTES, run_job, share_job
 from tests.device.cluster.launch_order import count_orders, find_conflicts
-from tests.gpu import overlap_checks
+from tests.gpu import async_checks, overlap_checks
 from tests.gpu.sharded_checks import CALLS, COUNT, TOLERANCES
 
 MODES, UNITS = ("gather", "all"), ("layers", "whole")
@@ -36,6 +36,8 @@ def list_cases(mode):
         "sharded_orders-fsdp-3",
         "sharded_save-fsdp",
         "sharded_capture-call",
+        *(f"sharded_async-call-{name}" for name in async_checks.CHECKS if mode == "all"),
+        *(["sharded_async_costs-call", "sharded_unawaited-call"] if mode == "all" else []),
         *(["sharded_planted-fsdp"] if mode == "all" else []),
     ]
 
@@ -113,6 +115,23 @@ def test_scatters_overlap_without_a_race_and_keep_their_bits(job, habit):
 @pytest.mark.parametrize("mode", ["all"])
 def test_the_simulator_finds_a_sum_that_is_added_out_of_order(job):
     assert any(rank["found"] for rank in job.read("sharded_planted-fsdp"))
+
+
+@pytest.mark.parametrize("mode", ["all"])
+@pytest.mark.parametrize("name", async_checks.CHECKS)
+def test_asynchronous_scatters_end_in_time_without_a_race(job, name):
+    assert len(job.read(f"sharded_async-call-{name}")) == 2 * job.gpus  # and its own assertions
+
+
+@pytest.mark.parametrize("mode", ["all"])
+def test_asynchronous_scatters_keep_the_bounds_of_memory(job):
+    for rank in job.read("sharded_async_costs-call"):
+        assert rank["device"] <= STAGING_BYTES and 0 < rank["pinned"] <= STAGING_BYTES
+
+
+@pytest.mark.parametrize("mode", ["all"])
+def test_the_simulator_finds_a_wait_that_omits_the_upload(job):
+    assert any(rank["found"] for rank in job.read("sharded_unawaited-call"))
 
 
 @each_mode

@@ -28,6 +28,9 @@ BEFORE_TORCH_2_6: Final = not hasattr(ProcessGroup, "_set_default_backend")
 _NEEDS_SEQUENCE_NUMBER: Final = hasattr(ProcessGroup, "_set_sequence_number_for_group")
 """Before torch 2.14 the sequence numbers of a group must be initialized; since then that warns."""
 
+DECLARES_ASYNC_CALLS: Final = hasattr(dist.AllreduceOptions(), "asyncOp")
+"""Whether a process group learns ``async_op``. In older versions, all calls seem asynchronous."""
+
 WORK_QUERIES: Final = tuple(
     filter(re.compile(r"result|timeout|_get_\w+").fullmatch, vars(dist.Work))
 )

@@ -384,8 +384,8 @@ class Settings:
     nonblocking: bool = _option(
         False,
         FLAG,
-        "with local=group on GPUs, step() of cross_barrier does not wait for the sums, as long as "
-        "the script has no process group",
+        "on GPUs, an asynchronous reduce-scatter of a backward pass returns at once; and with "
+        "local=group, step() of cross_barrier does not wait if the script has no process group",
     )
     owner: str | None = _option(
         None, TEXT, "set by launchers: an ID by which their servers find the job of their workers"

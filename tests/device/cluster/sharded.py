@@ -19,7 +19,7 @@ from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from tests.device import simulator
 from tests.device.cluster import GRADIENT_BYTES, WIDTH, cases, models
 from tests.device.simulator import costs, nccl
-from tests.gpu import gather_checks, overlap_checks
+from tests.gpu import async_checks, gather_checks, overlap_checks
 from tests.gpu import sharded_checks as checks
 from tests.gpu.sharded_checks import Data, expect_carried
 
@@ -43,6 +43,33 @@ def sharded_overlap(place, habit):
 def sharded_gathers(place, name):
     gather_checks.CHECKS[name]()
     return {}
+
+
+def sharded_async(place, name):
+    async_checks.CHECKS[name]()
+    return {}
+
+
+def sharded_unawaited(place):
+    """Let ``wait`` return without making its stream wait for the upload."""
+    careless = mock.patch.object(async_checks.get_lanes(), "wait_event")
+    with contextlib.suppress(AssertionError):
+        async_checks.check_wait(careless)
+    torch.cuda.synchronize()
+    found = dict(simulator.faults)
+    simulator.faults.clear()
+    return {"found": found}
+
+
+def sharded_async_costs(place):
+    """Measure a pass that scatters the large model's size in eight calls."""
+    count = GRADIENT_BYTES // 16 // dist.get_world_size()
+    buckets = [Data(seed, count=count, dtype=torch.bfloat16) for seed in range(8)]
+    async_checks.get_group()
+    result = _measure(lambda: async_checks.run_pass(lambda: list(map(async_checks.start, buckets))))
+    for data in buckets:
+        data.check_scatter()
+    return result
 
 
 def sharded_planted(place):

@@ -171,6 +171,8 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     remote = {n for n in range(size) if start and start.spans_machines((ranks[rank], ranks[n]))}
     is_spread = size > 1 and (start is None or start.spans_machines(ranks))
     wants_order = bool(nccl_name) and settings.behavior not in WITHOUT_NCCL_ORDER
+    if use_nccl and shards is not None and shards.is_nonblocking:  # its scatters end by that order
+        wants_order = True
     parts = GroupParts(
         client=client,
         calls=calls,

@@ -54,6 +54,7 @@ from gradsum.worker.data_parallel.slow_paths import (
     WRAPPED_ALL_REDUCE,
     count_gradient_elements,
     explain_blocking,
+    explain_own_all_reduces,
     explain_relay_on,
 )
 from gradsum.worker.polling import poll
@@ -169,10 +170,10 @@ class ModelCalls:
         if reducer.hooks_differ:
             reducer.total = 0
 
-    def find_caller(self, origin: Origin, tensor: torch.Tensor) -> Caller | None:
+    def find_caller(self, origin: Origin, tensor: torch.Tensor, *, is_async: bool) -> Caller | None:
         """Return the model that is all-reducing ``tensor``, if any. Call it once for each call."""
         if not is_in_backward():
-            self._explain_relay([tensor])  # ZeRO-1 sums after the pass
+            self._explain_relay([tensor], is_async)  # ZeRO-1 sums after the pass
             return None
         if origin.shards is not None:
             if origin.is_wrapped:
@@ -186,7 +187,7 @@ class ModelCalls:
             if origin.module == DEFAULT_HOOKS and not origin.is_wrapped:
                 bucket = _find_bucket()
             if bucket is None:
-                self.explain_call(origin, [tensor])
+                self.explain_call(origin, [tensor], is_async=is_async)
                 return None
         if (reducer := self._find_reducer(bucket)) is None:
             return None
@@ -220,7 +221,7 @@ class ModelCalls:
         parameter = id(getattr(node, "variable", None))
         return next((each for each in reducers if parameter in each.parameters), None)
 
-    def explain_call(self, origin: Origin, tensors: list[torch.Tensor]) -> None:
+    def explain_call(self, origin: Origin, tensors: list[torch.Tensor], *, is_async: bool) -> None:
         """Say why an all-reduce of gradients from another module is slower."""
         if origin.module == FSDP1:
             reason = "FSDP1 (FullyShardedDataParallel) reads each at once; use fully_shard()"
@@ -228,13 +229,14 @@ class ModelCalls:
         elif origin.module == POWERSGD:
             explain_blocking(self._client, "PowerSGD's hook chains its all-reduces")
         else:
-            self._explain_relay(tensors)
+            self._explain_relay(tensors, is_async)
 
-    def _explain_relay(self, tensors: list[torch.Tensor]) -> None:
+    def _explain_relay(self, tensors: list[torch.Tensor], is_async: bool) -> None:
         if self._may_take_relay and count_gradient_elements(tensors) >= LARGE_ELEMENTS:
             if not any(each.obstacle for each in self._reducers.values()):
                 reason = "their all-reduces come neither from DDP's buckets nor from FSDP2"
-                explain_relay_on(self._client, tensors[0].device, reason)
+                overlaps = is_async and is_in_backward()
+                explain_own_all_reduces(self._client, tensors[0].device, reason, overlaps=overlaps)
 
     def find_series(self, caller: Caller, tensor: torch.Tensor, timeout: float) -> Series | None:
         """Return the series of a model's call, or None for a plain sum."""
@@ -293,11 +295,15 @@ class ModelCalls:
         return self._shards.add_sum(caller.shards, tensor, wait, find_fsdp_conversion())
 
 
-def explain_model(client: Client, reason: str, ddp: Any) -> None:
+def explain_model(client: Client, reason: str, ddp: Any, remedy: str = "") -> None:
     """Say why a DDP model takes the relay, unless ``attach`` sums its gradients."""
     attached = client.features.find(ParallelModels)
-    if attached is None or ddp not in attached.models:
-        explain_relay_on(client, torch.device(ddp.device_type), reason)
+    if attached is not None and ddp in attached.models:
+        return
+    if remedy:
+        explain_relay_on(client, torch.device(ddp.device_type), reason, remedy)
+    else:
+        explain_own_all_reduces(client, torch.device(ddp.device_type), reason, overlaps=True)
 
 
 def _update_reducer(reducer: _Reducer, ddp: Any) -> None:

@@ -33,6 +33,7 @@ from gradsum.worker.calls.aliasing import find_span
 from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import unwrap_result
+from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, CarriedWork, HandledWork, SumWork
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.tensors.accelerators import is_capturing
@@ -91,6 +92,7 @@ class OpenCall:
 
     def set_work(self, work: Any, *, is_nccl: bool) -> None:
         """Record the Work with which the call has been started."""
+        is_nccl = is_nccl and not isinstance(work, ScatterWork)  # which may end a batch
         is_carried = isinstance(work, CarriedWork | HandledWork)  # the current stream follows it
         self.work, self.is_nccl = work, is_nccl and not is_carried
         self.has_instant_future = is_nccl or is_carried
@@ -111,6 +113,8 @@ class OpenCall:
             return False
         if isinstance(work, SumWork):
             return bool(work.list_open())
+        if isinstance(work, ScatterWork):
+            return work.would_block()
         return not work.get_future().done()
 
     def find_error(self) -> Exception | None:
@@ -191,6 +195,8 @@ class Batch:
     tensors: list[torch.Tensor] = field(default_factory=list)  # of the calls that have an order
     forwarded: list[OpenCall] = field(default_factory=list)  # to NCCL, if losses are watched
     carried: list[Callable[[], object]] = field(default_factory=list)  # to run after NCCL's launch
+    works: list[Any] = field(default_factory=list)  # of the carried calls
+    has_forwarded: bool = False  # any call, also a transfer
     has_nccl_collective: bool = False
     transfers_left: int = 0  # of ``batch_isend_irecv``, if the group itself has begun the batch
 
@@ -297,6 +303,8 @@ class OpenCalls:
     def forward(self, call: OpenCall, group: Any, method: str, /, *args: Any, **kwargs: Any) -> Any:
         """Start a call with a method of a plain process group, and return its Work."""
         start = getattr(group, method)
+        if self.batch is not None:
+            self.batch.has_forwarded = True
         if not self._watches_losses:
             return start(*args, **kwargs)
         call.method = call.method or method

@@ -14,7 +14,6 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +28,7 @@ from gradsum.strict import warn_of_result
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward
 from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.stalls import ORDER_HINT, StallMonitor
@@ -40,6 +40,7 @@ from gradsum.worker.data_parallel.backend.work import (
     PythonWork,
     WrappedWork,
     adapt_work,
+    is_own_thread,
 )
 from gradsum.worker.interfaces import Session
 from gradsum.worker.polling import poll
@@ -164,6 +165,11 @@ class CallOrder:
         if self.device is not None and not is_capturing(self.device):
             self._wait_for(self.list_calls(before=call), timeout)
 
+    def finish_scatters(self, call: OpenCall) -> None:
+        """Wait for the asynchronous reduce-scatters before a call, as no other thread ends them."""
+        earlier = self.list_calls(before=call)
+        self._wait_for([each for each in earlier if isinstance(each.work, ScatterWork)])
+
     def wait_for_device(self, index: int | None = None) -> None:
         """Wait for the calls on a GPU, or on all, that synchronizing it would not wait for.
 
@@ -218,7 +224,7 @@ class CallOrder:
             for call in calls:
                 if not call.would_block():
                     call.wait()
-                elif not _is_own_thread():
+                elif not is_own_thread():
                     with self._monitor.watch_wait(f"an earlier {call.description}"):
                         call.wait(timeout)
         except RuntimeError:
@@ -265,6 +271,9 @@ class OrderedWork(WrappedWork):
         if self._future is not None:
             return self._future
         order, call, own = self._order, self._call, self.inner.get_future()
+        order.finish_scatters(call)
+        if isinstance(self.inner, ScatterWork):  # which has waited
+            call.has_instant_future = True
         if call.has_instant_future:
             # Its callbacks may launch collectives, so they must still run on this thread.
             order.wait_for_earlier(call)
@@ -312,13 +321,9 @@ def _resolve_in_order(
     future.set_result(None)
 
 
-def _is_own_thread() -> bool:
-    return threading.current_thread().name.startswith("gradsum-")
-
-
 @untraced
 def _synchronize(original: Callable[..., Any], *index: int) -> Any:
-    if not _is_own_thread() and not is_own_synchronization():
+    if not is_own_thread() and not is_own_synchronization():
         for reference in _orders.copy():
             if (order := reference()) is not None:
                 order.wait_for_device(index[0] if index else torch.cuda.current_device())

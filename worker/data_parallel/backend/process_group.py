@@ -43,6 +43,7 @@ from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.c10d import (
+    DECLARES_ASYNC_CALLS,
     FLAT_COLLECTIVES,
     Store,
     register_backends,
@@ -60,6 +61,7 @@ from gradsum.worker.compat.stack import (
     find_argument,
     find_origin,
 )
+from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.compared_shards import ShardRoutes
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
@@ -85,6 +87,7 @@ from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forw
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.sharded.calls import Call
+from gradsum.worker.data_parallel.slow_paths import explain_group
 from gradsum.worker.features.conflicts import ALL_REDUCES
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
@@ -253,7 +256,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             watch_forwards(self, _begin_forward)
         elif size > 1 and type(parts.sums) is AllReduce:
             reason = "their process group has no NCCL"
-            watch_forwards(self, partial(explain_model, parts.client, reason))
+            remedy = "give each rank a GPU of its own, and the process group the backend nccl"
+            watch_forwards(self, partial(explain_model, parts.client, reason, remedy=remedy))
         if parts.sums is not None and size > 1:
             watch_forwards(self, _prepare_division)
         if parts.drift is not None:
@@ -343,7 +347,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         call = self._open_call("all_reduce", tensors)
         origin = find_origin(self)
         is_captured = self._is_captured(call)
-        caller = None if is_captured else self._find_caller(origin, tensors)
+        caller = None if is_captured else self._find_caller(origin, tensors, request)
         is_bucket = caller is not None and caller.shards is None
         if not is_bucket and not origin.is_autograd:
             backward_calls.note_call()
@@ -389,7 +393,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         request = _Request(opts.reduceOp, opts.timeout, getattr(opts, "asyncOp", True))
         if (work := self._start_sums(call, tensors, request, None)) is not None:
             if self.parts.models is not None:
-                self.parts.models.explain_call(find_origin(self), tensors)
+                self.parts.models.explain_call(
+                    find_origin(self), tensors, is_async=request.is_async
+                )
             return self._order.add_call(call, work)
         work = self._forward_sum(call, method, tensors, request.op, (tensors, opts), {})
         return self._order.add_call(call, work, is_nccl=self.has_nccl)
@@ -401,11 +407,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             announce_captured_sums(self.parts.client, self.rank())
         return is_captured
 
-    def _find_caller(self, origin: Origin, tensors: list[torch.Tensor]) -> Caller | None:
+    def _find_caller(
+        self, origin: Origin, tensors: list[torch.Tensor], request: _Request
+    ) -> Caller | None:
         """Return the model that has called an all-reduce, if the group has a path for models."""
         if self.parts.models is None or len(tensors) != 1:
             return None
-        return self.parts.models.find_caller(origin, tensors[0])
+        return self.parts.models.find_caller(origin, tensors[0], is_async=request.is_async)
 
     def _inspect_sum(
         self, origin: Origin, tensors: list[torch.Tensor], divides_last: bool
@@ -491,6 +499,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         series = None
         if caller is not None and self.parts.models is not None:
             series = self.parts.models.find_series(caller, tensors[0], limit)
+        if isinstance(sums, MachineAllReduce) and caller is None and request.is_async:
+            if DECLARES_ASYNC_CALLS:
+                explain_group(self.parts.client, tensors)
         if not isinstance(series, GpuSums) or series.is_spread:
             traffic.count_served(tensors)
         if self.parts.sampler is not None:
@@ -570,6 +581,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self._calls.set_last_nccl(work)
         for run in batch.carried:
             run()
+        scatters = [each for each in batch.works if isinstance(each, ScatterWork)]
+        if scatters and len(batch.works) == 1 and not batch.has_forwarded:
+            work = scatters.pop()
+        for scatter in scatters:  # the batch has only one Work
+            scatter.wait()
         if batch.carried and work is None:
             work = HandledWork()
         self._order.begin_call(call, batch.tensors, is_nccl=self.has_nccl)
@@ -626,7 +642,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if batch is not None and is_nccl:
             batch.carried.append(sample_inputs)
             work = start()
-            batch.carried.append(sampled.follow_work)
+            pending = work if isinstance(work, ScatterWork) else None
+            batch.carried.append(partial(sampled.follow_work, pending))
             return work
         sample_inputs()
         work = start()

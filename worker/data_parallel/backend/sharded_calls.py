@@ -20,7 +20,9 @@ from gradsum.ranges import format_ranges
 from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
+from gradsum.worker.compat.c10d import DECLARES_ASYNC_CALLS
 from gradsum.worker.compat.stack import find_origin, is_scheduled_gather
+from gradsum.worker.data_parallel.backend.async_scatters import AsyncScatters, ScatterWork
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.early_gathers import (
     LaunchedWork,
@@ -47,7 +49,13 @@ from gradsum.worker.data_parallel.sharded.calls import (
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.levels import TwoLevels
 from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter
-from gradsum.worker.data_parallel.slow_paths import explain_blocking
+from gradsum.worker.data_parallel.slow_paths import (
+    BLOCKING_SCATTERS,
+    LARGE_ELEMENTS,
+    count_gradient_elements,
+    explain_blocking,
+    explain_gathers,
+)
 from gradsum.worker.features.components import Resource
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing
@@ -113,6 +121,7 @@ class ShardedCalls(Resource):
         self._is_on_gpu = self._is_closed = False
         self._calls = calls
         self._deferred = DeferredShards(explain=partial(explain_blocking, client))
+        self._async: AsyncScatters | None = None
         self._reported: set[str] = set()
         self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
         if job is not None:
@@ -136,6 +145,10 @@ class ShardedCalls(Resource):
             self._levels[device] = TwoLevels(job, machines, ranks, f"{name} {device}")
         if self._has_nccl and self.methods & SCATTERS:
             self._levels["cuda"].scatters.thread.start()
+            if self._client.session.settings.nonblocking and DECLARES_ASYNC_CALLS:
+                finish = partial(self._finish_scatter, self._levels["cuda"])
+                explain = partial(explain_blocking, self._client)
+                self._async = AsyncScatters(job.meter, finish, explain)
         self._queue = CallQueue()
         self._client.features.add(self, keep_alive=True)
         return ""
@@ -174,6 +187,7 @@ class ShardedCalls(Resource):
         Within a batch of coalesced calls NCCL launches nothing, so those run at its end.
         A reduce-scatter that FSDP2 makes on ``group`` continues in the background if it can, and
         in a backward pass, the gathers of FSDP and ZeRO-3 do not wait for their last kernels.
+        With ``nonblocking``, neither does an asynchronous reduce-scatter of that pass block.
         """
         traffic.count_carried(call.nbytes)
         levels = self._levels.get(call.device.type)
@@ -184,17 +198,37 @@ class ShardedCalls(Resource):
                 pairs = [Pair(out, [it.data.clone() for it in full]) for out, full in call.pairs]
                 call = call._replace(pairs=pairs)
             return adapt_work(self._submit(call, timeout))
-        work = CarriedWork(call.describe_pair(0), call.outputs)
+        if not is_batched:
+            if call.op and (handled := self._overlap_scatter(levels, call, timeout, group)):
+                return handled
+            if not call.op and (launched := self._overlap_gather(levels, call, timeout, group)):
+                return adapt_work(launched)
+        work: CarriedWork | ScatterWork | None = self._create_async_work(call)
+        if work is None:
+            work = CarriedWork(call.describe_pair(0), call.outputs)
         run = partial(self._run_on_gpu, levels, call.detach(), timeout, work)
         if is_batched:
-            self._calls.begin_batch().carried.append(run)
-            return HandledWork()
-        if call.op and (handled := self._overlap_scatter(levels, call, timeout, group)):
-            return handled
-        if not call.op and (launched := self._overlap_gather(levels, call, timeout, group)):
-            return adapt_work(launched)
+            batch = self._calls.begin_batch()
+            batch.carried.append(run)
+            batch.works.append(work)
+            return work if isinstance(work, ScatterWork) else HandledWork()
         run()
         return adapt_work(work)
+
+    def _create_async_work(self, call: Call) -> ScatterWork | None:
+        """Return the Work of a call that need not block. Explain why an asynchronous one must."""
+        if not call.is_async or not DECLARES_ASYNC_CALLS:
+            return None
+        lanes = lanes_of(call.device)
+        is_gradient = bool(call.op) and is_in_backward()
+        if is_gradient and self._async is not None and lanes is not None:
+            return ScatterWork(self._async, call, lanes)
+        if count_gradient_elements(call.inputs if call.op else call.outputs) >= LARGE_ELEMENTS:
+            if is_gradient:
+                explain_blocking(self._client, BLOCKING_SCATTERS)
+            elif not call.op:
+                explain_gathers(self._client)
+        return None
 
     @raises_runtime_errors
     def _overlap_gather(
@@ -257,9 +291,14 @@ class ShardedCalls(Resource):
         return run_on_host(start, call.name, (shards, fulls) if call.op else (fulls, shards), {})
 
     @raises_runtime_errors
-    def _run_on_gpu(self, levels: TwoLevels, call: Call, timeout: float, work: CarriedWork) -> None:
+    def _run_on_gpu(
+        self, levels: TwoLevels, call: Call, timeout: float, work: CarriedWork | ScatterWork
+    ) -> None:
         with self._use_gpu(levels, call.describe_pair(0)):
             self._calls.wait_for_nccl()
+            if isinstance(work, ScatterWork):
+                work.start(levels.start_async_scatters(call, timeout, work.lanes))
+                return
             levels.run_call(call, timeout)
         work.complete(None)
 
@@ -284,6 +323,11 @@ class ShardedCalls(Resource):
         """Whether the exchange can carry calls of this group that NCCL would run."""
         return "cuda" in self._levels
 
+    @property
+    def is_nonblocking(self) -> bool:
+        """Whether asynchronous reduce-scatters of a backward pass return at once."""
+        return self._async is not None
+
     @raises_runtime_errors
     def finish_calls(self, device_type: str) -> None:
         """Block until the calls of an order have ended, including late sums and early gathers."""
@@ -291,6 +335,8 @@ class ShardedCalls(Resource):
             self.wait_for_calls()
         elif (levels := self._levels.get(device_type)) is not None:
             self._deferred.finish_deferred()
+            if self._async is not None:
+                self._async.wait_for_all()
             with self._use_gpu(levels, "a switch of --compare-all"):
                 levels.finish_calls()
 
@@ -302,6 +348,7 @@ class ShardedCalls(Resource):
         forget_gathers(levels.confirmations)
         levels.release(self._client.session.settings.shutdown_timeout)
         if device_type == "cuda":
+            self._async = None
             self._calls.forget_last_nccl()
 
     def wait_for_calls(self) -> None:
@@ -318,6 +365,8 @@ class ShardedCalls(Resource):
 
     def release_optimizers(self) -> None:
         """Let optimizers step even if a gather has failed, since the group is ending."""
+        if self._async is not None:
+            self._async.forget_all()
         for levels in self._levels.values():
             forget_gathers(levels.confirmations)
 

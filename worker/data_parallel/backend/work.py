@@ -35,6 +35,11 @@ KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
 """Since torch 2.7, C++ callers keep a Work that is written in Python alive."""
 
 
+def is_own_thread() -> bool:
+    """Return whether the caller is one of gradsum's threads, which never wait for a call."""
+    return threading.current_thread().name.startswith("gradsum-")
+
+
 class PythonWork(dist.Work):
     """A base class that implements Work in terms of ``wait`` and ``is_completed``."""
 

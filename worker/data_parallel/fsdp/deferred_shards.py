@@ -31,6 +31,7 @@ from gradsum.worker.data_parallel.fsdp.obstacles import (
 )
 from gradsum.worker.data_parallel.fsdp.rehearsal import rehearse_sum
 from gradsum.worker.data_parallel.fsdp.trial import Trial
+from gradsum.worker.data_parallel.slow_paths import NESTED_PASS
 
 _HELD_SHARE: Final = 0.5  # of staging_bytes, for the earlier sums that wait beside their gradients
 
@@ -205,7 +206,7 @@ class DeferredShards:
             ended.is_counted = True
             self._end_pass()
         if get_running_node() is not None:
-            self._explain("a checkpoint nests another pass in it; set use_reentrant=False")
+            self._explain(NESTED_PASS)
         for _, late in ended.deferred:
             late.wait()
         for module, _ in ended.deferred:

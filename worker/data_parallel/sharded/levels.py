@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -19,7 +20,7 @@ from gradsum.worker.data_parallel.sharded.confirmations import Confirmations
 from gradsum.worker.data_parallel.sharded.gpu_gathers import GpuGather
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.neighbors import Neighbors
-from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter, ScatterQueue
+from gradsum.worker.data_parallel.sharded.scatter_queue import AsyncScatter, Scatter, ScatterQueue
 from gradsum.worker.data_parallel.sharded.waits import fail_job_on_error, wait_for_device
 from gradsum.worker.data_parallel.sharded.windows import (
     Window,
@@ -83,15 +84,24 @@ class TwoLevels:
         scratch = self._layout.allocate_scratch(call)
         with self._run_part():
             self._channel.begin_call(call.describe_pair(0), timeout)
-            return self._queue_scatter(call, shard, self._layout.list_windows(full, scratch), lanes)
+            scatter = Scatter(self._channel, lanes, shard)
+            self._queue_scatter(call, scatter, self._layout.list_windows(full, scratch))
+        return scatter
+
+    def start_async_scatters(self, call: Call, timeout: float, lanes: Lanes) -> list[AsyncScatter]:
+        """Start a reduce-scatter of any form on a GPU, beside the current stream."""
+        started: list[AsyncScatter] = []
+        launch = partial(self._run_pairs, call, timeout, started)
+        lanes.run_scatter(launch, [*call.inputs, *call.outputs])
+        return started
 
     def finish_scatter(self, scatter: Scatter) -> None:
-        """Wait for the sums of ``start_scatter``, and for their copies unless it is redirected."""
+        """Wait for a scatter's sums, and for their copies unless others order those."""
         self._channel.what = scatter.what
         with self._run_part():
             self._job.peers.check(scatter.what, ())  # an interrupted upload must not be repeated
             self.scatters.finish_scatter(scatter)
-            if not scatter.is_redirected:
+            if not scatter.is_redirected and not isinstance(scatter, AsyncScatter):
                 wait_for_device(self._job, self._channel, scatter.lanes)
 
     def finish_calls(self) -> None:
@@ -120,7 +130,10 @@ class TwoLevels:
         with fail_job_on_error(self._job, self._channel), torch.inference_mode():
             yield
 
-    def _run_pairs(self, call: Call, timeout: float) -> None:
+    def _run_pairs(
+        self, call: Call, timeout: float, started: list[AsyncScatter] | None = None
+    ) -> None:
+        """Run each pair. With ``started``, add the scatters to it instead of waiting for them."""
         scratch = self._layout.allocate_scratch(call)
         on_gpu = self._prepare_gpu_gather(call)
         if call.device.type != "cpu":
@@ -131,7 +144,7 @@ class TwoLevels:
                 if not pair.shard.numel():
                     continue
                 if call.op:
-                    self._scatter(call, pair, scratch)
+                    self._scatter(call, pair, scratch, started)
                 else:
                     self._gather(pair, scratch, on_gpu)
         if self._rank == 0:
@@ -179,13 +192,22 @@ class TwoLevels:
             self._channel.gather(to_arrays(column), dtype, shard.nbytes, offset, source)
             self._neighbors.gather_window(window)
 
-    def _scatter(self, call: Call, pair: Pair, scratch: Tensor | None) -> None:
+    def _scatter(
+        self, call: Call, pair: Pair, scratch: Tensor | None, started: list[AsyncScatter] | None
+    ) -> None:
         inputs = list(map(make_dense, pair.full))
         output = self._separate_shard(pair.shard, inputs)
         shard = reals(output)
         windows = self._layout.list_windows(list(map(reals, inputs)), scratch)
-        if (lanes := lanes_of(shard.device)) is not None:
-            self.scatters.finish_scatter(self._queue_scatter(call, shard, windows, lanes))
+        lanes = lanes_of(shard.device)
+        if lanes is not None and started is not None:
+            started.append(AsyncScatter(self._channel, lanes, output, pair.shard))
+            self._queue_scatter(call, started[-1], windows)
+            return
+        if lanes is not None:
+            scatter = Scatter(self._channel, lanes, shard)
+            self._queue_scatter(call, scatter, windows)
+            self.scatters.finish_scatter(scatter)
         else:
             factor = float(call.factor)
             for window in windows:
@@ -194,17 +216,13 @@ class TwoLevels:
                 self._channel.reduce(rows, to_array(shard[window.span]), shard.dtype, *scale)
         copy_rows(pair.shard, output)
 
-    def _queue_scatter(
-        self, call: Call, shard: Tensor, windows: list[Window], lanes: Lanes
-    ) -> Scatter:
+    def _queue_scatter(self, call: Call, scatter: Scatter, windows: list[Window]) -> None:
         self._channel.compare_announcements(newest=self.scatters.count_windows())
         self._channel.announce_call()
-        scatter = Scatter(self._channel, lanes, shard)
         factor = float(call.factor)
         for window in windows:
             scale = self._neighbors.reduce_window(window, call.op, factor)
             self.scatters.submit_window(scatter, window.local_column, *scale)
-        return scatter
 
     def _locate_shard(self, full: list[Tensor], length: int) -> tuple[Tensor, int]:
         """Return the tensor that holds this rank's part of all shards, and that part's offset."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -24,6 +25,7 @@ from gradsum.worker.data_parallel.sharded.windows import Rows, copy_rows, to_arr
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.host_buffers import Pinned, align_size
 from gradsum.worker.tensors.lanes import SCATTER_THREAD, Lanes
+from gradsum.worker.tensors.wire_bytes import reals
 
 
 class Scatter:
@@ -31,7 +33,12 @@ class Scatter:
 
     Attributes:
         received: The elements whose sums have been sent to the device, out of ``count``.
+        exchanged: The future of the newest window's exchange.
+        uploaded: The event after the newest upload.
     """
+
+    exchanged: Future[None]
+    uploaded: Ready
 
     def __init__(self, channel: Channel, lanes: Lanes, output: Tensor) -> None:
         self.description, self.what = channel.description, channel.what
@@ -48,6 +55,10 @@ class Scatter:
         self._target = receive
         return self.received
 
+    def select_stream(self) -> AbstractContextManager[Any]:
+        """Return a context in which the current stream is the one for the uploads."""
+        return nullcontext()
+
     def upload_sums(self, sums: Tensor) -> None:
         """Copy the next window's sums to the device, on the current stream."""
         start = self.received
@@ -56,6 +67,27 @@ class Scatter:
         else:
             self._target(start, sums.to(self.lanes.device, non_blocking=True))
         self.received += len(sums)
+
+
+class AsyncScatter(Scatter):
+    """A scatter whose sums any later call may upload, whatever its own stream is.
+
+    ``dense`` is the script's ``shard``, or a contiguous tensor from which that gets its values.
+    """
+
+    def __init__(self, channel: Channel, lanes: Lanes, dense: Tensor, shard: Tensor) -> None:
+        super().__init__(channel, lanes, reals(dense))
+        self._dense = dense
+        self._shard = shard
+
+    def select_stream(self) -> AbstractContextManager[Any]:
+        return self.lanes.upload_stream()
+
+    def upload_sums(self, sums: Tensor) -> None:
+        super().upload_sums(sums)
+        if self.received == self.count:
+            copy_rows(self._shard, self._dense)
+            self.lanes.record_use(self._shard, self._dense)
 
 
 class _Staged(NamedTuple):
@@ -93,6 +125,7 @@ class ScatterQueue:
         copy_rows(rows, column)
         exchange = partial(self._exchange, scatter, rows, lanes.record_event(), factor, divisor)
         exchanged = self.thread.submit_task(exchange)
+        scatter.exchanged = exchanged
         self._staged.append(_Staged(scatter, segment, rows[self._channel.index], exchanged))
 
     def finish_scatter(self, scatter: Scatter) -> None:
@@ -117,10 +150,12 @@ class ScatterQueue:
     def _receive_window(self) -> None:
         scatter, segment, sums, exchanged = self._staged[0]
         exchanged.result()
-        if segment.last_read is not None:  # which may have been on another stream
-            scatter.lanes.wait_event(segment.last_read)
-        scatter.upload_sums(sums)
-        segment.last_read = scatter.lanes.record_event()
+        with scatter.select_stream():
+            if segment.last_read is not None:  # which may have been on another stream
+                scatter.lanes.wait_event(segment.last_read)
+            scatter.upload_sums(sums)
+            segment.last_read = scatter.lanes.record_event()
+        scatter.uploaded = segment.last_read
         self._staged.popleft()
         if not self._staged or self._staged[0].segment is not segment:
             with self._pool.lock:
