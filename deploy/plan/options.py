@@ -13,7 +13,7 @@ from gradsum.deploy.plan.network_options import (
     parse_positive,
     parse_rates,
 )
-from gradsum.deploy.plan.quantities import parse_milliseconds
+from gradsum.deploy.plan.quantities import parse_milliseconds, parse_precision, parse_strategy
 from gradsum.deploy.plan.strategy_options import (
     DEFAULT_GBPS,
     DEFAULT_GPUS,
@@ -67,7 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument(
         "--strategy",
-        type=str.lower,
+        type=parse_strategy,
         choices=list(STRATEGIES),
         help="how the job trains; compares a step of gradsum run with one of NCCL",
     )
@@ -136,6 +136,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--precision",
+        type=parse_precision,
         choices=list(PRECISIONS),
         default="fp32",
         help="what the gradients hold: float32 (default), bfloat16 or float16 values in float32 as "

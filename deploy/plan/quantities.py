@@ -8,6 +8,8 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from gradsum.scheduler.estimator.collective_times import STRATEGIES
+from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 from gradsum.settings.values import size
 
 MIN_PARAMETERS: Final = 10**5
@@ -130,3 +132,34 @@ def _read_number(text: str, units: Mapping[str, float]) -> float:
 
 def _refuse(text: str, expected: str) -> argparse.ArgumentTypeError:
     return argparse.ArgumentTypeError(f"{text!r} is not {expected}")
+
+
+def parse_strategy(text: str) -> str:
+    """Return the name of a strategy, such as "zero3" for "ZeRO-3". Ask if two could be meant."""
+    name = re.sub(r"[-_ ]", "", text.lower())
+    if name == "fsdp":
+        raise argparse.ArgumentTypeError(
+            f"{text!r} may mean 'fsdp2', for fully_shard(), or 'fsdp1', for "
+            "FullyShardedDataParallel; give one of them"
+        )
+    if name in ("zero", "deepspeed"):
+        raise argparse.ArgumentTypeError(f"{text!r} may mean 'zero2' or 'zero3'; give one of them")
+    if name == "zero1":
+        raise argparse.ArgumentTypeError(
+            f"{text!r} has no formula; give 'zero2', which sends the same bytes for one micro-batch"
+        )
+    return name if name in STRATEGIES else text
+
+
+def parse_precision(text: str) -> str:
+    """Return the name of a precision, such as "bf16" for "BF16". Ask if two could be meant."""
+    name = text.lower().replace("_", "-").removeprefix("torch.")
+    name = name.replace("bfloat", "bf").replace("float", "fp")
+    if name in ("fp16", "half"):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} may mean 'amp-fp16', for autocast as with the Trainer's fp16=True, or "
+            "'bf16', for gradients that are summed in 16 bits as by DeepSpeed; give one of them"
+        )
+    if name in ("amp-bf16", "autocast"):
+        return "amp"
+    return name if name in PRECISIONS else text

@@ -132,11 +132,6 @@ def _read_link(args: argparse.Namespace) -> float:
                 f"{flag} {rate:g} is not a rate from {least:g} to {most:g}",
                 hint="give it in Gbit/s, such as 0.2 for 200 Mbit/s",
             )
-    if args.nccl_gbps and args.nccl_gbps > link:
-        raise ConfigError(
-            f"--nccl-gbps {args.nccl_gbps:g} is more than the link's --gbps {link:g}",
-            hint="correct --gbps, or leave out --nccl-gbps if NCCL fills the link",
-        )
     return link
 
 

@@ -135,8 +135,8 @@ def add_strategy_arguments(parser: argparse.ArgumentParser) -> None:
         "--nccl-gbps",
         type=quantities.parse_gbps,
         metavar="G",
-        help="NCCL's measured bus bandwidth between the machines in Gbit/s (default: it fills "
-        "the link)",
+        help="the bus bandwidth of nccl-tests on all GPUs, in Gbit/s: its GB/s times 8 (default: "
+        "NCCL fills the link)",
     )
 
 

@@ -10,6 +10,11 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from gradsum.deploy.plan.strategy_doubts import (
+    MEASUREMENTS,
+    list_missing_measurements,
+    question_times,
+)
 from gradsum.deploy.plan.strategy_inputs import (
     CACHE_FRACTION,
     GIB,
@@ -31,7 +36,12 @@ from gradsum.scheduler.estimator.collective_times import (
     find_cached_share,
 )
 from gradsum.scheduler.estimator.link_bytes import PRECISIONS
-from gradsum.scheduler.estimator.step_times import Step, estimate_gradsum, estimate_nccl
+from gradsum.scheduler.estimator.step_times import (
+    Step,
+    estimate_gradsum,
+    estimate_nccl,
+    list_zero2_steps,
+)
 
 MIN_SPEEDUP: Final = 1.1
 """The least speedup for which the plan recommends gradsum. A smaller one is within its error."""
@@ -53,6 +63,7 @@ _SERVER_ASSUMPTIONS: Final = (
     "With CPU machines, the formulas were checked only for VGG-16 in float32, on four training "
     "machines and four CPU machines.",
 )
+_SUM_FLAGS: Final = {"nccl": ("--compare",), "group": ("--local", "group")}
 _FAST_GBPS: Final = 25.0  # above which NCCL is reported not to fill a link
 _WIDTH: Final = 100
 
@@ -82,6 +93,23 @@ class Cache:
 
 
 @dataclass(frozen=True, slots=True)
+class Variant:
+    """A command for ZeRO-2 whose sums do not take the relay.
+
+    Attributes:
+        sums: "nccl" if NCCL keeps them, or "group" if the GPUs of a machine sum first.
+        flags: All flags of ``gradsum run``, besides the keys and torchrun's.
+    """
+
+    sums: str
+    seconds: float
+    speedup: float
+    advice: str
+    flags: tuple[str, ...]
+    encrypts_gradients: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """The command's answer, with the fields of its JSON.
 
@@ -90,6 +118,9 @@ class Comparison:
         advice: "gradsum" or "nccl".
         flags: Those of ``gradsum run`` that the estimate assumes, besides the keys and torchrun's.
         servers: None without ``--servers``. The JSON then omits the field.
+        better: The commands that are clearly faster than that of ``flags``, the fastest first.
+        missing: The flags that must be measured before ``advice`` means anything.
+        warnings: About given values that are probably wrong.
     """
 
     gradsum: Estimate
@@ -101,6 +132,9 @@ class Comparison:
     assumptions: tuple[str, ...]
     inputs: Inputs
     servers: ServerAdvice | None = None
+    better: tuple[Variant, ...] = ()
+    missing: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 def print_comparison(args: argparse.Namespace) -> None:
@@ -137,12 +171,42 @@ def compare_steps(args: argparse.Namespace) -> Comparison:
         limit = int(machines.cache_bytes) if training.encoding.condense else 0
         cache = Cache(training.gathered_bytes, limit, share, share == 1)
     speedup = nccl.seconds / ours.seconds
-    advice = "gradsum" if speedup >= MIN_SPEEDUP else "nccl"
     assumptions = (*_list_given_values(inputs, args), *_list_assumptions(inputs))
     if servers is not None:
         assumptions += _SERVER_ASSUMPTIONS
     flags = _list_flags(inputs)
-    return Comparison(ours, nccl, speedup, cache, advice, flags, assumptions, inputs, servers)
+    return Comparison(
+        gradsum=ours,
+        nccl=nccl,
+        speedup=speedup,
+        cache=cache,
+        advice=_choose_system(speedup),
+        flags=flags,
+        assumptions=assumptions,
+        inputs=inputs,
+        servers=servers,
+        better=_list_better_variants(inputs, flags, ours.seconds, nccl.seconds),
+        missing=list_missing_measurements(inputs, args, MIN_SPEEDUP),
+        warnings=tuple(question_times(inputs, args)),
+    )
+
+
+def _choose_system(speedup: float) -> str:
+    return "gradsum" if speedup >= MIN_SPEEDUP else "nccl"
+
+
+def _list_better_variants(
+    inputs: Inputs, flags: tuple[str, ...], ours: float, nccl: float
+) -> tuple[Variant, ...]:
+    variants = []
+    steps = list_zero2_steps(inputs.machines, inputs.training, inputs.nccl_seconds)
+    for sums, seconds in steps.items():
+        if MIN_GAIN * seconds <= ours:
+            speedup = nccl / seconds
+            advice = _choose_system(speedup)
+            own_flags = (*flags, *_SUM_FLAGS[sums])
+            variants.append(Variant(sums, seconds, speedup, advice, own_flags, sums != "nccl"))
+    return tuple(sorted(variants, key=lambda variant: variant.seconds))
 
 
 def _summarize(step: Step) -> Estimate:
@@ -233,9 +297,10 @@ def _describe_nccl(inputs: Inputs) -> str:
     if inputs.nccl_seconds is not None:
         return "NCCL's step is the one that you measured."
     if machines.nccl is not None:
-        return (
-            f"NCCL reaches {machines.nccl:g} Gbit/s between the machines. gradsum fills the link."
-        )
+        text = f"NCCL reaches {machines.nccl:g} Gbit/s between the machines"
+        if machines.nccl > machines.link:
+            text += " in all-reduces of all GPUs, and fills the link in other calls"
+        return f"{text}. gradsum fills the link."
     text = "NCCL fills the link."
     if machines.link > _FAST_GBPS:
         text += " On so fast a link it often reaches only about half, and gradsum then gains more."
@@ -252,13 +317,16 @@ def _describe(found: Comparison) -> Iterator[str]:
         if estimate.limited_by is not None:
             limit = f"limited by {_RESOURCES[estimate.limited_by]}"
         yield f"{name:9}{_format_seconds(estimate.seconds)} for a step, {limit}"
-    yield f"speedup  {found.speedup:.2f}"
+    yield f"speedup  {found.speedup:.2f}{', which rests on a guess' if found.missing else ''}"
     yield from _wrap(_describe_cache(found), "cache    ")
     yield ""
     yield from _tabulate_resources(found)
     yield ""
     if found.servers is not None:
         yield from _describe_servers(found, found.servers)
+    for text in (*map(_describe_variant, found.better), *found.warnings):
+        yield from _wrap(text, "")
+        yield ""
     yield from _advise(found)
     yield ""
     yield "Assumptions:"
@@ -312,6 +380,20 @@ def _tabulate_resources(found: Comparison) -> Iterator[str]:
             cells = [_format_seconds(seconds) if seconds else "-" for seconds in times]
             yield f"{label:25}" + "".join(f"{cell:>10}" for cell in cells)
     yield "A step is longer than its busiest resource, since some work must wait for other work."
+
+
+def _describe_variant(variant: Variant) -> str:
+    step = f"A step takes {_format_seconds(variant.seconds)}, which is a speedup of "
+    step += f"{variant.speedup:.2f}."
+    if variant.encrypts_gradients:
+        return (
+            f"With --local group, the GPUs of a machine sum first. {step} The gradients stay "
+            "encrypted between the machines."
+        )
+    return (
+        f"With --compare, NCCL takes over the all-reduces, and gradsum keeps the gathers. {step} "
+        "The gradients are then not encrypted."
+    )
 
 
 def _describe_servers(found: Comparison, servers: ServerAdvice) -> Iterator[str]:
@@ -406,31 +488,45 @@ def _advise(found: Comparison) -> Iterator[str]:
         return
     servers = found.servers
     adds_servers = servers is not None and _needs_server_command(servers)
+    best: Comparison | Variant = found
+    seconds = found.gradsum.seconds
+    if found.better and not adds_servers:
+        best = found.better[0]
+        seconds = best.seconds
     start = "Create keys with gradsum keygen keys, and run this on each training machine:"
-    if servers is not None and servers.recommended and found.advice == "nccl":
+    if found.missing:
+        remedies = "; and ".join(MEASUREMENTS[flag] for flag in found.missing)
+        text = f"No advice yet, since a guess decides the answer. To get one, {remedies}."
+        yield from _wrap(text, "")
+        yield "Or try gradsum. Create keys with gradsum keygen keys, and run this on each machine:"
+    elif servers is not None and servers.recommended and best.advice == "nccl":
         yield (
             f"With {_name_servers(servers.count)}, stay with NCCL. With {servers.recommended}, "
             "use gradsum."
         )
         yield start
-    elif adds_servers and found.advice == "gradsum":
+    elif adds_servers and best.advice == "gradsum":
         yield f"Use gradsum. {start}"
-    elif found.advice == "gradsum":
+    elif best.advice == "gradsum":
         yield "Use gradsum. Create keys with gradsum keygen keys, and run this on each machine:"
-    elif found.speedup >= 1 / MIN_SPEEDUP:
+    elif best.speedup >= 1 / MIN_SPEEDUP:
         yield "Stay with NCCL, since gradsum would be about as fast. To try it anyway:"
     else:
         yield "Stay with NCCL, since gradsum would be slower."
         if found.inputs.nccl_seconds is None:
-            enough = _format_seconds(MIN_SPEEDUP * found.gradsum.seconds)
+            enough = _format_seconds(MIN_SPEEDUP * seconds)
             yield f"If a step under torchrun takes over {enough}, plan again with --nccl-step-ms."
         return
-    words = ["gradsum run", *found.flags, "--keys keys", f"--nnodes {machines.count}"]
+    words = ["gradsum run", *best.flags, "--keys keys", f"--nnodes {machines.count}"]
     words += [f"--nproc-per-node {machines.gpus}", "--node-rank $NODE --master-addr $MASTER"]
     yield f"  {' '.join(words)} train.py"
     if adds_servers:
         yield "At the same time, run this on each CPU machine, with the same keys:"
         yield f"  gradsum server --coordinator $MASTER:{DEFAULT_PORT} --shards auto --keys keys"
+    if "--compare" in best.flags:
+        yield "This command does not encrypt gradients once NCCL has proved faster for them."
+        yield "In a first run, add --verify to check values. --compare-all would time both systems."
+        return
     yield "In a first run, add --compare-all to time both systems, and --verify to check values."
 
 

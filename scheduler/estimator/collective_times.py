@@ -61,7 +61,7 @@ class Machines:
         bus: GB/s between each GPU and the host in each direction, while all GPUs copy.
         local: GB/s, NCCL's bus bandwidth within a machine.
         cache_bytes: The limit of each machine's gather cache.
-        nccl: Gbit/s, NCCL's bus bandwidth between the machines, if it does not fill the link.
+        nccl: Gbit/s, the bus bandwidth that nccl-tests reports for all GPUs, if it is known.
     """
 
     count: int
@@ -180,9 +180,20 @@ def time_ring(machines: Machines, gb: float) -> Busy:
 
 
 def time_nccl_sum(machines: Machines, gb: float) -> Busy:
-    """Return the times of NCCL's all-reduce, which sums within each machine first."""
-    link = 2 * gb * (1 - 1 / machines.count) / _find_nccl_rate(machines)
+    """Return the times of NCCL's all-reduce, which sums within each machine first.
+
+    A bus bandwidth is defined by the bytes of a ring through all GPUs, whatever NCCL really sends.
+    It can therefore exceed the link.
+    """
+    link = time_nccl_shard_sums(machines, gb)
+    if machines.nccl is not None and machines.count > 1:
+        link = 2 * gb * (1 - 1 / (machines.count * machines.gpus)) * 8 / machines.nccl
     return Busy(link=link, local=2 * time_local_call(machines, gb))
+
+
+def time_nccl_shard_sums(machines: Machines, gb: float) -> float:
+    """Return the link's seconds in NCCL's all-reduces that have one GPU of each machine."""
+    return 2 * gb * (1 - 1 / machines.count) / _find_nccl_rate(machines)
 
 
 def time_gather(machines: Machines, training: Training, *, is_updated: bool) -> Busy:
@@ -228,8 +239,11 @@ def time_scatter(machines: Machines, training: Training) -> Busy:
     )
 
 
-def time_sum(machines: Machines, training: Training) -> Busy:
-    """Return the times of gradsum's all-reduce, without NCCL's calls before and after it."""
+def time_sum(machines: Machines, training: Training, *, is_grouped: bool = False) -> Busy:
+    """Return the times of gradsum's all-reduce, without NCCL's calls before and after it.
+
+    If it ``is_grouped``, the GPUs of a machine sum first under any strategy.
+    """
     gb = training.gradient_gb
     threads = machines.threads
     # A machine pushes to the others' servers, and its own servers send their sums to the others.
@@ -237,7 +251,7 @@ def time_sum(machines: Machines, training: Training) -> Busy:
     link = time_link(machines, gb * (1 - 1 / machines.count) * (ratios.push + ratios.sum))
     threaded = gb / _find_gain(threads.for_sums)
     servers = time_serving(gb, threads.servers, threads.for_sums)
-    if training.strategy in REPLICATED or machines.gpus == 1:
+    if is_grouped or training.strategy in REPLICATED or machines.gpus == 1:
         copy = _time_copy(machines, gb)
         host = threaded * CORE_SECONDS["send"] / machines.gpus
         return Busy(down=copy, host=host, link=link, up=copy, servers=servers)

@@ -17,6 +17,7 @@ from gradsum.scheduler.estimator.collective_times import (
     add_busy,
     time_gather,
     time_local_call,
+    time_nccl_shard_sums,
     time_nccl_sum,
     time_ring,
     time_scatter,
@@ -45,7 +46,7 @@ def estimate_nccl(machines: Machines, training: Training) -> Step:
     """Return a step under torchrun. NCCL's calls have their own stream, and block no thread."""
     gradients = training.gradient_gb
     if training.strategy == "hsdp":
-        shards = Busy(link=time_nccl_sum(machines, gradients).link)
+        shards = Busy(link=time_nccl_shard_sums(machines, gradients))
         return _estimate_hsdp(machines, training, shards)
     forward, backward = _split_compute(training)
     weights = time_ring(machines, training.gathered_bytes / 1e9)
@@ -81,6 +82,31 @@ def estimate_gradsum(machines: Machines, training: Training, sums: Busy | None =
     first = _estimate_sharded_batch(machines, training, is_updated=True)
     later = _estimate_sharded_batch(machines, training, is_updated=False)
     return _accumulate(training, first, later)
+
+
+def list_zero2_steps(
+    machines: Machines, training: Training, measured: float | None = None
+) -> dict[str, float]:
+    """Return the seconds of ZeRO-2's step if its sums take another path than the relay.
+
+    With "nccl", gradsum carries only the gather. With "group", the GPUs of a machine sum first.
+    Other jobs have no such choice. ``measured`` is the step under torchrun.
+    """
+    if training.strategy != "zero2" or machines.count == 1:
+        return {}
+    gather = _time_whole_gather(time_gather(machines, training, is_updated=True))
+    stock = measured or estimate_nccl(machines, training).seconds
+    passes = stock - max(time_ring(machines, training.gathered_bytes / 1e9))
+    steps = {"nccl": max(passes, training.compute) + gather}
+    if machines.gpus > 1:
+        forward, backward = _split_compute(training)
+        sums = time_sum(machines, training, is_grouped=True)
+        scatter = time_local_call(machines, training.trained * 4 / 1e9)  # always in float32
+        returned = sums.up + time_local_call(machines, training.gradient_gb)
+        batch = forward + scatter + sums.down + _time_service(sums)
+        batch += _overlap(LAYERS, backward, returned)
+        steps["group"] = training.micro_batches * batch + gather
+    return steps
 
 
 def bound_crossing(training: Training, step: Step) -> float:

@@ -17,6 +17,7 @@ from gradsum.config import load
 from gradsum.deploy.plan.options import SIMULATION_NOTE
 from gradsum.deploy.plan.strategy_report import compare_steps
 from gradsum.scheduler.estimator.collective_times import STRATEGIES
+from gradsum.scheduler.estimator.step_times import list_zero2_steps
 
 DOCS = Path(__file__).parents[2] / "docs"
 PARSERS = arguments._parsers(lambda name: True)
@@ -277,7 +278,11 @@ def test_the_text_and_the_json_give_the_limit_and_the_advice(words, limit, advic
         ("--lora", (0, 0.01), "1%|1 %"),
         ("--interconnect", "nvlink", "NVLink"),
         ("--interconnect", 12, "12|12GB/s"),
-        ("--strategy", "zero3", "ZeRO3"),
+        ("--strategy", "zero3", "ZeRO3|ZeRO-3|zero_3|ZeRO 3"),
+        ("--strategy", "fsdp2", "FSDP-2"),
+        ("--precision", "bf16", "BF16|bfloat16|torch.bfloat16"),
+        ("--precision", "fp32", "FP32|float32"),
+        ("--precision", "amp-fp16", "AMP_FP16|amp-float16"),
     ],
 )
 def test_values_are_read_as_people_type_them(flag, value, spellings):
@@ -312,7 +317,6 @@ def test_a_bad_number_is_named_with_its_flag(name, capsys):
         ("--gather-cache-bytes 200G", "200GiB is more than --memory 192GiB"),
         ("--gather-cache-bytes 2G --no-condense", "cannot be combined with --no-condense"),
         ("--gather-cache-bytes 2G --strategy hsdp", "--gather-cache-bytes does not apply"),
-        ("--nccl-gbps 50", "--nccl-gbps 50 is more than the link's --gbps 40"),
         ("--nccl-gbps 5 --nccl-step-ms 9s", "cannot be combined"),
         ("--nccl-step-ms 9s --workers 1", "--nccl-step-ms does not apply to --workers 1"),
         ("--nccl-step-ms 13.2 --step-ms 5s", "--nccl-step-ms 13.2 is less than --step-ms 5000"),
@@ -323,6 +327,10 @@ def test_a_bad_number_is_named_with_its_flag(name, capsys):
         ("--divide-last", "--divide-last does not apply to --strategy fsdp2"),
         ("--model gpt2", "--model: not allowed with argument --strategy"),
         ("--strategy fsdp", "'fsdp2'"),
+        ("--strategy FSDP", "may mean 'fsdp2', for fully_shard(), or 'fsdp1'"),
+        ("--strategy ZeRO-1", "give 'zero2'"),
+        ("--precision fp16", "may mean 'amp-fp16'"),
+        ("--precision int8", "'int8'"),
     ],
 )
 def test_contradictions_are_refused(words, said, capsys):
@@ -375,3 +383,80 @@ def test_the_manual_shows_the_real_output(capsys):
     picture = page.partition("```picture\n")[2].partition("```")[0]
     assert "speedup" in picture
     assert print_plan(capsys, words).startswith(picture)
+
+
+EIGHT = "--workers-per-machine 8 --interconnect nvlink"
+RESNET = f"--strategy ddp --parameters 25.6M {EIGHT} --nccl-step-ms 200"
+
+
+@pytest.mark.parametrize(
+    ("words", "missing", "said"),
+    [
+        ("--gbps 100", ["--step-ms"], "time a step on one machine, and pass --step-ms."),
+        ("--step-ms 20", ["--gbps"], "and pass --gbps."),
+        ("", ["--step-ms", "--gbps"], "pass --step-ms; and measure the link"),
+        ("--gbps 100 --step-ms 197", [], "Stay with NCCL"),
+        ("--gbps 100 --step-ms 20", [], "Use gradsum."),
+        ("--gbps 1", [], "gradsum would be slower"),  # whatever the computation takes
+    ],
+)
+def test_a_measured_step_is_not_compared_with_guesses(words, missing, said, capsys):
+    text = " ".join(print_plan(capsys, f"{RESNET} {words}").split())
+    found = json.loads(print_plan(capsys, f"{RESNET} {words} --json"))
+    assert said in text
+    assert found["missing"] == missing and found["advice"] in ("gradsum", "nccl")
+    assert ("No advice yet" in text) == ("rests on a guess" in text) == bool(missing)
+    assert not missing or ("Use gradsum" not in text and "Stay with" not in text)
+
+
+def test_a_step_that_no_gpu_could_take_is_pointed_out(capsys):
+    words = "--strategy ddp --parameters 1.5B --workers-per-machine 1 --step-ms"
+    text = " ".join(print_plan(capsys, f"{words} 20").split())
+    assert "Check --step-ms: 20 ms is too short" in text and "write 20s" in text
+    assert plan(f"{words} 20s").warnings == plan(AZURE).warnings == ()
+
+
+@pytest.mark.parametrize(("bandwidth", "seconds"), [(60, 0.268), (125, 0.134)])
+def test_the_bus_bandwidth_is_that_of_nccl_tests(bandwidth, seconds):
+    """Its issue 22 reports these times for 1 GiB on 16 GPUs, with a ring and with a tree."""
+    words = f"--strategy ddp --precision fp32 --parameters {2**28} {EIGHT} --gbps 100"
+    found = plan(f"{words} --compute-ms 1 --nccl-gbps {bandwidth}")
+    assert found.nccl.seconds == pytest.approx(seconds, rel=0.05)
+
+
+def test_no_ring_is_faster_than_its_link():
+    assert plan(f"{FSDP} --nccl-gbps 50").nccl == plan(FSDP).nccl
+
+
+def read_zero2_rows():
+    for row in json.loads((DOCS / "results.json").read_text())["rows"]:
+        if row["name"].startswith("zero2-"):
+            options = row["contenders"]["gradsum"][0]["spec"]["options"]
+            yield pytest.param({**options, "seconds": row["seconds"]}, id=row["name"])
+
+
+@pytest.mark.parametrize("row", list(read_zero2_rows()))
+def test_the_other_paths_of_zero_2_are_within_a_tenth_of_the_scale_model(row):
+    inputs = plan(describe_row(row)).inputs
+    seconds = list_zero2_steps(inputs.machines, inputs.training)[row["sums"]]
+    assert seconds == pytest.approx(row["seconds"]["gradsum"], rel=0.1)
+
+
+def test_zero_2_gets_the_fastest_command_and_keeps_its_fields(capsys):
+    words = f"--strategy zero2 --parameters 8B {EIGHT} --gbps 25 --compute-ms 5s"
+    found = json.loads(print_plan(capsys, f"{words} --json"))
+    mixture, group = found["better"]
+    assert (found["flags"], found["advice"]) == (["--collectives", "all"], "nccl")
+    assert mixture["flags"] == ["--collectives", "all", "--compare"]
+    assert group["flags"] == ["--collectives", "all", "--local", "group"]
+    assert found["speedup"] < group["speedup"] < mixture["speedup"]
+    assert (mixture["encrypts_gradients"], group["encrypts_gradients"]) == (False, True)
+    text = print_plan(capsys, words)
+    assert "Use gradsum." in text and "gradsum run --collectives all --compare --keys" in text
+    assert "does not encrypt gradients" in text
+
+
+def test_no_command_is_offered_that_would_not_be_faster():
+    (mixture,) = plan("--strategy zero2 --parameters 8B --interconnect 7").better
+    assert mixture.sums == "nccl", "on PCIe, --local group is slower than the relay"
+    assert plan(FSDP).better == plan("--strategy zero2 --parameters 8B --workers 1").better == ()

@@ -1,0 +1,67 @@
+"""Finds the inputs of ``gradsum plan --strategy`` on which no advice should rest."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from gradsum.deploy.plan.strategy_inputs import Inputs
+from gradsum.scheduler.estimator.step_times import estimate_gradsum, list_zero2_steps
+
+MEASUREMENTS: Final = {
+    "--step-ms": "time a step on one machine, and pass --step-ms",
+    "--gbps": "measure the link, as with iperf3, and pass --gbps",
+}
+"""What the user must do in place of each guess."""
+
+_TOKENS: Final = 4096
+_FASTEST_FLOPS: Final = 1e15  # about the peak of an H100 in bfloat16, which no training sustains
+_FLOP_PER_PARAMETER: Final = 6  # for each token, in both passes
+
+
+def list_missing_measurements(
+    inputs: Inputs, args: argparse.Namespace, min_speedup: float
+) -> tuple[str, ...]:
+    """Return the flags whose guessed values would decide how a measured step of NCCL compares.
+
+    Such a step may be long because of its computation or because of a slow link. A guess of either
+    would count the rest of the step as time that gradsum saves.
+    """
+    if inputs.nccl_seconds is None:
+        return ()
+    missing = []
+    if args.step_ms is None and args.compute_ms is None:
+        missing.append("--step-ms")
+    if not args.gbps:
+        missing.append("--gbps")
+    elif args.servers is None and inputs.nccl_seconds < min_speedup * _time_transfers(inputs):
+        return ()  # gradsum could not win with any computation
+    return tuple(missing)
+
+
+def _time_transfers(inputs: Inputs) -> float:
+    """Return the seconds of gradsum's fastest step if nothing is computed."""
+    idle = replace(inputs.training, compute=0.0)
+    others = list_zero2_steps(inputs.machines, idle).values()
+    return min([estimate_gradsum(inputs.machines, idle).seconds, *others])
+
+
+def question_times(inputs: Inputs, args: argparse.Namespace) -> Iterator[str]:
+    """Yield a warning if a given time is shorter than the fastest GPU would need."""
+    training = inputs.training
+    work = _FLOP_PER_PARAMETER * training.parameters * _TOKENS * training.micro_batches
+    least = 1e3 * work / _FASTEST_FLOPS
+    times = {
+        "--step-ms": args.step_ms,
+        "--compute-ms": args.compute_ms,
+        "--nccl-step-ms": args.nccl_step_ms,
+    }
+    for flag, milliseconds in times.items():
+        if milliseconds is not None and milliseconds < least:
+            yield (
+                f"Check {flag}: {milliseconds:g} ms is too short for any GPU, unless its batch is "
+                f"tiny. At {_FASTEST_FLOPS / 1e12:,.0f} TFLOP/s, micro-batches of {_TOKENS:,} "
+                f"tokens would take {least:,.0f} ms. If you mean seconds, write {milliseconds:g}s."
+            )
