@@ -521,6 +521,17 @@ def _list_cuda_rows() -> Iterator[Row]:
         compare("zero3", "ZeRO-3", zero.with_options(kind="zero3"), 2),
     )
     yield compare("2x2", "FSDP2, 2 machines of 2 GPUs", replace(fsdp, workers=4, per_machine=2), 2)
+    job = replace(job, workers=4, per_machine=2, settings=())
+    norms = replace(job, workload="cuda_frameworks.SyncNormSteps")
+    yield compare("norm", "DDP with SyncBatchNorm, 2 x 2", norms, 1, 0.97)
+    megatron = replace(job, workload="cuda_frameworks.MegatronSteps", needs=("megatron",))
+    compare_megatron = partial(compare, "megatron", "Megatron's DDP, 2 x 2", megatron)
+    yield from _group(3, compare_megatron(1, 0.98), compare_megatron(2, 1.1))
+    sharded = megatron.with_options(is_sharded=True)
+    sharded = sharded.with_settings(COLLECTIVES="all", NONBLOCKING="1")
+    title = "Megatron's distributed optimizer, --nonblocking, 2 x 2"
+    compare_sharded = partial(compare, "megatron-sharded", title, sharded)
+    yield from _group(3, compare_sharded(1, 1.0), compare_sharded(2, 1.45))
 
 
 def _list_difference_rows() -> Iterator[Row]:
@@ -750,6 +761,14 @@ def _list_freezing_rows() -> Iterator[Row]:
         jobs = {"gradsum": ours, "no freezing": ours.with_options(freezes=False)}
         title = f"MiniLM, {samples} sentences, rule and cache: speedup"
         yield Row(f"finetune-{samples}", title, jobs, measures.ACCURACY, turns=3)
+    # The schedule was chosen on the seeds 10 to 12, and the row has the seeds 0 to 2.
+    ours = ours.with_options(samples=2048)
+    jobs = {
+        "gradsum": ours.with_options(schedule=(5,)),
+        "no freezing": ours.with_options(freezes=False),
+    }
+    title = "MiniLM, 2048 sentences, 5 blocks frozen after an epoch: speedup"
+    yield Row("finetune-equal", title, jobs, measures.ACCURACY, turns=3)
     fixed, rows = on_one_machine("freezing.FreezingPipeline", needs=TRANSFORMERS), []
     replicas = fixed.with_options(adapt=("cut", "stages", "microbatches"))
     for name, title, ours, claim in (

@@ -78,8 +78,8 @@ def uses_relay(machine: Machine, kind: str) -> bool:
     return machine.gpus > 1 and kind not in ("ddp", "hsdp")
 
 
-def list_costs(machine: Machine, kind: str) -> dict[str, Cost]:
-    """Return the cost of each charge at full size."""
+def list_costs(machine: Machine, kind: str, sums: str = "") -> dict[str, Cost]:
+    """Return the cost of each charge at full size. ``sums`` is the option of ``ScaledSteps``."""
     gpus = machine.gpus
     within = math.inf
     if gpus > 1 and machine.local is not None:
@@ -88,6 +88,8 @@ def list_costs(machine: Machine, kind: str) -> dict[str, Cost]:
     link = min(machine.link * GOODPUT, machine.nccl or math.inf) / 8
     tree = 1 / link
     if kind != "hsdp":  # whose all-reduces have one GPU on each machine
+        if machine.nccl:  # a bus bandwidth counts the bytes of a ring through all GPUs
+            tree = 2 * (1 - 1 / (2 * gpus)) * 8 / machine.nccl
         tree = max(tree, 2 * local)
     cores = gpus * compute_gain(machine, count_shard_threads(machine) + 1)  # the caller works too
     return {
@@ -102,7 +104,7 @@ def list_costs(machine: Machine, kind: str) -> dict[str, Cost]:
         "changed gather": Cost("host", CORE_SECONDS["changed gather"] / cores),
         "repeated gather": Cost("host", CORE_SECONDS["repeated gather"] / cores),
         "scatter": Cost("host", CORE_SECONDS["scatter"] / cores),
-        **_list_sum_costs(machine, kind),
+        **_list_sum_costs(machine, "ddp" if sums == "group" else kind),
     }
 
 
@@ -141,7 +143,9 @@ def count_calls(kind: str, blocks: int) -> Calls:
     }[kind]
 
 
-def expect_bytes(machine: Machine, kind: str, system: str, blocks: int = BLOCKS) -> Counter[str]:
+def expect_bytes(
+    machine: Machine, kind: str, system: str, blocks: int = BLOCKS, sums: str = ""
+) -> Counter[str]:
     """Return the bytes that each charge must see in a step of ``gradsum`` or of ``nccl``."""
     changed, repeated, scattered, summed = count_calls(kind, blocks)
     gathered = changed + repeated
@@ -155,7 +159,11 @@ def expect_bytes(machine: Machine, kind: str, system: str, blocks: int = BLOCKS)
     expected.update({"local gather": gathered, "local scatter": scattered})
     expected.update(download=gathered // 2 + scattered, upload=(gathered + scattered) // 2)
     charges = ["download", "send", "serve", "upload"]
-    if uses_relay(machine, kind):
+    if sums == "nccl":
+        charges = ["tree"]
+    elif sums == "group":  # which scatters 16-bit values as float32
+        expected.update({"local scatter": 2 * summed, "local gather": summed})
+    elif uses_relay(machine, kind):
         charges += ["whole download", "relay", "whole upload"]
     elif kind == "ddp":
         charges += ["local scatter", "local gather"]

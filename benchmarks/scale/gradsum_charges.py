@@ -15,10 +15,12 @@ from benchmarks.harness.errors import Failed
 from benchmarks.scale import vgg
 from benchmarks.scale.costs import BLOCK_BYTES, STAGING_BYTES, WINDOWS
 from benchmarks.scale.resources import Resources, precede_calls, wrap_calls
+from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.chunked_sums import ChunkedSums
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.autograd import call_after_backward
+from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums, sums_of
@@ -38,6 +40,7 @@ def charge_gradsum(resources: Resources) -> None:
     _charge_shards(resources)
     _charge_service(resources, lambda device, host: device.data_ptr())
     _charge_gpu_sums(resources)
+    _charge_other_paths(resources)
 
 
 def charge_optimizer(resources: Resources) -> None:
@@ -207,3 +210,26 @@ def _charge_gpu_sums(resources: Resources) -> None:
         return begun[-1]
 
     wrap_calls(ChunkedSums, "sum_in_place", start_sum)
+
+
+def _charge_other_paths(resources: Resources) -> None:
+    """Charge the all-reduces that ``--compare`` gives to NCCL, and those of ``local=group``.
+
+    A machine of one rank would not take the latter path, on which a call returns with its sum.
+    """
+
+    def charge_tree(group: Any, call: Any, method: str, tensors: list[Tensor], *_: Any) -> None:
+        if resources.sums == "nccl":
+            resources.run_work("tree", tensors[0].nbytes)
+
+    def sum_in_group(original: Callable[..., Sum], sums: Any, tensor: Tensor, *args: Any) -> Sum:
+        if resources.sums != "group" or not tensor.is_cuda:
+            return original(sums, tensor, *args)
+        resources.run_work("local scatter", tensor.numel() * torch.float32.itemsize)
+        started = original(sums, tensor, *args)
+        started.handle.wait()  # for at most stall_timeout
+        resources.run_work("local gather", started.finish().nbytes)
+        return started
+
+    precede_calls(GradsumGroup, "_forward_sum", charge_tree)
+    wrap_calls(AllReduce, "_start", sum_in_group)

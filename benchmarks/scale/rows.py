@@ -36,6 +36,7 @@ _GROUPS: Final[dict[str, dict[str, float | None]]] = {
 # The README's table, whose figures are also measured without any gain from payload threads.
 _README_MACHINES: Final = ("1x10", "4x40", "8x25", "8x100")
 _README_KINDS: Final = ("ddp", "fsdp", "zero2", "zero3")
+_MIXTURE_TARGETS: Final = {"1x10": None, "4x40": 1.05, "8x25": 1.4, "8x100": 1.05}
 _VGG_TARGETS: Final = {
     "vgg-4+4": 1.4,
     "vgg-4+4-sums": 1.4,
@@ -67,12 +68,13 @@ def create_row(name: str, machine: Machine, kind: str) -> Row:
     return Row(f"scale-{name}-{kind}", title, jobs, SPEEDUP, turns=3)
 
 
-def create_comparison(name: str, kind: str) -> Row:
-    """Return the row in which ``--compare-all`` chooses for FSDP. Its summary has the verdict."""
+def create_comparison(name: str, kind: str, setting: str = "COMPARE_ALL") -> Row:
+    """Return the row in which a comparison chooses. Its summary has the verdict."""
     row = create_row(name, MACHINES[name], kind)
     (ours,) = row.list_jobs()["gradsum"]
-    job = replace(ours, workload="scaled_steps.ComparedSteps").with_settings(COMPARE_ALL="1")
-    title = f"{row.case}: seconds of a step after --compare-all"
+    workload = "ComparedZeroSteps" if kind.startswith("zero") else "ComparedSteps"
+    job = replace(ours, workload=f"scaled_steps.{workload}").with_settings(**{setting: "1"})
+    title = f"{row.case}: seconds of a step after the comparison"
     return Row(f"compare-{name}-{kind}", title, {"gradsum": job}, SECONDS, turns=1)
 
 
@@ -84,6 +86,21 @@ def _list_serial_rows() -> Iterator[Row]:
             row = create_row(name, machine, kind)
             title = f"{row.case}, no gain from threads: speedup"
             yield replace(row, name=f"serial-{name}-{kind}", title=title, group=f"serial-{name}")
+
+
+def _list_zero2_rows() -> Iterator[Row]:
+    """Yield the rows of ZeRO-2 whose sums do not take the relay."""
+    cases = [("nccl", name, target) for name, target in _MIXTURE_TARGETS.items()]
+    for sums, name, target in (*cases, ("group", "4x40", None), ("group", "8x25", None)):
+        (ours,) = create_row(name, MACHINES[name], "zero2").list_jobs()["gradsum"]
+        ours = ours.with_options(sums=sums)
+        flag = "--local group"
+        if sums == "nccl":
+            flag = "--compare"
+            ours = ours.with_settings(COMPARE="1")
+        jobs = {"gradsum": ours, "NCCL": ours.with_nccl()}
+        title = f"ZeRO-2, {name}, {flag}: speedup"
+        yield Row(f"zero2-{sums}-{name}", title, jobs, SPEEDUP, target, 3, group=f"zero2-{sums}")
 
 
 def _list_vgg_rows() -> Iterator[Row]:
@@ -127,5 +144,6 @@ def list_scale_rows() -> Iterator[Row]:
         for case, target in targets.items():
             name, kind = case.split("-")
             yield replace(create_row(name, MACHINES[name], kind), target=target, group=group)
+    yield from _list_zero2_rows()
     yield from _list_serial_rows()
     yield from _list_vgg_rows()

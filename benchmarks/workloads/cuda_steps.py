@@ -36,7 +36,9 @@ RING_BYTES: Final = {"ddp": 8, "hsdp": 4, "lora": 4, "fsdp": 6, "fsdp1": 6, "zer
 """What a long ring sends on a link for each weight and micro-batch, by the kind of training."""
 
 
-class _Compute(torch.autograd.Function):
+class Compute(torch.autograd.Function):
+    """Occupies the GPU for a third of some seconds, and for the rest in the backward pass."""
+
     @staticmethod
     def forward(context: Any, x: Tensor, seconds: float) -> Tensor:
         context.seconds = seconds
@@ -58,7 +60,7 @@ class _Block(nn.Module):
 
     def forward(self, x: Tensor) -> Any:
         y = nn.functional.linear(x, self.weight, self.bias)
-        return x + _Compute.apply(y, self.seconds)  # type: ignore[no-untyped-call]
+        return x + Compute.apply(y, self.seconds)  # type: ignore[no-untyped-call]
 
 
 def _count_nccl_bytes() -> int:
@@ -91,10 +93,13 @@ class CudaSteps(Workload):
         torch.manual_seed(seed)
         self._blocks = [self._create_block() for _ in range(self.blocks)]
         self._model = self._wrap(nn.Sequential(*self._blocks).cuda())
-        trained = [weight for weight in self._model.parameters() if weight.requires_grad]
-        self._optimizer = torch.optim.AdamW(trained, 2e-5, fused=True)
+        self._optimizer = self._create_optimizer()
         self._losses: list[float] = []
         torch.manual_seed(seed + 1 + self.rank)
+
+    def _create_optimizer(self) -> Any:
+        trained = [weight for weight in self._model.parameters() if weight.requires_grad]
+        return torch.optim.AdamW(trained, 2e-5, fused=True)
 
     def _create_block(self) -> Any:
         return _Block(is_frozen=self.kind == "lora")
@@ -125,10 +130,14 @@ class CudaSteps(Workload):
 
     def end_warm_up(self) -> None:
         os.environ["MBIT"] = f"{self.spec.mbit:g}"  # the fake NCCL reads it in each call
-        nbytes = RING_BYTES[self.kind] * WIDTH**2 * (1 - 1 / self.spec.workers)
+        nbytes = self._count_link_bytes() * WIDTH**2
         for block in self._blocks:
             block.seconds = nbytes / (self.spec.mbit * BYTES_PER_MEGABIT) / self.ratio
         gc.freeze()  # with torch's objects, a full collection would take a large part of a step
+
+    def _count_link_bytes(self) -> float:
+        """Return what NCCL sends on a link for each weight and micro-batch."""
+        return RING_BYTES[self.kind] * (1 - 1 / self.spec.workers)
 
     def prepare_round(self) -> None:
         self._batches = torch.randn(self.microbatches, TOKENS, self.width).cuda()

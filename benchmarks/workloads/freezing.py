@@ -57,7 +57,8 @@ class FineTuning(Workload):
     traits = Traits(warmup_rounds=0, deadline=900.0)
 
     freezes: bool = True  # by the gradient-norm rule, with the cache
-    schedule: tuple[int, ...] = ()  # replaces the rule: the frozen blocks after each epoch
+    schedule: tuple[int, ...] = ()  # replaces the rule: the frozen blocks after each decision
+    every: int = 0  # steps between two decisions; 0 stands for an epoch
     first_seed: int = 0
     samples: int = 2048
     epochs: int = 4
@@ -80,7 +81,7 @@ class FineTuning(Workload):
             cache = gradsum.FeatureCache(model, self.folder / f"cache{self.round}")
             schedule = list(self.schedule) or None
             freezer = gradsum.AutoFreeze(
-                model, optimizer, every=len(loader), cache=cache, schedule=schedule
+                model, optimizer, every=self.every or len(loader), cache=cache, schedule=schedule
             )
         for _ in range(self.epochs):
             self._frozen.append(freezer.frozen if freezer else 0)

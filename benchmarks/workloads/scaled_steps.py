@@ -43,6 +43,13 @@ def _install_charges(system: str) -> Resources:
     return resources
 
 
+def _find_comparison() -> Comparison:
+    comparison = default.get().features.find(Comparison)
+    if comparison is None:
+        raise Failed("the job needs the setting compare or compare_all")
+    return comparison
+
+
 def count_bus_bytes() -> Counter[str]:
     """Return what the fake CUDA has copied between this rank's GPU and the host."""
     count = ctypes.CDLL(None).fake_bus_bytes
@@ -59,6 +66,7 @@ class ScaledSteps(CudaSteps):
 
     machine: Machine = MACHINES["4x40"]
     blocks: int = costs.BLOCKS  # fewer stand for a smaller model, with a shorter computation
+    sums: str = ""  # "group" for ``local=group``, or "nccl" for what ``--compare`` has given to it
 
     def prepare_process(self) -> None:
         _install_charges(self.spec.system)
@@ -68,12 +76,21 @@ class ScaledSteps(CudaSteps):
         self._system = self.spec.system  # that runs the next step's calls
         self._resources.kind = self.kind
         self._resources.is_timed = False
-        self._costs = costs.list_costs(self.machine, self.kind)
+        self._resources.sums = self.sums
+        if self.sums == "nccl" and self._system == "gradsum":
+            self._settle_comparison()
+        self._costs = costs.list_costs(self.machine, self.kind, self.sums)
         self._passes = Passes(self._resources)
         if self.kind == "hsdp":
             self._passes = HybridPasses(self._resources, self.blocks)
         super().set_up()
         gc.freeze()
+
+    def _settle_comparison(self) -> None:
+        """Begin after the verdict. A test checks that ``--compare`` really chooses NCCL."""
+        schedule = _find_comparison().schedule
+        while not schedule.is_decided:
+            schedule.advance(Path.BACKEND)
 
     def _create_block(self) -> Any:
         return Block(self._passes, is_frozen=self.kind == "lora")
@@ -104,7 +121,8 @@ class ScaledSteps(CudaSteps):
         self._resources.is_timed = True
 
     def time_round(self) -> float:
-        expected = costs.expect_bytes(self.machine, self.kind, self._system, self.blocks)
+        sums = self._resources.sums
+        expected = costs.expect_bytes(self.machine, self.kind, self._system, self.blocks, sums)
         self._ledger = Ledger(self._costs, expected)
         self._resources.ledger = self._ledger
         copied = count_bus_bytes()
@@ -136,7 +154,7 @@ class ScaledSteps(CudaSteps):
         if free > TOLERANCE * self.blocks * costs.BLOCK_BYTES:
             yield f"NCCL sent {free:,.0f} bytes without a charge"
         calls = costs.count_calls(self.kind, self.blocks)
-        least = (calls.scattered / 2 + calls.summed) / 4  # no gradients here condense that far
+        least = (calls.scattered / 2 + calls.summed - seen["tree"]) / 4  # none condense that far
         if self._system == "gradsum" and details["link_bytes"] < least:
             yield f"only {details['link_bytes']:,} bytes crossed the link"
 
@@ -161,7 +179,7 @@ class ScaledZeroSteps(ScaledSteps, ZeroSteps):
 
 @dataclass
 class ComparedSteps(ScaledSteps):
-    """Lets ``--compare-all`` choose for FSDP, and times the steps after its verdict.
+    """Lets ``--compare-all`` or ``--compare`` choose, and times the steps after its verdict.
 
     The comparison's steps follow the warm-up, and each must see the charges of its own path.
     """
@@ -170,11 +188,11 @@ class ComparedSteps(ScaledSteps):
         charge_diverted_shards(_install_charges(self.spec.system))
 
     def prepare_round(self) -> None:
-        comparison = default.get().features.find(Comparison)
-        if comparison is None or not comparison.covers_shards:
-            raise Failed("the job needs the settings compare_all and collectives")
+        comparison = _find_comparison()
         while True:
-            self._system = "gradsum" if comparison.schedule.path is Path.SERVICE else "nccl"
+            is_served = comparison.schedule.path is Path.SERVICE
+            self._resources.sums = "" if is_served else "nccl"
+            self._system = "gradsum" if is_served or not comparison.covers_shards else "nccl"
             super().prepare_round()
             if self.round <= WARMUP_ROUNDS or comparison.schedule.is_decided:
                 return
@@ -187,3 +205,8 @@ class ComparedSteps(ScaledSteps):
         if self.rank or not node or (verdict := read_verdict(pathlib.Path(node))) is None:
             return {}
         return {"verdict": verdict.text}
+
+
+@dataclass
+class ComparedZeroSteps(ComparedSteps, ZeroSteps):
+    """The same for DeepSpeed's ZeRO."""

@@ -134,7 +134,9 @@ def test_threads_that_divide_nothing_cost_what_no_threads_do(monkeypatch, name, 
 
 
 def test_the_rows_belong_to_the_suite_cuda():
-    assert select_rows(parse_arguments(["cuda", "scale-*", "serial-*"])) == list(SCALE_ROWS)
+    assert select_rows(parse_arguments(["cuda", "scale-*", "zero2-*", "serial-*"])) == list(
+        SCALE_ROWS
+    )
     assert not any(row in SCALE_ROWS for row in SUITES["paper"][1])
 
 
