@@ -1,7 +1,8 @@
 """Makes a directory behave like Mountpoint for S3, for the Python code of this process.
 
 An audit hook refuses renames, links, locks, changes of metadata and appends. Overwriting and
-deleting need flags. It cannot see seeks, or the calls of native code.
+deleting need flags. A directory vanishes after its last file. The hook cannot see seeks, or the
+calls of native code. ``GcsFuse`` imitates that mount instead.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ from pathlib import Path
 
 _REFUSED = {"os.rename", "os.link", "os.symlink", "os.chmod", "os.chown", "os.utime", "os.truncate"}
 _REFUSED |= {"os.setxattr", "fcntl.flock", "fcntl.lockf"}
+_LOOKUPS = {"open", "os.listdir", "os.mkdir", "os.scandir"}
 _mounted = []
 
 
@@ -32,6 +34,8 @@ class Bucket:
         self._records = records
         self._written = None
         self._is_recording = False
+        self._emptied = set()
+        self.is_cached = False  # Mountpoint still shows a vanished directory for about a second
 
     def __enter__(self):
         self.root.mkdir(parents=True, exist_ok=True)
@@ -46,6 +50,8 @@ class Bucket:
         """Raise the error of the mount, if it has one for an audited call."""
         if self._is_recording:
             return
+        if event in _LOOKUPS and not self.is_cached:
+            self.forget_directories()
         if event in _REFUSED:
             paths = arguments[:2] if event in ("os.rename", "os.link") else arguments[:1]
             if event == "os.symlink":
@@ -58,8 +64,19 @@ class Bucket:
             if path.exists() and not self._deletes:
                 _fail(errno.EPERM)
             self._record()
+            if path.exists():
+                self._emptied.add(path.parent)
         elif event == "open" and not isinstance(arguments[0], int):
             self._check_open(_resolve(arguments[0]), arguments[2])
+
+    def forget_directories(self):
+        """Remove the directories that have lost their last file, also those made by mkdir."""
+        while self._emptied:
+            folder = self._emptied.pop()
+            with contextlib.suppress(OSError):
+                while folder != self.root:
+                    folder.rmdir()
+                    folder = folder.parent
 
     def _check_open(self, path, flags):
         if not flags & (os.O_WRONLY | os.O_RDWR) or not self._contains(path):
@@ -90,6 +107,17 @@ class Bucket:
             state = {name: data for name, data in state.items() if ".probe-" not in name}
             if state not in self.remains:
                 self.remains.append(state)
+
+
+class GcsFuse(Bucket):
+    """Renames files, but no directory that has any, and has no hard links."""
+
+    def check_call(self, event, arguments):
+        if event in ("os.rename", "os.link") and self._contains(path := _resolve(arguments[0])):
+            if event == "os.link":
+                _fail(errno.ENOSYS)
+            if path.is_dir() and any(path.iterdir()):
+                _fail(errno.EMFILE)
 
 
 def read_files(root):

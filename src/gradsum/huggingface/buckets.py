@@ -12,7 +12,6 @@ import shutil
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.errors import UsageError
 from gradsum.huggingface.integrity import STATE_FILE, read_state
 from gradsum.system.buckets import ALLOW_DELETE, Abilities, copy_file, probe_directory
 from gradsum.system.durability import sync_tree
@@ -27,16 +26,19 @@ _OF_TRAINER: Final = re.compile(
 
 
 def check_bucket(client: Client, trainer: Any) -> Abilities:
-    """Return what ``output_dir`` can do. Raises UsageError if no checkpoint can be saved there."""
+    """Return what ``output_dir`` can do, and warn of the saves that would fail there."""
     directory = Path(trainer.args.output_dir)
     abilities = probe_directory(directory)
     if abilities.renames or trainer.args.save_strategy == "no":
         return abilities
     plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None)
-    if "SHARDED" in str(getattr(plugin, "state_dict_type", "")):
-        raise UsageError(
-            f"{directory} cannot rename files, which FSDP's sharded checkpoints need",
-            hint="set state_dict_type to FULL_STATE_DICT in fsdp_config, or use another output_dir",
+    is_sharded = "SHARDED" in str(getattr(plugin, "state_dict_type", ""))
+    if is_sharded and not client.session.local_rank:  # a subclass may write them elsewhere
+        _LOG.warning(
+            "%s cannot rename files, which FSDP's sharded checkpoints need, so the Trainer's own "
+            "save will fail: set state_dict_type to FULL_STATE_DICT in fsdp_config, or use "
+            "another output_dir",
+            directory,
         )
     if abilities.deletes or client.session.local_rank:
         return abilities

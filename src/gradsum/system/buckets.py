@@ -1,7 +1,8 @@
 """Writes files on a mounted bucket, which may refuse to rename, overwrite or delete them.
 
 Mountpoint for S3 renames nothing, and writes each file once, from its start to its end. It
-overwrites and deletes only with flags. A directory vanishes with its last file.
+overwrites and deletes only with flags. A directory vanishes with its last file, even one that was
+made by ``mkdir``. gcsfuse renames files, but by default no directory.
 """
 
 from __future__ import annotations
@@ -18,6 +19,10 @@ from typing import Any, BinaryIO, Final, NamedTuple, cast
 
 UNSUPPORTED: Final = (errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP, errno.EXDEV)
 """The errors with which a file system says that it lacks an operation."""
+UNSUPPORTED_FOR_DIRECTORIES: Final = (*UNSUPPORTED, errno.EMFILE)
+"""The same for the renaming of a directory, which gcsfuse refuses as having too many files."""
+_PROBE: Final = ".probe-"
+_PLACEHOLDER: Final = f"{_PROBE}keep"
 ALLOW_DELETE: Final = "mount the bucket with the right to delete, such as mount-s3 --allow-delete"
 
 
@@ -32,22 +37,37 @@ class Abilities(NamedTuple):
 def probe_directory(directory: Path) -> Abilities:
     """Try the operations on a small file in a directory, or in its nearest parent that exists.
 
-    Other errors, such as a full disk, are left to the write that follows.
+    Other errors, such as a full disk, are left to the write that follows. An empty directory of a
+    bucket gets a placeholder, since it would otherwise vanish with that file.
     """
     with contextlib.suppress(OSError):
-        folder = next(filter(Path.is_dir, (directory, *directory.absolute().parents)))
-        probe = folder / f".probe-{secrets.token_hex(8)}"
-        renamed = probe.with_suffix(".renamed")
-        try:
-            probe.write_bytes(b"1")  # an empty file would be uploaded only after it is closed
-            if _is_supported(lambda: probe.replace(renamed)):
-                renamed.unlink()
-                return Abilities()
-            overwrites = _is_supported(lambda: probe.write_bytes(b"2"))
-            return Abilities(False, overwrites, try_unlink(probe))
-        finally:
-            try_unlink(probe)
+        for folder in filter(Path.is_dir, (directory, *directory.absolute().parents)):
+            with contextlib.suppress(FileNotFoundError):  # it has just vanished
+                return _try_operations(folder)
     return Abilities()
+
+
+def _try_operations(folder: Path) -> Abilities:
+    probe = folder / f"{_PROBE}{secrets.token_hex(8)}"
+    renamed = probe.with_suffix(".renamed")
+    try:
+        probe.write_bytes(b"1")  # an empty file would be uploaded only after it is closed
+        if _is_supported(lambda: probe.replace(renamed)):
+            renamed.unlink()
+            return Abilities()
+        overwrites = _is_supported(lambda: probe.write_bytes(b"2"))
+        _keep_directory(folder)
+        return Abilities(False, overwrites, try_unlink(probe))
+    finally:
+        try_unlink(probe)
+
+
+def _keep_directory(folder: Path) -> None:
+    for _, _, names in os.walk(folder):
+        if any(not name.startswith(_PROBE) for name in names):
+            return
+    with contextlib.suppress(OSError), (folder / _PLACEHOLDER).open("xb") as file:
+        file.write(b"1")
 
 
 def _is_supported(operation: Callable[[], object]) -> bool:
@@ -104,12 +124,14 @@ def create_file(path: Path) -> Iterator[BinaryIO]:
     except BaseException:
         try_unlink(path)
         raise
+    try_unlink(path.with_name(_PLACEHOLDER))
 
 
 def copy_file(source: Path, target: Path) -> None:
     """Copy a file's content. A target that cannot be overwritten is deleted first."""
     target.parent.mkdir(parents=True, exist_ok=True)
     if _is_supported(lambda: shutil.copyfile(source, target)):
+        try_unlink(target.with_name(_PLACEHOLDER))
         return
     if not try_unlink(target):
         raise PermissionError(f"{target} exists, and cannot be replaced: {ALLOW_DELETE}")
