@@ -6,6 +6,8 @@ its restart finds no job. Its failure then stands, unless another worker has tak
 
 from __future__ import annotations
 
+import shutil
+
 from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.node import NodeDirectory
@@ -69,6 +71,11 @@ class FinalSave:
             return False
         last = self._find_last_start(leader)
         return not (last.running or last.code or last.left)
+
+    def remove_leftovers(self) -> None:
+        """Delete the checkpoints that were kept only so that the ending could be repeated."""
+        for directory in self._node.open_leader_notes().list_leftovers():
+            shutil.rmtree(directory, ignore_errors=True)
 
     def describe_checkpoint(self) -> str:
         """Return a clause that names the last checkpoint, or "" if none is known."""

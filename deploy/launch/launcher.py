@@ -553,6 +553,7 @@ class Launcher:
         if outcome.stage == Ending.FINISHED:
             place = f" on {outcome.host}" if outcome.host else ""
             self._console.note(f"the leader has finished{place}")
+            self._final_save.remove_leftovers()
         else:
             self._console.note(describe_unsaved(outcome, self._final_save.describe_checkpoint()))
             if launch.unsaved_exit_code != 0:

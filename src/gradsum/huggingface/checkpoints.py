@@ -34,7 +34,13 @@ from gradsum.worker.steps.parts import Resumed
 _LOG = logging.getLogger("gradsum.worker")
 
 SPARE: Final = "_replaced-"  # before the name of a copy that is kept while a step is saved again
-_NAME: Final = re.compile(rf"(?:{SPARE})?checkpoint-(\d+)")
+HIDDEN: Final = ".ending-"  # the same for the last step, while the script's ending may be repeated
+_NAME: Final = re.compile(rf"(?:{SPARE}|{re.escape(HIDDEN)})?checkpoint-(\d+)")
+
+
+def list_copies(directory: Path) -> list[Path]:
+    """Return the copies of checkpoints that the Trainer does not see."""
+    return [path for prefix in (SPARE, HIDDEN) for path in directory.glob(f"{prefix}checkpoint-*")]
 
 
 def read_entry(directory: str | Path) -> dict[str, Any] | None:

@@ -12,7 +12,7 @@ from typing import Any
 import psutil
 
 from gradsum.huggingface.buckets import copy_checkpoint, remove_checkpoint
-from gradsum.huggingface.checkpoints import SPARE, parse_step
+from gradsum.huggingface.checkpoints import list_copies, parse_step
 from gradsum.huggingface.integrity import (
     STATE_FILE,
     compute_fingerprint,
@@ -21,7 +21,12 @@ from gradsum.huggingface.integrity import (
     list_exported_files,
     read_state,
 )
-from gradsum.system.buckets import UNSUPPORTED, copy_file, require_deletion
+from gradsum.system.buckets import (
+    UNSUPPORTED,
+    UNSUPPORTED_FOR_DIRECTORIES,
+    copy_file,
+    require_deletion,
+)
 from gradsum.system.durability import sync_tree
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, decode_stamp
@@ -70,7 +75,7 @@ class TrainerDisk:
 
     def _list_folders(self) -> list[Path]:
         """Return what a save may delete, which includes names such as ``checkpoint-best``."""
-        found = (*self.directory.glob("checkpoint-*"), *self.directory.glob(f"{SPARE}checkpoint-*"))
+        found = (*self.directory.glob("checkpoint-*"), *list_copies(self.directory))
         return sorted(filter(Path.is_dir, found))
 
     def move_checkpoints(self, checkpoints: Sequence[Checkpoint], folder: Path) -> str:
@@ -118,7 +123,7 @@ def _move_into(path: Path, folder: Path) -> None:
     try:
         path.rename(target)
     except OSError as error:
-        if error.errno not in UNSUPPORTED:
+        if error.errno not in (UNSUPPORTED_FOR_DIRECTORIES if path.is_dir() else UNSUPPORTED):
             raise
         if path.is_dir():
             copy_checkpoint(path, target)

@@ -17,7 +17,7 @@ from typing import Any
 
 from gradsum.huggingface.accumulation import FullSizeLoss, set_temporarily
 from gradsum.huggingface.buckets import copy_checkpoint, remove_checkpoint
-from gradsum.huggingface.checkpoints import SPARE, parse_step
+from gradsum.huggingface.checkpoints import HIDDEN, SPARE, list_copies, parse_step
 from gradsum.huggingface.integrity import STATE_FILE, is_whole
 from gradsum.system.buckets import probe_directory
 from gradsum.system.durability import move_file, sync_tree
@@ -73,7 +73,7 @@ def write_apart(directory: Path) -> Iterator[str]:
         yield scratch
         for parent, _, names in os.walk(scratch):
             target = directory / Path(parent).relative_to(scratch)
-            target.mkdir(exist_ok=True)
+            target.mkdir(parents=True, exist_ok=True)  # a bucket forgets empty directories
             for name in names:
                 move_file(Path(parent, name), target / name)
     finally:
@@ -103,12 +103,12 @@ def _move_files(written: Path, target: Path) -> None:
     for path in list(target.rglob("*")):  # the others stay, since another node may be moving in
         if path.is_file() and path.relative_to(target) not in names:
             path.unlink(missing_ok=True)
-    target.mkdir(exist_ok=True)
+    target.mkdir(parents=True, exist_ok=True)
     for name in sorted(names - {Path(STATE_FILE)}):
         if (target / STATE_FILE).exists():  # that node has finished
             return
         if (written / name).is_dir() and not (written / name).is_symlink():
-            (target / name).mkdir(exist_ok=True)
+            (target / name).mkdir(parents=True, exist_ok=True)
         else:
             move_file(written / name, target / name)
     sync_tree(target)
@@ -135,8 +135,27 @@ def copy_spare(checkpoint: Path) -> None:
         shutil.rmtree(spare, ignore_errors=True)
 
 
+def hide_copy(checkpoint: Path) -> Path:
+    """Copy a checkpoint to a hidden name that a start finds, unless that exists. Return that name.
+
+    Its files are hard links where possible. Raises OSError.
+    """
+    hidden = checkpoint.with_name(HIDDEN + checkpoint.name)
+    if is_whole(hidden) or not is_whole(checkpoint):
+        return hidden
+    if probe_directory(checkpoint.parent).renames:
+        with suppress(OSError):  # the file system has no links, or another node was faster
+            with tempfile.TemporaryDirectory(prefix="_saving-", dir=checkpoint.parent) as scratch:
+                shutil.copytree(checkpoint, linked := Path(scratch, "copy"), copy_function=os.link)
+                linked.rename(hidden)
+    if not is_whole(hidden):
+        copy_checkpoint(checkpoint, hidden)
+    sync_tree(hidden)
+    return hidden
+
+
 def remove_spares(directory: Path, step: int) -> None:
     """Delete the copies of the steps up to one that is now on the disk."""
-    for path in directory.glob(f"{SPARE}checkpoint-*"):
+    for path in list_copies(directory):
         if (copied := parse_step(path)) is not None and copied <= step:
             shutil.rmtree(path, ignore_errors=True)

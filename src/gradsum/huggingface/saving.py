@@ -25,7 +25,7 @@ from gradsum.huggingface.candidates import has_failover
 from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
 from gradsum.huggingface.disk import describe_checkpoint
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
-from gradsum.huggingface.replacing import copy_spare, move_checkpoint, remove_spares
+from gradsum.huggingface.replacing import copy_spare, hide_copy, move_checkpoint, remove_spares
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.system.durability import sync_tree
 from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
@@ -317,6 +317,21 @@ class Saver:
             self._autosave.record_boundary()
             self._autosave.rescue((self._trainer.state.global_step, 0))
         self._autosave.note_ending(is_complete=True)
+
+    def hide_last_step(self, best: str) -> None:
+        """Keep the last step for a repeated ending, before the Trainer deletes all but ``best``.
+
+        The launcher removes that copy once the job has finished.
+        """
+        notes = LeaderNotes(os.environ)
+        last = self.directory / f"checkpoint-{self._trainer.state.global_step}"
+        if not notes.is_awaited or self._node.local_rank or last.name == Path(best).name:
+            return
+        try:
+            notes.write_leftover(hide_copy(last))
+        except OSError as error:
+            text = "cannot keep %s, so a repeated ending would train again from %s: %r"
+            _LOG.warning(text, last, best, error)
 
     def rescue_state(self, error: Exception) -> None:
         """Save the last step boundary if ``error`` means that the job cannot go on."""

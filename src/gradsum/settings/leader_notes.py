@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from gradsum.settings import exit_record
@@ -19,6 +20,7 @@ _LEADER: Final = "leader"
 _CHECKPOINT: Final = "last checkpoint"
 _JOB: Final = "job"
 _RESUMABLE: Final = "resumable"
+_LEFTOVER: Final = "leftover "
 
 WAIT_VARIABLE: Final = "_GRADSUM_WAIT_FOR_LEADER"
 """Set for the workers of a launcher with --wait-for-leader."""
@@ -68,6 +70,15 @@ class LeaderNotes:
     def write_resumable(self, is_resumable: bool) -> None:
         """Note whether this machine has a checkpoint from which the script's ending can repeat."""
         self._notes.write_value(_RESUMABLE, is_resumable)
+
+    def write_leftover(self, directory: Path) -> None:
+        """Note a checkpoint that only a repeated ending needs."""
+        self._notes.write_value(f"{_LEFTOVER}{directory.absolute()}", True)
+
+    def list_leftovers(self) -> list[Path]:
+        """Return those checkpoints, which the launcher deletes when the job has finished."""
+        keys = self._notes.read_values()
+        return [Path(key.removeprefix(_LEFTOVER)) for key in keys if key.startswith(_LEFTOVER)]
 
     @property
     def stage(self) -> str | None:
