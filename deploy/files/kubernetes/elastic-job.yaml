@@ -2,7 +2,7 @@
 # worker fails, its launcher restarts the pod's workers; if the pod is lost, Kubernetes replaces it.
 # The other pods go on meanwhile. Needs Kubernetes 1.31, and --min-workers in service.yaml.
 # Edit the image, the command, the resources, the storage and these numbers:
-#   4 pods            parallelism, completions, maxFailedIndexes and --nnodes
+#   4 pods            parallelism and --nnodes; maxFailedIndexes is one less, and completions twice as many
 #   2 GPUs per pod    nvidia.com/gpu and --nproc-per-node
 # Pods times GPUs must equal the coordinator's --workers. No pod connects to another one.
 apiVersion: v1
@@ -21,7 +21,9 @@ metadata:
 spec:
   completionMode: Indexed
   parallelism: 4
-  completions: 4
+  # A further index joins in place of one that has spent its retries. Kubernetes fails a Job whose
+  # indexes have all ended before it looks at successPolicy, so some must always be left.
+  completions: 8
   backoffLimitPerIndex: 3
   maxFailedIndexes: 3
   podReplacementPolicy: Failed  # a pod's ranks are free only when it has exited
