@@ -25,7 +25,7 @@ from gradsum.deploy.launch.reporter import Reporter
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.control import JobStage, LauncherState
 from gradsum.repeated_warning import Reminder
-from gradsum.settings.table import Settings
+from gradsum.settings.table import WITH_SHORT_WAIT, Settings
 from gradsum.system.run_notes import NO_PROGRESS, Identity
 
 MAX_UNEXPLAINED: Final = 3  # free restarts in a row while no machine has failed or left
@@ -431,6 +431,8 @@ class FailoverCore(Generic[W]):
             return Action.START_WORKERS
         host = self._election.host
         rounds = 1 if host is not None and host.is_running else self._rounds
+        if settings.behavior == WITH_SHORT_WAIT and host is None and self._start.seat is None:
+            rounds = 1  # the job may have finished before this machine came
         if waited > rounds * settings.start_timeout:
             when = f" after {waited:.0f} s (start_timeout)"
             raise failover_text.describe_wait(reporter, when, joins=self._joins)

@@ -12,7 +12,7 @@ from gradsum.deploy.launch.listed_machines import locate
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.settings.runs import make_id
-from gradsum.settings.table import Settings
+from gradsum.settings.table import WITH_SHORT_WAIT, Settings
 
 RESTARTS: Final = 20
 
@@ -48,7 +48,10 @@ def complete_options(
             setattr(args, name, value)
             words.append(flag if value is True else f"{flag} {value}")
     lines.append(f"--failover {','.join(map(str, listed))} implies {' '.join(words)}")
-    return [*lines, _describe_wait(args, settings.start_timeout)]
+    lines.append(_describe_wait(args, settings.start_timeout))
+    if settings.behavior == WITH_SHORT_WAIT:
+        lines[-1] += "; with GRADSUM_BEHAVIOR=0.7, it waits only once if it finds no job"
+    return lines
 
 
 def _describe_wait(args: argparse.Namespace, seconds: float) -> str:

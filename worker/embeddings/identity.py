@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from gradsum.errors import MismatchError
+from gradsum.settings.table import get_worker_behavior
 from gradsum.strict import warn_of_result
 from gradsum.worker.embeddings.table import ORIGIN_BITS, Table
 from gradsum.worker.tensors.stream_copies import Download
@@ -67,7 +68,7 @@ class RowIdentity:
             return
         (step, wanted), updates, history = self._required, self._table.updates, self._table.history
         origin = history % (1 << ORIGIN_BITS)  # all that the state dicts of earlier releases have
-        behavior = self._table.session.settings.behavior
+        behavior = get_worker_behavior(self._table.session.settings)
         is_related = wanted % (1 << ORIGIN_BITS) == origin
         is_other_run = wanted not in (history, origin)
         if step != updates or not is_related or (is_other_run and behavior == "0.3"):

@@ -7,6 +7,7 @@ import os
 
 from gradsum.config import load
 from gradsum.errors import ConfigError
+from gradsum.settings.table import get_worker_behavior
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.global_session import default
 
@@ -22,7 +23,7 @@ class Behavior:
 
     def __init__(self, client: Client | None = None) -> None:
         client = client or default.client
-        self._release = client.session.settings.behavior if client else _read_setting()
+        self._release = get_worker_behavior(client.session.settings) if client else _read_setting()
         self.is_legacy = self._release == "0.2"
         self._reported: set[str] = set()
 
@@ -46,7 +47,7 @@ def _read_setting() -> str | None:
     """Return the setting of a process without a job, to which no other setting matters."""
     names = os.environ.keys() & {"GRADSUM_BEHAVIOR", "GRADSUM_CONFIG"}
     try:
-        return load({}, {name: os.environ[name] for name in names}).behavior
+        return get_worker_behavior(load({}, {name: os.environ[name] for name in names}))
     except ConfigError:
         if "GRADSUM_BEHAVIOR" in names:
             raise

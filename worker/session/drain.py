@@ -27,7 +27,7 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.preemption import CLOSING, DONE
 from gradsum.scheduler.members.reachability import EXPIRY_HINT
 from gradsum.settings.node_files import TERMINATING
-from gradsum.settings.table import BEFORE_0_4, Settings
+from gradsum.settings.table import BEFORE_0_4, Settings, get_worker_behavior
 from gradsum.worker.compat.stack import is_called_in_nested_loop
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.protocol.drain import find_last_leavers
@@ -164,7 +164,8 @@ class Drain:
         if point == self._handled_since and not self.saves:  # autosave begins after the first sync
             return
         self._has_announced = True
-        if self.saves or settings.launcher is None or settings.local_rank or settings.behavior:
+        has_chosen = get_worker_behavior(settings) is not None
+        if self.saves or settings.launcher is None or settings.local_rank or has_chosen:
             return
         _LOG.warning(
             "the script has its own SIGTERM handler: if its loop still runs %g s and %d steps "
@@ -248,7 +249,7 @@ class Drain:
         may_have_skipped = earlier[0] < self._signaled_at if earlier else self._may_repeat
         if not (self._job.is_signaled and may_have_skipped):
             self._job.notes[DONE] = True
-        elif self._settings.behavior is None:
+        elif get_worker_behavior(self._settings) is None:
             _LOG.warning(
                 "the job counts as stopped, since the script's SIGTERM handler may have skipped "
                 "further loops. gradsum 0.3 counted it as done: set GRADSUM_BEHAVIOR=0.3 for a "

@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gradsum.errors import NonFinite
-from gradsum.settings.table import BEFORE_0_4
+from gradsum.settings.table import BEFORE_0_4, get_worker_behavior
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard
@@ -154,7 +154,7 @@ class NanGuard(Resource):
             "0.4 did, set GRADSUM_BEHAVIOR=0.4",
             rank,
             name,
-            self._client.session.settings.behavior,
+            get_worker_behavior(self._client.session.settings),
         )
 
 

@@ -40,6 +40,8 @@ BEFORE_0_7 = (*BEFORE_0_4, "0.4", "0.6")
 """Those with which ``strict`` accepts a restart in another directory, as a sweep makes it."""
 WITHOUT_NCCL_ORDER = (*BEFORE_0_4, "0.6")
 """Those that turn NCCL's order off. Not "0.4", which warnings recommend as changing no result."""
+WITH_SHORT_WAIT = "0.7"
+"""The one with which a launcher that finds no job gives up early. Workers ignore it."""
 
 
 class Option(NamedTuple):
@@ -283,7 +285,7 @@ class Settings:
     """Whether ``job`` is a fallback rather than the user's choice."""
     behavior: str | None = _option(
         None,
-        release("0.2", "0.3", "0.4", "0.6"),
+        release("0.2", "0.3", "0.4", "0.6", "0.7"),
         "release whose results a script gets where releases differ; if unset, the newest, "
         "with a message",
     )
@@ -542,3 +544,8 @@ def options() -> Iterator[Option]:
 def known_variables() -> list[str]:
     """Return all GRADSUM_ variables."""
     return [CONFIG_VARIABLE, *(option.variable for option in options())]
+
+
+def get_worker_behavior(settings: Settings) -> str | None:
+    """Return the setting ``behavior``, or None if its value concerns only launchers."""
+    return None if settings.behavior == WITH_SHORT_WAIT else settings.behavior

@@ -21,6 +21,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
+from gradsum.settings.table import get_worker_behavior
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.leaves import (
@@ -92,7 +93,7 @@ class OverwriteCheck(Component):
 
     def __init__(self, client: Client, parts: Parts) -> None:
         self._client = client
-        self._has_chosen = client.session.settings.behavior is not None
+        self._has_chosen = get_worker_behavior(client.session.settings) is not None
         leaves = _list_plain_leaves(parts)
         self._weights = _find_weights(parts, leaves)
         self._marks = {p: mark_leaf(leaf) for p, leaf in leaves.items() if p not in self._weights}

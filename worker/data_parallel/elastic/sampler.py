@@ -24,7 +24,7 @@ from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
-from gradsum.settings.table import BEFORE_0_4
+from gradsum.settings.table import BEFORE_0_4, get_worker_behavior
 from gradsum.worker.data_parallel.elastic.length_use import LengthUse, find_length_use
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
@@ -84,7 +84,7 @@ class ElasticSampler(Sampler[int]):
             return self._count_steps(*self._layout) * self._layout[0]
         if not self._is_divided and ranks == 1 and (initial := _count_initial_ranks()):
             rest, ranks = self._samples, initial
-            if ranks > 1 and default.get().session.settings.behavior is None:
+            if ranks > 1 and get_worker_behavior(default.get().session.settings) is None:
                 self._review_early_length(ranks)
         if self._samples - rest < ranks:  # the previous epoch may have borrowed these
             self._planned = -(-self._samples // ranks)

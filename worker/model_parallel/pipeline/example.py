@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from gradsum.settings.table import get_worker_behavior
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.modules import BatchNorm
 from gradsum.worker.model_parallel.blocks import find_candidates, try_blocks
@@ -49,7 +50,7 @@ class Example:
         self.parts = parse_example(given)
         self.batch = find_largest(self.parts)
         chain = Chain(model, blocks, loss_fn)
-        behavior = client.session.settings.behavior
+        behavior = get_worker_behavior(client.session.settings)
         ForeignTensor.behavior = behavior
         self.splitter = Splitter(chain, device, behavior)
 

@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gradsum.errors import GradsumError, UsageError
 from gradsum.integers import require_int
+from gradsum.settings.table import get_worker_behavior
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.checkpoint.pretrained import load_pretrained
@@ -527,7 +528,7 @@ class Pipeline:
         self._microbatches = int(count)
 
     def __create_probe(self, batch: Batch, count_fn: Callable[..., Any] | None) -> WeightingProbe:
-        behavior = self._client.session.settings.behavior
+        behavior = get_worker_behavior(self._client.session.settings)
         return WeightingProbe(
             self._exchange, self._splitter, batch, self._is_ready_made, count_fn, behavior
         )
