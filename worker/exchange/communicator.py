@@ -55,6 +55,7 @@ class Communicator:
         self._rank = rank
         self._gpu = gpu
         self._fail_job = fail_job
+        self._last_work: Any = None  # of NCCL, if nothing else makes it forget its calls
         self._abort_lock = threading.Lock()
         self._aborting: threading.Thread | None = None
 
@@ -112,10 +113,13 @@ class Communicator:
         if self._gpu is not None:
             make_way(self)
         try:
-            return start(self.backend)
+            work = start(self.backend)
         except RuntimeError as error:  # NCCL allocates an algorithm's buffers at its first use
             self._fail_if_full(error, is_connecting=False)
             raise
+        if self._gpu is not None and nccl.has_blocking_wait():
+            self._last_work = work
+        return work
 
     def _fail_if_full(self, error: RuntimeError, *, is_connecting: bool) -> None:
         if self._gpu is None:
@@ -170,6 +174,10 @@ class Communicator:
             may_be_sending: Whether calls may be running, or their data on its way to other
                 machines. They are finished first. Otherwise this waits for no other rank.
         """
+        last = self._last_work
+        self._last_work = None
+        if last is not None and not self.is_aborted:
+            nccl.retire_calls(last)
         if self.is_aborted:
             self.abort()
         elif self._gpu is not None and may_be_sending:

@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 
@@ -103,9 +104,14 @@ def warm_up(backend: Any, device: torch.device) -> None:
     backend.allreduce([torch.zeros(1, device=device)]).wait()
 
 
+def has_blocking_wait() -> bool:
+    """Return whether the ``wait`` of NCCL's calls blocks the host. They then have no watchdog."""
+    return any(os.environ.get(name, "0") != "0" for name in _BLOCKING_WAIT)
+
+
 def wait_on_stream(work: Any) -> None:
     """Make the current stream wait for a call of NCCL, without blocking the host."""
-    if any(os.environ.get(name, "0") != "0" for name in _BLOCKING_WAIT):
+    if has_blocking_wait():
         work.get_future().wait()
     else:  # this also releases the tensors, which the watchdog would keep until the next call
         work.wait()
@@ -124,6 +130,13 @@ def shut_down(backend: Any, device: torch.device) -> None:
 def release(backend: Any, device: torch.device) -> None:
     """End a backend without its other ranks, as torch does at exit. Its calls must have ended."""
     _end_in_time(_abort_and_finalize if is_nccl2(type(backend)) else abort, backend, device)
+
+
+def retire_calls(last: Any) -> None:
+    """Let a backend without a watchdog forget its ended calls, which an abort would fail."""
+    with suppress(RuntimeError):  # the abort reports it
+        if last.is_completed():
+            last.wait()
 
 
 def _abort_and_finalize(backend: Any, device: torch.device) -> None:
