@@ -25,7 +25,7 @@ def test_a_call_ends_in_time(job, name):
 
 
 def test_verify_checks_the_sums(job):
-    assert re.search(r"--verify: checked .* 12 reduce-scatters.* all were right", job.log), job.tail
+    assert re.search(r"--verify: .* 12 reduce-scatters.* all were right", job.log), job.tail
     assert not re.search(BLOCKS, job.log)
 
 

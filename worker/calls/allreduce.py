@@ -39,9 +39,11 @@ from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import pool_of
 from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.interfaces import Handle
+from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import NULL_TIMER
 from gradsum.worker.protocol.handle import Handle as TimedHandle
 from gradsum.worker.tensors.host_buffers import Staging
+from gradsum.worker.tensors.lanes import lanes_of
 from gradsum.worker.tensors.staging import inbound_stream
 from gradsum.worker.tensors.wire_bytes import (
     SUMMABLE,
@@ -62,6 +64,10 @@ MAX_NAMES: Final = 4096
 _MAX_LABEL_LENGTH: Final = 48
 """Characters of the list of ranks to include in a group's name, which has limited length."""
 
+_SMALL_BYTES: Final = 64 << 10  # whose copy takes less time than waking the I/O thread
+_INPUT_PATIENCE: Final = 0.01  # seconds, after which another millisecond matters little
+_INPUT_PAUSE: Final = 0.00005
+
 T = TypeVar("T")
 
 
@@ -71,6 +77,21 @@ class _ThreadState(threading.local):
 
 
 _thread: Final = _ThreadState()
+
+
+def await_small_input(tensors: Sequence[torch.Tensor]) -> None:
+    """Wait briefly for the kernels before a small all-reduce whose caller blocks anyway.
+
+    The I/O thread looks at a device only once a millisecond. That is as long as the kernels between
+    two layers with SyncBatchNorm, so it should find the input ready when it first looks.
+    """
+    lanes = lanes_of(tensors[0].device)
+    if lanes is None or sum(tensor.nbytes for tensor in tensors) > _SMALL_BYTES:
+        return
+    computed = lanes.record_event()
+    for _ in poll(_INPUT_PATIENCE, _INPUT_PAUSE):
+        if computed.done():
+            return
 
 
 class AllReduce:

@@ -29,16 +29,16 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import torch
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+from torch.optim.optimizer import Optimizer
 
 from gradsum.ranges import format_ranges
 from gradsum.system.summary_notes import Verdict, write_verdict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
-from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.backend import comparison_core as core
 from gradsum.worker.data_parallel.backend.comparison_core import Path
 from gradsum.worker.data_parallel.backend.same_choices import agree_on
+from gradsum.worker.data_parallel.backend.step_hook import step_hook
 from gradsum.worker.features.components import Resource
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
@@ -123,7 +123,7 @@ class Comparison(Resource):
         self._flag = "--compare-all" if session.settings.compare_all else "--compare"
         self._wants_shards = session.settings.compare_all and session.settings.carries_shards
         self._reset()
-        self._hook = register_optimizer_step_post_hook(self._after_step)
+        step_hook.add_listener(self._after_step)
         if self._size == 1:
             self._report("nothing to compare: the job has one rank.")
 
@@ -225,15 +225,12 @@ class Comparison(Resource):
         if verdict:
             self._report(verdict)
 
-    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        if torch.compiler.is_dynamo_compiling():
-            return
+    def _after_step(self, optimizer: Optimizer) -> None:
         if not self.schedule.is_decided:
             self._count_step(optimizer)
         if self.schedule.is_decided and self.schedule.path is Path.BACKEND and self._holders:
             self._release_routes()
 
-    @untraced
     def _release_routes(self) -> None:
         """Free what the exchange holds for the routes that will never use it again."""
         if _is_capturing(self._device):
@@ -246,7 +243,6 @@ class Comparison(Resource):
                     self._holders.discard(route)
                 route.release()
 
-    @untraced
     def _count_step(self, optimizer: Optimizer) -> None:
         with self._lock:
             if self.schedule.is_decided or not self._follow(optimizer):
@@ -351,7 +347,7 @@ class Comparison(Resource):
 
     def abort(self) -> None:
         """Stop following optimizer steps."""
-        self._hook.remove()
+        step_hook.remove_listener(self._after_step)
 
 
 class Route:

@@ -38,7 +38,7 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
-from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums
+from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums, await_small_input
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
@@ -146,11 +146,16 @@ class GroupParts(NamedTuple):
 
 
 class _Request(NamedTuple):
-    """The options of an all-reduce."""
+    """The options of an all-reduce.
+
+    Attributes:
+        after_division: Under ``divide_last``, gets what to call once the caller has divided.
+    """
 
     op: Any
     timeout: timedelta | None
     is_async: bool
+    after_division: list[Callable[[], None]] | None = None
 
 
 def _read_all_reduce(
@@ -341,9 +346,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     @untraced
     @raises_runtime_errors
-    def allreduce(self, *args: Any, divides_last: bool = False, **kwargs: Any) -> Any:
+    def allreduce(
+        self, *args: Any, after_division: list[Callable[[], None]] | None = None, **kwargs: Any
+    ) -> Any:
         """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
         tensors, request = _read_all_reduce(args, kwargs)
+        request = request._replace(after_division=after_division)
         call = self._open_call("all_reduce", tensors)
         origin = find_origin(self)
         is_captured = self._is_captured(call)
@@ -354,7 +362,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if is_captured:
             return _call(partial(self._forward, call, "allreduce"), "allreduce", args, kwargs)
 
-        change = self._inspect_sum(origin, tensors, divides_last)
+        change = self._inspect_sum(origin, tensors, after_division is not None)
         self._order.begin_call(call, tensors)
         work = None
         if caller is not None and not origin.is_wrapped:
@@ -505,14 +513,20 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if not isinstance(series, GpuSums) or series.is_spread:
             traffic.count_served(tensors)
         if self.parts.sampler is not None:
-            call.sampled = self.parts.sampler.sample_sums(tensors, average, self._sum_samples)
+            call.sampled = self.parts.sampler.sample_sums(
+                tensors, average, self._sum_samples, divides_last=request.after_division is not None
+            )
+        if series is None and not request.is_async and not isinstance(sums, MachineAllReduce):
+            await_small_input(tensors)
         started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor
         call.is_bucket = isinstance(series, GpuSums)
         work = self._calls.add_sums(call, started, timeout, limit)
         self._monitor.start()
-        if call.sampled:
+        if call.sampled and request.after_division is not None:
+            request.after_division.append(call.sampled.sample_results)
+        elif call.sampled:
             call.sampled.follow_work(work)
         if (links := self._find_cold_links()) and tensors[0].is_cuda:
             work.wait()  # NCCL's first call blocks too

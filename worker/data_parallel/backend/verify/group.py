@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from torch import Tensor
 from gradsum.errors import GradsumError, MismatchError, StallTimeout, StrictError
 from gradsum.ranges import format_ranges
 from gradsum.worker.compat.c10d import Store
+from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_choices import agree_on
 from gradsum.worker.data_parallel.backend.verify.job import Verification
@@ -29,7 +31,7 @@ from gradsum.worker.data_parallel.backend.verify.samples import (
     Subject,
     SumSamples,
 )
-from gradsum.worker.data_parallel.backend.verify.values import Rounding, choose_positions
+from gradsum.worker.data_parallel.backend.verify.values import Rounding, add_edges, choose_positions
 from gradsum.worker.data_parallel.backend.work import PythonWork
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.sharded.calls import Call
@@ -58,11 +60,11 @@ class SampledCall:
 
     def follow_work(self, work: Any = None) -> None:
         """Have the results sampled when the caller gets them. Without a Work, that is now."""
-        if isinstance(work, PythonWork) and work.call_when_received(self._sample_results):
+        if isinstance(work, PythonWork) and work.call_when_received(self.sample_results):
             return
         if work is not None:
             work.wait()
-        self._sample_results()
+        self.sample_results()
         # The call has blocked, so its caller may overwrite the result on any stream, without
         # waiting for an event. The samples must have been read by then.
         for samples in self._samples:
@@ -75,7 +77,8 @@ class SampledCall:
         if isinstance(samples, SumSamples):
             samples.follow_late_sum(late)
 
-    def _sample_results(self) -> None:
+    def sample_results(self) -> None:
+        """Sample the outputs on the current stream."""
         outputs = self._outputs
         self._outputs = []
         for samples, tensors in zip(self._samples, outputs, strict=False):
@@ -150,6 +153,11 @@ class GroupSampler:
         self._ranks = ranks
         self._row = ranks.index(session.rank)
         self._additions = min(len(ranks), max(session.local_size, _USUAL_MACHINE)) - 1
+        keys = [f"{verification.name}/{name}/place/{rank}" for rank in ranks]
+        store.set(keys[self._row], identify_place().hex())
+        machines = Counter(store.multi_get(keys))
+        self._spans_machines = len(machines) > 1
+        self._neighbors = max(machines.values())
         self._series: dict[str, _Series] = {}
         for backend in ("Gloo", "NCCL") if has_nccl else ("Gloo",):
             series = _Series(session, store, f"{verification.name}/{name}/{backend}")
@@ -157,8 +165,14 @@ class GroupSampler:
             verification.add_series(series)
 
     @raises_runtime_errors
-    def sample_sums(self, tensors: list[Tensor], average: bool, start_sum: StartSum) -> SampledCall:
-        """Sample the inputs of an all-reduce, unless the check is over."""
+    def sample_sums(
+        self, tensors: list[Tensor], average: bool, start_sum: StartSum, *, divides_last: bool
+    ) -> SampledCall:
+        """Sample the inputs of an all-reduce, unless the check is over.
+
+        If it ``divides_last``, its inputs have been divided by the next power of two, and its
+        result must be their mean over the ranks.
+        """
         self._verification.advance()
         op = "AVG" if average else "SUM"
         sampled = SampledCall()
@@ -166,6 +180,9 @@ class GroupSampler:
             text = f"all_reduce of {tensor.numel()} x {dtype_name(tensor.dtype)} with {op}"
             if subject := self._choose_subject(text, "all-reduce", tensor, 1):
                 reduction = self._describe_reduction(tensor, op, 1, 1.0)
+                if divides_last:
+                    size = len(self._ranks)
+                    reduction = reduction._replace(divisor=size / (1 << (size - 1).bit_length()))
                 samples = SumSamples(subject, [tensor], reduction, start_sum)
                 self._verification.add_samples(samples)
                 sampled.add_samples(samples, [tensor])
@@ -203,10 +220,15 @@ class GroupSampler:
             f"on rank {self._ranks[self._row]}, the {call} (call {number} of the group of ranks "
             f"{format_ranges(self._ranks)})"
         )
-        length = shard.numel() * (2 if shard.is_complex() else 1)
+        parts = 2 if shard.is_complex() else 1
+        length = shard.numel() * parts
+        itemsize = shard.itemsize // parts
         positions = choose_positions(f"{series.name}/{number}", length, shards)
+        neighbors = self._neighbors if shards == 1 else 1
+        positions = add_edges(positions, length, itemsize, shards, neighbors)
         nbytes = shard.numel() * shard.itemsize * shards
-        return Subject(description, kind, backend, series.name, nbytes, positions)
+        spans = self._spans_machines
+        return Subject(description, kind, backend, series.name, nbytes, positions, spans)
 
     def _describe_reduction(
         self, result: Tensor, op: str, shards: int, factor: float | Tensor

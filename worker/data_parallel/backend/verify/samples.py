@@ -34,6 +34,7 @@ class Subject(NamedTuple):
         backend: "Gloo" or "NCCL", whichever would run it under torchrun.
         series: The name of the calls that this backend of its process group would run.
         nbytes: The size of its whole tensor.
+        spans_machines: Whether its ranks are on several machines.
     """
 
     description: str
@@ -42,6 +43,7 @@ class Subject(NamedTuple):
     series: str
     nbytes: int
     positions: Positions
+    spans_machines: bool
 
 
 class Outcome(NamedTuple):
@@ -50,6 +52,7 @@ class Outcome(NamedTuple):
     mismatch: str
     difference: float
     has_overflow: bool
+    elements: int
 
 
 class _HostCopy:
@@ -111,7 +114,8 @@ class Samples(ABC):
         if not (self._expected.is_complete() and self._found.is_complete()):
             return None
         finding = self._compare(self._found.values, self._expected.values)
-        return Outcome(self._describe_mismatch(finding), finding.difference, finding.has_overflow)
+        mismatch = self._describe_mismatch(finding)
+        return Outcome(mismatch, finding.difference, finding.has_overflow, finding.wrong.numel())
 
     def _describe_mismatch(self, finding: Finding) -> str:
         count = int(finding.wrong.sum())
@@ -216,7 +220,7 @@ class SumSamples(Samples):
         self._chosen = [sample for part in parts for sample in self._find_samples(part)]
         self._found = self._sample_gradients(parts)
 
-    def _find_samples(self, part: Part) -> range:
+    def _find_samples(self, part: Part) -> list[int]:
         return self.subject.positions.find_samples(part.start, part.stop)
 
     def _sample_gradients(self, parts: list[Part]) -> _HostCopy:
@@ -228,7 +232,7 @@ class SumSamples(Samples):
             if gradient is None:
                 pieces.append(self._totals.new_zeros(len(samples), dtype=part.dtype))
             else:
-                within = positions._replace(offset=positions.locate(samples[0]) - part.start)
+                within = positions.narrow(part.start, part.stop)
                 pieces.append(within.select(flatten(peek_shard(gradient))))
         return _HostCopy(torch.cat(pieces))
 

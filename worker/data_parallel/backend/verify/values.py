@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import random
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -21,7 +22,16 @@ LEAST_SAMPLES: Final = 1024
 """Of each shard. A smaller shard is taken whole."""
 
 MOST_SAMPLES: Final = 1 << 17
-"""Of a call, which therefore takes at most 4 MiB of device memory."""
+"""Of a call, besides its edges. They take at most 4 MiB of device memory."""
+
+_PIECE_BYTES: Final = 64 << 10
+"""Slices, chunks, windows and the pieces of a shard are usually multiples of this."""
+
+_MOST_PIECES: Final = 4096
+"""Of a call. In a larger one, only the ends of larger pieces are sampled."""
+
+_UNIT: Final = 8
+"""The elements to which a machine's shards are aligned. So many are sampled at each end."""
 
 _OTHER_ROUNDINGS: Final = 3
 """Besides the additions within a machine: the sum of the machines, and divisions of a mean."""
@@ -31,23 +41,71 @@ _LATE_ROUNDINGS: Final = 3
 
 
 class Positions(NamedTuple):
-    """Every ``stride``-th element from ``offset`` on. A slice needs no indices on the device."""
+    """Ascending ``edges``, and then every ``stride``-th element from ``offset`` on."""
 
     offset: int
     stride: int
+    edges: tuple[int, ...] = ()
 
     def select(self, values: Tensor, dim: int = 0) -> Tensor:
-        """Return a view of the samples along one dimension."""
-        return values[(slice(None),) * dim + (slice(self.offset, None, self.stride),)]
+        """Return the samples along one dimension."""
+        strided = values[(slice(None),) * dim + (slice(self.offset, None, self.stride),)]
+        if not self.edges:
+            return strided
+        # A copy from pageable memory could make the host wait for the stream.
+        indices = torch.tensor(self.edges, device="cpu", pin_memory=values.is_cuda)
+        edges = values.index_select(dim, indices.to(values.device, non_blocking=True))
+        shape = list(strided.shape)
+        shape[dim] += len(self.edges)
+        samples = values.new_empty(shape)  # autocast makes torch.cat refuse some dtypes
+        samples.narrow(dim, 0, len(self.edges)).copy_(edges)
+        samples.narrow(dim, len(self.edges), strided.shape[dim]).copy_(strided)
+        return samples
 
-    def find_samples(self, start: int, stop: int) -> range:
+    def find_samples(self, start: int, stop: int) -> list[int]:
         """Return the numbers of the samples among the elements from ``start`` to ``stop``."""
-        first = len(range(self.offset, start, self.stride))
-        return range(first, len(range(self.offset, stop, self.stride)))
+        edges = range(bisect_left(self.edges, start), bisect_left(self.edges, stop))
+        first = len(self.edges) + len(range(self.offset, start, self.stride))
+        return [*edges, *range(first, len(self.edges) + len(range(self.offset, stop, self.stride)))]
+
+    def narrow(self, start: int, stop: int) -> Positions:
+        """Return the positions of those samples in a tensor of only these elements."""
+        offset = self.offset + len(range(self.offset, start, self.stride)) * self.stride - start
+        edges = tuple(edge - start for edge in self.edges if start <= edge < stop)
+        return Positions(offset, self.stride, edges)
 
     def locate(self, sample: int) -> int:
         """Return the element that has given a sample."""
-        return self.offset + sample * self.stride
+        if self.edges and sample < len(self.edges):
+            return self.edges[sample]
+        return self.offset + (sample - len(self.edges)) * self.stride
+
+
+def add_edges(
+    positions: Positions, length: int, itemsize: int, shards: int, neighbors: int
+) -> Positions:
+    """Add the elements that have code of their own: the ends of each shard and piece.
+
+    Args:
+        length: The elements in each of the call's ``shards``.
+        neighbors: The ranks of a machine, if they divide the tensor among themselves, or else 1.
+    """
+    if positions.stride == 1:
+        return positions
+    piece = _PIECE_BYTES // itemsize
+    while length * shards > piece * _MOST_PIECES:
+        piece *= 2
+    aligned = length // (_UNIT * neighbors) * _UNIT  # the last rank also takes the remainder
+    edges = set(range(aligned * neighbors, length))
+    for size in {length, aligned or length, math.ceil(length / neighbors)}:
+        for start in range(0, length, size):
+            stop = min(start + size, length)
+            edges.update(range(start, start + _UNIT), range(stop - _UNIT, stop))
+            for bound in range(start + piece, stop, piece):
+                edges.update((bound - 1, bound))
+    strided = range(positions.offset, length, positions.stride)
+    chosen = (edge for edge in edges if 0 <= edge < length and edge not in strided)
+    return positions._replace(edges=tuple(sorted(chosen)))
 
 
 def choose_positions(seed: str, length: int, shards: int) -> Positions:
