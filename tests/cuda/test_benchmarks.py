@@ -32,7 +32,7 @@ def test_tiny_rows_are_measured_at_their_ratios():
         (sent,) = nccl["samples"]["nccl_bytes"]
         assert ours["samples"]["nccl_bytes"][0] < 0.01 * sent, name
         # The hook halves the bytes, ZeRO-3 keeps its last blocks, and four fake GPUs form no ring.
-        if name not in ("cuda-ddp-hook-2", "cuda-zero3-2", "cuda-2x2-2"):
+        if name not in ("cuda-ddp-hook-2", "cuda-zero3-2") and nccl["spec"]["workers"] == 2:
             ratio = sent * 1514 / 1448 * 8e-6 / MBIT / nccl["summary"]["compute_s"]
             assert ratio == pytest.approx(nccl["summary"]["ratio"], rel=0.01), name
 
@@ -58,6 +58,14 @@ def test_compare_all_picks_the_winner_of_a_row_of_the_scale_model(machine, winne
     (job,) = result["contenders"]["gradsum"]
     print(f"{row.name}: {job['summary']['verdict']}")
     assert f"Continuing with {winner}" in job["summary"]["verdict"]
+
+
+def test_compare_gives_the_sums_of_zero_2_to_nccl():
+    row = shrink_row(create_comparison("8x100", "zero2", "COMPARE"), blocks=4)
+    ((result,),) = measure_rows([row], Options(turns=1))
+    assert "failed" not in result, result["failed"]
+    (job,) = result["contenders"]["gradsum"]
+    assert "Continuing with NCCL" in job["summary"]["verdict"]
 
 
 def test_a_step_of_vgg_takes_no_less_than_its_busiest_resource():

@@ -38,5 +38,6 @@ def test_nccl_takes_over_after_a_whole_comparison(tmp_path, stock, case):
     jobs.assert_finalized(ours)
     (verdict,) = re.findall("gradsum --compare-all: (.*)", ours.log)
     assert verdict.endswith("Continuing with NCCL, which is not encrypted.")
+    assert ("With --compare instead" in verdict) == (case == "comparison.zero2")
     assert ours.log.count("its gather cache was freed") == 2
     assert not re.search("WARNING.*(not encrypted|bypass)", ours.log)

@@ -18,7 +18,8 @@ def run(folder, names, flags=""):
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
-    return run(tmp_path_factory.mktemp("group"), [*OWN, "error_feedback", *GROUP], "--local group")
+    names = [*OWN, "error_feedback", GROUP[0], "asynchronous_sum", *GROUP[1:]]
+    return run(tmp_path_factory.mktemp("group"), names, "--local group")
 
 
 @pytest.mark.parametrize(
@@ -37,6 +38,12 @@ def test_the_script_can_create_its_process_group_later(job):
     for rank in job.read("machine_sums.large_all_reduce"):
         assert rank == {"error": 0, "copies": pytest.approx(1, abs=0.05)}
     assert all(rank["error"] < 1e-5 for rank in job.read("machine_sums.uneven_data"))
+
+
+def test_an_asynchronous_sum_that_blocks_says_so_once(job):
+    assert job.read("machine_sums.asynchronous_sum") == [{"error": 0}] * 4
+    (line,) = re.findall("INFO.*sums block the backward pass.*", job.log)
+    assert line.endswith("at once; start all launchers without it")
 
 
 def test_the_job_ends_cleanly(job):
@@ -59,3 +66,17 @@ def test_each_use_of_the_relay_names_the_setting(tmp_path):
         assert line.endswith(REMEDY) == ("--local group" in line) == ("join()" not in line), line
     for record in job.read_records("machine_sums.error_feedback"):
         assert REMEDY in record["error"]
+
+
+@pytest.mark.long
+def test_the_setting_is_not_recommended_for_asynchronous_sums(tmp_path):
+    job = jobs.run_job(tmp_path, "gradsum", ["machine_sums.asynchronous_sum"])
+    (line,) = re.findall("gradients take the relay.*", job.log)
+    assert "--compare" in line and "--local group" not in job.log
+
+
+def test_a_job_ends_quietly_with_blocking_waits(tmp_path):
+    variables = {"TORCH_NCCL_BLOCKING_WAIT": "1"}
+    job = jobs.run_job(tmp_path, "gradsum", ["training.ddp"], machines=1, variables=variables)
+    jobs.assert_success(job)
+    jobs.assert_finalized(job)

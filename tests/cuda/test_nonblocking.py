@@ -14,7 +14,7 @@ BLOCKS = "sums block the backward pass.*--nonblocking"
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
-    cases = [SHORT, *(f"nonblocking.{name}" for name in (*CHECKS, "killed_rank"))]
+    cases = [SHORT, *(f"nonblocking.{name}" for name in (*CHECKS, "shared_streams", "killed_rank"))]
     folder = tmp_path_factory.mktemp("nonblocking")
     return jobs.run_job(folder, "gradsum", cases, flags="--collectives all --nonblocking --verify")
 
@@ -22,6 +22,10 @@ def job(tmp_path_factory):
 @pytest.mark.parametrize("name", CHECKS)
 def test_a_call_ends_in_time(job, name):
     jobs.assert_own_contexts(job, f"nonblocking.{name}")  # and the case's own assertions
+
+
+def test_the_shards_share_no_stream_with_a_script(job):
+    assert job.read("nonblocking.shared_streams") == [0] * 4
 
 
 def test_verify_checks_the_sums(job):

@@ -95,3 +95,14 @@ def test_dividing_last_is_suggested_where_it_would_pay(tmp_path, kind, plain, se
     assert "--divide-last" not in describe_run(tmp_path, job)[-1]
     add_notes(str(tmp_path), Topic.EARLY_DIVISION, "DDP")
     assert ("--divide-last" in describe_run(tmp_path, job)[-1]) == is_suggested
+
+
+@pytest.mark.parametrize(("kind", "is_named"), [("link", True), ("computation", False)])
+def test_calls_that_block_are_named_beside_the_bottleneck(tmp_path, kind, is_named):
+    with closing(ProgressFile(str(tmp_path), 0)) as file:
+        file.write(Totals(2, 1.0, 2.0, 100, 0))
+    for _ in range(2):
+        add_notes(str(tmp_path), Topic.BLOCKED_SUMS, "sums block; do this")
+    network = dict.fromkeys(("gradients", "gradients_condensed", "sums", "sums_condensed"), 9)
+    last = describe_run(tmp_path, {"bottleneck": {"kind": kind, "text": "why"}, "network": network})
+    assert last[-1] == f"bottleneck: {kind} (why)" + is_named * ". Also, sums block; do this"

@@ -295,8 +295,8 @@ def test_the_elastic_job_is_valid() -> None:
     assert text.count(" passed for resource ") == 2
 
 
-@pytest.mark.parametrize("lost", ["rank", "pod"])
-def test_the_elastic_job_outlives_its_first_workers(lost: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("lost", "spare"), [("rank", 0), ("pod", 0), ("pod", 4)])
+def test_the_elastic_job_outlives_its_first_workers(lost: str, spare: int, tmp_path: Path) -> None:
     coordinator, server, _ = roles("service.yaml")
     coordinator["args"] += re.findall(r"# - (--\S+)", (FILES / "service.yaml").read_text())
     (worker,) = containers("elastic-job.yaml")
@@ -308,7 +308,7 @@ def test_the_elastic_job_outlives_its_first_workers(lost: str, tmp_path: Path) -
         launchers = [pods.start(worker, index) for index in range(2)]
         if lost == "pod":
             assert launchers[0].wait(200.0) == -signal.SIGKILL, launchers[0].err
-            launchers[0] = pods.start(worker | {"name": "replacement"}, 0)
+            launchers[0] = pods.start(worker | {"name": "replacement"}, spare)
         for launcher in launchers:
             assert launcher.wait(200.0) == 0, launcher.err
             assert launcher.out.count("sizes [4, 2, 4]") == 2

@@ -1,6 +1,7 @@
 """An elastic Trainer saves on a bucket that renames nothing, in one process."""
 
 import logging
+import types
 from pathlib import Path
 
 import pytest
@@ -8,12 +9,14 @@ import safetensors.torch
 from transformers import Trainer, TrainerCallback
 
 from gradsum.huggingface import elastic
+from gradsum.huggingface.buckets import check_bucket
 from gradsum.huggingface.disk import TrainerDisk
 from gradsum.huggingface.integrity import is_whole
 from gradsum.huggingface.resuming import describe_entry
+from gradsum.system.buckets import probe_directory
 from gradsum.worker.session.global_session import default
 from tests.frameworks.small_trainers import build, node  # noqa: F401
-from tests.support.bucket import Bucket, read_files, write_files
+from tests.support.bucket import Bucket, GcsFuse, read_files, write_files
 
 SHORT = {"max_steps": 4, "save_steps": 2, "save_total_limit": 1}
 
@@ -106,6 +109,50 @@ def test_a_subclass_saves_into_the_directory_that_it_has_named():
         trainer.save_model()
     assert seen == ["run/checkpoint-2", "run/checkpoint-4", "run"]
     assert list_whole("run") == ["checkpoint-4"] and Path("run/model.safetensors").exists()
+
+
+def test_no_writer_loses_its_directory_to_a_probe():
+    class Slow(Trainer):
+        def _save(self, output_dir=None, state_dict=None):
+            bucket.forget_directories()
+            Path(self.args.output_dir, f"notes-{self.state.global_step}").write_text("mine")
+            super()._save(output_dir, state_dict)
+
+    usual = build(False, **SHORT)
+    with Bucket(".") as bucket:
+        bucket.is_cached = True
+        (logs := Path("logs/first")).mkdir(parents=True)
+        assert not probe_directory(logs / "missing").renames
+        bucket.forget_directories()
+        (logs / "events").write_text("mine")
+        elastic(Slow, workers=2)(
+            usual.model, usual.args, usual.data_collator, usual.train_dataset
+        ).train()
+    assert list_whole("run") == ["checkpoint-4"] and Path("run/notes-2").exists()
+    assert not list(Path("run/checkpoint-4").glob(".probe-*"))
+
+
+def test_sharded_checkpoints_only_warn_since_a_subclass_may_save_elsewhere(caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("gradsum.worker"), "handlers", [caplog.handler])
+    trainer = build(False, **SHORT)
+    plugin = types.SimpleNamespace(state_dict_type="StateDictType.SHARDED_STATE_DICT")
+    trainer.accelerator = types.SimpleNamespace(state=types.SimpleNamespace(fsdp_plugin=plugin))
+    with Bucket("run"):
+        assert not check_bucket(default.get(), trainer).renames
+    assert "set state_dict_type to FULL_STATE_DICT" in caplog.text
+
+
+def test_gcsfuse_renames_no_directory():
+    weight = train("disk").model.weight.item()
+    with GcsFuse("run"):
+        (trainer := train("run")).save_model()
+        before = read_files("run")
+        disk = TrainerDisk(default.get(), trainer)
+        foreign = [each._replace(stamp=None) for each in disk.list_checkpoints()]
+        (kept := Path("run/_kept-1")).mkdir()
+        disk.move_checkpoints(foreign, kept)
+    assert trainer.model.weight.item() == weight
+    assert read_files(kept) == before and not list_whole("run")
 
 
 def test_checkpoints_and_the_model_of_another_run_are_kept():

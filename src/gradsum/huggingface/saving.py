@@ -330,8 +330,7 @@ class Saver:
         try:
             notes.write_leftover(hide_copy(last))
         except OSError as error:
-            text = "cannot keep %s, so a repeated ending would train again from %s: %r"
-            _LOG.warning(text, last, best, error)
+            _LOG.warning("cannot keep %s, so a repeated ending would train again: %r", last, error)
 
     def rescue_state(self, error: Exception) -> None:
         """Save the last step boundary if ``error`` means that the job cannot go on."""

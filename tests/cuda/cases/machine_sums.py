@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 import gradsum.horovod as hvd
 from tests.cuda.cases.common import DEVICE, RANK, SIZE, WIDTH, compute_loss, fake, make_model
+from tests.gpu.async_checks import run_pass
 
 STEPS = 3
 
@@ -101,6 +102,14 @@ def large_all_reduce():
     """Sum outside of a backward pass, as ZeRO-1 does, in a process group that is created late."""
     dist.init_process_group("nccl", device_id=DEVICE)
     return _sum_large(dist.all_reduce)
+
+
+def asynchronous_sum():
+    """Sum within a backward pass as Megatron's DDP does, in the group of ``large_all_reduce``."""
+    tensor, works = torch.ones(1 << 18, device=DEVICE), []
+    run_pass(lambda: works.append(dist.all_reduce(tensor, async_op=True)))
+    works[0].wait()
+    return {"error": float((tensor - dist.get_world_size()).abs().max())}
 
 
 def uneven_data():

@@ -55,6 +55,13 @@ def long_training():
     return _train(34)
 
 
+def shared_streams():
+    """Return how many of a script's streams of high priority are those of the shards."""
+    lanes = async_checks.get_lanes()
+    own = lanes._download, lanes._upload, lanes._scatter
+    return sum(torch.cuda.Stream(priority=-1) in own for _ in range(64))
+
+
 def _die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -13,7 +13,10 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 import gradsum.torch
 from gradsum.errors import UsageError
+from gradsum.worker.calls.entry import Sum
+from gradsum.worker.data_parallel.backend import late_division
 from gradsum.worker.data_parallel.backend.verify import job
+from gradsum.worker.session.global_session import default
 from tests.e2e.scenarios.comparison import check_weights, compute_loss, make_model, train
 from tests.e2e.stage import scenario
 from tests.support.process_groups import process_group
@@ -121,6 +124,42 @@ def verify_refuses_join_only_while_it_samples(stage):
             compute_loss(model, stage.rank, step).backward()
             optimizer.step()
         gradsum.join()
+
+
+@contextlib.contextmanager
+def list_mismatches():
+    """Yield what the check finds in the block, without ending the job."""
+    found = []
+    verification = default.get().features.find(job.Verification)
+    with mock.patch.object(verification, "_fail", lambda finding, *_: found.append(finding)):
+        yield found
+        verification.wait_for_samples()
+
+
+@scenario()
+def verify_finds_a_wrong_last_element(stage):
+    def finish(started, original=Sum.finish):
+        (tensor := original(started))[-1] = 0
+        return tensor
+
+    with verify(stage, "by samples of .* No checked call has crossed a network"):
+        dist.all_reduce(torch.ones(3))
+        with list_mismatches() as found, mock.patch.object(Sum, "finish", finish):
+            dist.all_reduce(torch.ones(1_000_003))
+        assert len(found) == 1 and "Element 1000002 is 0.0 instead of 2.0" in found[0], found
+
+
+@scenario(ranks=(3,))
+def verify_checks_the_late_division(stage):
+    with verify(stage, "all were right", divide_last=True):
+        model = DistributedDataParallel(make_model().float())
+        batch = torch.arange(6.0) + stage.rank
+        with list_mismatches() as found:
+            model(batch).square().sum().backward()
+        assert found == []
+        with list_mismatches() as found, mock.patch.object(late_division, "_divide"):
+            model(batch).square().sum().backward()
+        assert found and "differs from Gloo's" in found[0], found
 
 
 @scenario(fails_job=True)

@@ -71,3 +71,10 @@ def test_reports():
         "within the spread. Continuing with gradsum; the steps with Gloo were not encrypted."
     )
     assert core.describe_times(times | {BACKEND: []}, "Gloo").endswith("with Gloo unknown")
+
+
+def test_the_verdict_names_the_mixture_only_if_the_backend_wins_both_kinds():
+    loses, wins = {SERVICE: [0.3], BACKEND: [0.1]}, {SERVICE: [0.1], BACKEND: [0.3]}
+    assert "With --compare instead" in core.describe_verdict(loses, "NCCL", is_mixed=True)
+    assert "--compare" not in core.describe_verdict(loses, "NCCL")
+    assert "--compare" not in core.describe_verdict(wins, "NCCL", is_mixed=True)

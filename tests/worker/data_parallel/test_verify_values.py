@@ -123,3 +123,40 @@ def test_the_line_has_the_largest_difference_of_any_rank():
         "magnitude of a sum's terms. 1 call had overflowed, as under a GradScaler. Rank 2-3 had "
         "not finished checking. The samples were not encrypted."
     )
+
+
+def test_the_edges_of_shards_and_pieces_are_sampled_once():
+    length, shard = 1_000_003, 250_000  # which is a multiple of eight
+    positions = values.add_edges(values.choose_positions("", length, 1), length, 4, 1, 4)
+    found = positions.select(torch.arange(length)).tolist()
+    pieces = [start + n * 2**14 for start in range(0, 4 * shard, shard) for n in range(16)]
+    wanted = {*pieces, *(start - 1 for start in pieces[1:]), *range(4 * shard - 1, length)}
+    assert wanted <= set(found) and len(set(found)) == len(found) < length // 400
+    assert found == list(map(positions.locate, range(len(found))))
+
+
+def test_a_part_has_the_samples_that_lie_in_it():
+    generator = random.Random(0)
+    for seed in range(100):
+        length, shards = int(10 ** generator.uniform(0, 6.5)), generator.choice([1, 16])
+        positions = values.choose_positions(str(seed), length, shards)
+        positions = values.add_edges(positions, length, 2, shards, generator.choice([1, 3, 8]))
+        elements = torch.arange(length)
+        assert {0, length - 1} <= set(positions.select(elements).tolist())
+        start, stop = sorted(generator.randrange(length + 1) for _ in range(2))
+        within = positions.narrow(start, stop).select(elements[start:stop])
+        assert within.tolist() == list(map(positions.locate, positions.find_samples(start, stop)))
+
+
+def test_a_huge_call_has_few_edges():
+    positions = values.add_edges(values.choose_positions("", 10**10, 1), 10**10, 2, 1, 8)
+    assert len(positions.edges) < values.MOST_SAMPLES // 4
+
+
+@pytest.mark.parametrize(
+    ("spans", "said"), [(True, "calls that have crossed"), (False, "No checked call has crossed")]
+)
+def test_the_line_says_what_was_compared(spans, said):
+    tallies = [Tally({"all-reduce": 1}, ["Gloo"], 8192, elements=1500, spans_machines=spans)]
+    line = describe_tallies([*tallies, Tally()], 1, [])
+    assert line.startswith("by samples of 1,500 elements, checked 1 call") and said in line

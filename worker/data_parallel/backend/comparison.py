@@ -65,10 +65,6 @@ _KEPT_SHARDS: Final = (
     " The shards of --collectives stayed with gradsum in all steps; "
     "--compare-all compares them too."
 )
-_MIXTURE: Final = (
-    " The job has large all-reduces and large shards. With --compare instead, {backend} can take "
-    "the all-reduces while gradsum keeps the shards, which may be faster than either."
-)
 _LARGE_SHARE: Final = 0.1  # of the elements in all compared calls
 _NO_STEPS: Final = "nothing to compare: no step of an uncompiled torch.optim optimizer was seen."
 
@@ -290,10 +286,9 @@ class Comparison(Resource):
             times = self._read_times()
             if not all(times.values()):  # the device is a whole block behind
                 return
-            path, verdict = core.choose_path(times), core.describe_verdict(times, self._backend)
+            path = core.choose_path(times)
+            verdict = core.describe_verdict(times, self._backend, is_mixed=self._has_both_kinds())
             verdict += self._describe_kept_shards()
-            if path is Path.BACKEND and self._has_both_kinds():
-                verdict += _MIXTURE.format(backend=self._backend)
         with suppress(RuntimeError, ReferenceError):  # after the last step, the store may be gone
             self._advance(*agree_on(self._store, self._name_next_block(), (path.value, verdict)))
 

@@ -141,14 +141,19 @@ def describe_times(times: Times, backend: str) -> str:
     return f"step time with gradsum {service}, with {backend} {other}"
 
 
-def describe_verdict(times: Times, backend: str) -> str:
-    """Return the report of a finished comparison."""
+def describe_verdict(times: Times, backend: str, *, is_mixed: bool = False) -> str:
+    """Return the report of a finished comparison, which ``is_mixed`` if it had sums and shards."""
     lows, _, highs = zip(*(_compute_quartiles(times[path]) for path in Path), strict=True)
     doubt = " The difference is within the spread." if max(lows) <= min(highs) else ""
     if choose_path(times) is Path.SERVICE:
         choice = f"Continuing with gradsum; the steps with {backend} were not encrypted."
     else:
         choice = f"Continuing with {backend}, which is not encrypted."
+        if is_mixed:
+            choice = (
+                f"With --compare instead, {backend} can take the all-reduces while gradsum keeps "
+                f"the shards, which may be faster than either. {choice}"
+            )
     return f"{describe_times(times, backend)}.{doubt} {choice}"
 
 

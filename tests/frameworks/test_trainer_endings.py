@@ -1,0 +1,51 @@
+"""A Trainer's ending is repeated from its last step, which the script does not see."""
+
+import contextlib
+import os
+from pathlib import Path
+
+import pytest
+
+from gradsum.settings.leader_notes import WAIT_VARIABLE, LeaderNotes
+from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
+from tests.support.bucket import Bucket, GcsFuse
+
+BEST = {"max_steps": 6, "save_steps": 2, "eval_strategy": "steps", "eval_steps": 2}
+BEST |= {"load_best_model_at_end": True, "metric_for_best_model": "score", "save_total_limit": 1}
+
+
+def train(peak=2):
+    def score(_):
+        return {"score": -abs(trainer.state.global_step - peak)}
+
+    trainer = build(False, metrics=score, **BEST)
+    trainer.train(True)
+    return trainer
+
+
+def list_visible():
+    return sorted(name for name in os.listdir("run") if not name.startswith("."))
+
+
+@pytest.mark.parametrize("mount", [contextlib.nullcontext, Bucket, GcsFuse])
+def test_the_ending_repeats_no_step_although_only_the_best_is_left(mount, monkeypatch, tmp_path):
+    launcher = Launcher(monkeypatch, tmp_path)
+    monkeypatch.setenv(WAIT_VARIABLE, "1")
+    with mount("run"):
+        first = train()
+        for _ in range(2):
+            assert list_visible() == ["checkpoint-2"]
+            launcher.restart()
+            again = train()
+            assert again.steps.rates == [] and again.state.global_step == 6
+            assert again.model.weight.item() == first.model.weight.item()
+    assert LeaderNotes(os.environ).list_leftovers() == [Path("run/.ending-checkpoint-6").absolute()]
+
+
+@pytest.mark.parametrize(("waits", "peak"), [(False, 2), (True, 6)])
+def test_nothing_is_hidden_without_need(waits, peak, monkeypatch, tmp_path):
+    Launcher(monkeypatch, tmp_path)
+    if waits:
+        monkeypatch.setenv(WAIT_VARIABLE, "1")
+    train(peak)
+    assert os.listdir("run") == [f"checkpoint-{peak}"]
