@@ -530,7 +530,7 @@ def _list_cuda_rows() -> Iterator[Row]:
     sharded = megatron.with_options(is_sharded=True)
     sharded = sharded.with_settings(COLLECTIVES="all", NONBLOCKING="1")
     title = "Megatron's distributed optimizer, --nonblocking, 2 x 2"
-    compare_sharded = partial(compare, "megatron-sharded", title, sharded)
+    compare_sharded = partial(compare, "distopt", title, sharded)
     yield from _group(3, compare_sharded(1, 1.0), compare_sharded(2, 1.45))
 
 
