@@ -4,8 +4,10 @@ import contextlib
 import dataclasses
 import functools
 import threading
+from datetime import timedelta
 from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
@@ -175,25 +177,74 @@ def check_functional():
     data.check_scatter()
 
 
-def check_failed_pass():
-    """The sums of a pass that has raised must not overwrite the gradients of the next one."""
-    data, other = Data(6), Data(7)
+def fail_pass(data):
+    """Return the Work of a scatter whose pass has raised."""
+    works = []
     get_group()
 
     def fail():
         with hold_network():
-            start(data)
+            works.append(start(data))
         raise ZeroDivisionError
-
-    def reuse():
-        data.reduced.zero_()
-        start(other)
 
     with contextlib.suppress(ZeroDivisionError):
         run_pass(fail)
-    run_pass(reuse)
-    other.check_scatter()
-    data.check_scatter(factor=0)
+    return works[0]
+
+
+def check_retry():
+    """The sums of a pass that has raised must not overwrite the gradients of the next one."""
+    for between in (lambda: None, torch.cuda.synchronize) * 3:
+        data, other = Data(6), Data(7)
+        fail_pass(data)
+        data.reduced.zero_()
+        between()
+        run_pass(functools.partial(start, other))
+        other.check_scatter()
+        data.check_scatter(factor=0)
+
+
+def check_failed_pass():
+    """A script that asks for those sums gets them."""
+    for end in lambda work: work.wait(), lambda _: torch.cuda.synchronize():
+        end(fail_pass(data := Data(6)))
+        data.check_scatter()
+
+
+def check_timeout():
+    """A call keeps its place in the order after a wait has expired."""
+    data, copies = Data(10), []
+    get_group()
+
+    def call():
+        with hold_network(), pytest.raises(RuntimeError, match="given to wait"):
+            start(data).wait(timedelta(milliseconds=10))
+        torch.cuda.synchronize()
+        copies.append(data.reduced.clone())
+
+    run_pass(call)
+    (data.reduced,) = copies
+    data.check_scatter()
+
+
+def check_mixed_batch():
+    """Wait on another stream for a batch that also has a call of NCCL."""
+    data, group, side, copies = Data(11), get_group(), torch.cuda.Stream(), []
+    device = data.shard.device
+
+    def call():
+        with get_lanes().upload_stream():
+            torch.cuda._sleep(CYCLES)
+        with dist._coalescing_manager(group, device, async_ops=True) as works:
+            dist.broadcast(torch.ones(1, device=device), 0, group, async_op=True)
+            data.scatter(group=group)
+        with torch.cuda.stream(side):
+            works.wait()
+            copies.append(data.reduced.cpu())
+
+    run_pass(call)
+    (data.reduced,) = copies
+    data.check_scatter()
 
 
 def check_blocking_forms():
@@ -217,6 +268,9 @@ CHECKS = {
     "coalesced": check_coalesced,
     "batch": functools.partial(check_coalesced, names_device=True),
     "functional": check_functional,
+    "mixed_batch": check_mixed_batch,
+    "timeout": check_timeout,
+    "retry": check_retry,
     "failed": check_failed_pass,
     "blocking": check_blocking_forms,
 }

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
@@ -156,7 +156,10 @@ class OpenCall:
     def wait(self, timeout: timedelta = NO_TIMEOUT) -> None:
         """Make the current stream wait for the call."""
         work, tensors = self.work, self._tensors
-        if work is not None:
+        if isinstance(work, ScatterWork):
+            work.join(timeout)
+            self.record_end()
+        elif work is not None:
             work.wait(timeout)
             self.record_end()
             if self.is_nccl:  # it has released them, but their own stream may not have waited
@@ -171,6 +174,8 @@ class OpenCall:
         work = self.work
         if isinstance(work, SumWork):
             self.end = work.get_last_copy()
+        elif isinstance(work, ScatterWork):
+            self.end = cast(DeviceEvent | None, work.end)
         elif work is not None:  # NCCL's own event cannot be kept without its tensors
             self.record_event()
         self.release_tensors()

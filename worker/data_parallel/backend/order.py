@@ -249,7 +249,9 @@ class OrderedWork(WrappedWork):
         try:
             self.inner.wait(timeout)
         except RuntimeError:
-            self._order.forget_calls(self._call if timeout else None)
+            # A scatter that is only late will still write its outputs, when a later call ends it.
+            if not (timeout and isinstance(self.inner, ScatterWork) and self.inner.is_pending):
+                self._order.forget_calls(self._call if timeout else None)
             raise
         if not is_capturing(self._call.device):
             self._call.record_end()

@@ -598,8 +598,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         scatters = [each for each in batch.works if isinstance(each, ScatterWork)]
         if scatters and len(batch.works) == 1 and not batch.has_forwarded:
             work = scatters.pop()
-        for scatter in scatters:  # the batch has only one Work
+        for scatter in scatters:  # the batch has only one Work, for which any stream may wait
             scatter.wait()
+            if scatter.end is not None:
+                scatter.end.wait()
         if batch.carried and work is None:
             work = HandledWork()
         self._order.begin_call(call, batch.tensors, is_nccl=self.has_nccl)

@@ -34,11 +34,9 @@ class Scatter:
     Attributes:
         received: The elements whose sums have been sent to the device, out of ``count``.
         exchanged: The future of the newest window's exchange.
-        uploaded: The event after the newest upload.
     """
 
     exchanged: Future[None]
-    uploaded: Ready
 
     def __init__(self, channel: Channel, lanes: Lanes, output: Tensor) -> None:
         self.description, self.what = channel.description, channel.what
@@ -73,10 +71,14 @@ class AsyncScatter(Scatter):
     """A scatter whose sums any later call may upload, whatever its own stream is.
 
     ``dense`` is the script's ``shard``, or a contiguous tensor from which that gets its values.
+
+    Attributes:
+        is_wanted: If set, tells before each window whether to write it.
     """
 
     def __init__(self, channel: Channel, lanes: Lanes, dense: Tensor, shard: Tensor) -> None:
         super().__init__(channel, lanes, reals(dense))
+        self.is_wanted: Callable[[], bool] | None = None
         self._dense = dense
         self._shard = shard
 
@@ -84,10 +86,13 @@ class AsyncScatter(Scatter):
         return self.lanes.upload_stream()
 
     def upload_sums(self, sums: Tensor) -> None:
+        if self.is_wanted is not None and not self.is_wanted():
+            self.received += len(sums)
+            return
         super().upload_sums(sums)
         if self.received == self.count:
             copy_rows(self._shard, self._dense)
-            self.lanes.record_use(self._shard, self._dense)
+        self.lanes.record_use(self._shard, self._dense)
 
 
 class _Staged(NamedTuple):
@@ -155,7 +160,6 @@ class ScatterQueue:
                 scatter.lanes.wait_event(segment.last_read)
             scatter.upload_sums(sums)
             segment.last_read = scatter.lanes.record_event()
-        scatter.uploaded = segment.last_read
         self._staged.popleft()
         if not self._staged or self._staged[0].segment is not segment:
             with self._pool.lock:
