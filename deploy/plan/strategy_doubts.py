@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from gradsum.deploy.plan.strategy_inputs import Inputs
-from gradsum.scheduler.estimator.step_times import estimate_gradsum, list_zero2_steps
+from gradsum.scheduler.estimator.step_times import estimate_gradsum, estimate_nccl, list_zero2_steps
 
 MEASUREMENTS: Final = {
     "--step-ms": "time a step on one machine, and pass --step-ms",
@@ -16,6 +16,7 @@ MEASUREMENTS: Final = {
 }
 """What the user must do in place of each guess."""
 
+_LINK_MARGIN: Final = 0.9  # for larger frames, and for a nominal rate that is rounded down
 _TOKENS: Final = 4096
 _FASTEST_FLOPS: Final = 1e15  # about the peak of an H100 in bfloat16, which no training sustains
 _FLOP_PER_PARAMETER: Final = 6  # for each token, in both passes
@@ -34,11 +35,17 @@ def list_missing_measurements(
     missing = []
     if args.step_ms is None and args.compute_ms is None:
         missing.append("--step-ms")
-    if not args.gbps:
+    if not args.gbps or _exceeds_link(inputs):
         missing.append("--gbps")
     elif args.servers is None and inputs.nccl_seconds < min_speedup * _time_transfers(inputs):
         return ()  # gradsum could not win with any computation
     return tuple(missing)
+
+
+def _exceeds_link(inputs: Inputs) -> bool:
+    """Return whether NCCL's measured step is too short for the fewest bytes that it must send."""
+    least = estimate_nccl(replace(inputs.machines, gpus=1), inputs.training).busy.link
+    return inputs.nccl_seconds is not None and inputs.nccl_seconds < _LINK_MARGIN * least
 
 
 def _time_transfers(inputs: Inputs) -> float:
@@ -49,7 +56,12 @@ def _time_transfers(inputs: Inputs) -> float:
 
 
 def question_times(inputs: Inputs, args: argparse.Namespace) -> Iterator[str]:
-    """Yield a warning if a given time is shorter than the fastest GPU would need."""
+    """Yield a warning if a given time is shorter than the link or the fastest GPU would need."""
+    if args.gbps and _exceeds_link(inputs):
+        yield (
+            f"Check --gbps: a link of {inputs.machines.link:g} Gbit/s could not carry NCCL's bytes "
+            "within --nccl-step-ms. Otherwise the model, its precision or that time is wrong."
+        )
     training = inputs.training
     work = _FLOP_PER_PARAMETER * training.parameters * _TOKENS * training.micro_batches
     least = 1e3 * work / _FASTEST_FLOPS

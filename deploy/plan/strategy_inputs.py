@@ -32,7 +32,8 @@ LOCAL_RATES: Final = {"pcie": 10.0, "nvlink": 200.0}
 TIME_RANGE_MS: Final = (0.1, 86_400_000.0)
 LINK_RANGE_GBPS: Final = (0.001, 10_000.0)
 
-_MAX_LOCAL_RATES: Final = {"pcie": 64.0, "nvlink": 1800.0}  # the fastest generation's
+MAX_PCIE_RATE: Final = 64.0
+_MAX_LOCAL_RATES: Final = {"pcie": MAX_PCIE_RATE, "nvlink": 1800.0}  # the fastest generation's
 _TIMING_NOISE: Final = 0.1  # by which a step on several machines may seem faster than on one
 
 

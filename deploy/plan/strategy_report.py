@@ -19,6 +19,7 @@ from gradsum.deploy.plan.strategy_inputs import (
     CACHE_FRACTION,
     GIB,
     MAX_CACHE_FRACTION,
+    MAX_PCIE_RATE,
     Inputs,
     read_inputs,
 )
@@ -201,6 +202,9 @@ def _list_better_variants(
     variants = []
     steps = list_zero2_steps(inputs.machines, inputs.training, inputs.nccl_seconds)
     for sums, seconds in steps.items():
+        # On PCIe, the formula's gain for "group" is within its error, and the scale model loses.
+        if sums == "group" and inputs.machines.local <= MAX_PCIE_RATE:
+            continue
         if MIN_GAIN * seconds <= ours:
             speedup = nccl / seconds
             advice = _choose_system(speedup)

@@ -397,7 +397,8 @@ RESNET = f"--strategy ddp --parameters 25.6M {EIGHT} --nccl-step-ms 200"
         ("", ["--step-ms", "--gbps"], "pass --step-ms; and measure the link"),
         ("--gbps 100 --step-ms 197", [], "Stay with NCCL"),
         ("--gbps 100 --step-ms 20", [], "Use gradsum."),
-        ("--gbps 1", [], "gradsum would be slower"),  # whatever the computation takes
+        ("--gbps 1 --step-ms 100", ["--gbps"], "could not carry NCCL's bytes"),
+        ("--gbps 100 --bus 0.05", [], "gradsum would be slower"),  # with any computation
     ],
 )
 def test_a_measured_step_is_not_compared_with_guesses(words, missing, said, capsys):
@@ -459,4 +460,6 @@ def test_zero_2_gets_the_fastest_command_and_keeps_its_fields(capsys):
 def test_no_command_is_offered_that_would_not_be_faster():
     (mixture,) = plan("--strategy zero2 --parameters 8B --interconnect 7").better
     assert mixture.sums == "nccl", "on PCIe, --local group is slower than the relay"
+    measured = plan("--strategy zero2 --parameters 8B --gbps 40 --step-ms 5s --nccl-step-ms 13.2s")
+    assert "group" not in [variant.sums for variant in measured.better]
     assert plan(FSDP).better == plan("--strategy zero2 --parameters 8B --workers 1").better == ()
