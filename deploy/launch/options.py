@@ -137,10 +137,10 @@ def validate_options(args: argparse.Namespace) -> None:
 
 def is_spare_pod(args: argparse.Namespace, env: Mapping[str, str]) -> bool:
     """Return whether an elastic job's pod takes the place of an index that has failed for good."""
-    index = env.get("JOB_COMPLETION_INDEX", "")
     if not args.min_workers or args.node_rank is not None or (args.nnodes or 1) == 1:
         return False
-    return index.isascii() and index.isdecimal() and len(index) < 10 and int(index) >= args.nnodes
+    index = worker_environment.read_pod_index(env)
+    return index is not None and index >= args.nnodes
 
 
 def _validate_failover(args: argparse.Namespace) -> None:

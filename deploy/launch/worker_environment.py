@@ -115,6 +115,12 @@ def _outer(env: Mapping[str, str]) -> dict[str, int]:
     return {name: int(text) for name, (_, text) in found.items()} if "rank" in found else {}
 
 
+def read_pod_index(env: Mapping[str, str]) -> int | None:
+    """Return the index of a Kubernetes Job's pod, unless another launcher numbers this one."""
+    others = {name: value for name, value in env.items() if name != "JOB_COMPLETION_INDEX"}
+    return None if _outer(others) else _outer(env).get("rank")
+
+
 def choose_run_id(where: Layout, env: Mapping[str, str]) -> str:
     """Return the ID that distinguishes this launch of a job from other launches.
 

@@ -398,7 +398,7 @@ RESNET = f"--strategy ddp --parameters 25.6M {EIGHT} --nccl-step-ms 200"
         ("--gbps 100 --step-ms 197", [], "Stay with NCCL"),
         ("--gbps 100 --step-ms 20", [], "Use gradsum."),
         ("--gbps 1 --step-ms 100", ["--gbps"], "could not carry NCCL's bytes"),
-        ("--gbps 100 --bus 0.05", [], "gradsum would be slower"),  # with any computation
+        ("--gbps 100 --interconnect 0.5", [], "gradsum would be slower"),  # with any computation
     ],
 )
 def test_a_measured_step_is_not_compared_with_guesses(words, missing, said, capsys):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from gradsum.settings import exit_record
 from gradsum.settings.leader_notes import WAIT_VARIABLE, LeaderNotes
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
 from tests.support.bucket import Bucket, GcsFuse
@@ -24,7 +25,7 @@ def train(peak=2):
 
 
 def list_visible():
-    return sorted(name for name in os.listdir("run") if not name.startswith("."))
+    return sorted(name for name in os.listdir("run") if not name.startswith((".probe-", "_")))
 
 
 @pytest.mark.parametrize("mount", [contextlib.nullcontext, Bucket, GcsFuse])
@@ -33,13 +34,14 @@ def test_the_ending_repeats_no_step_although_only_the_best_is_left(mount, monkey
     monkeypatch.setenv(WAIT_VARIABLE, "1")
     with mount("run"):
         first = train()
-        for _ in range(2):
+        for start in range(2):
             assert list_visible() == ["checkpoint-2"]
             launcher.restart()
+            monkeypatch.setenv(exit_record.VARIABLE, str(tmp_path / f"worker-{start}"))
             again = train()
             assert again.steps.rates == [] and again.state.global_step == 6
             assert again.model.weight.item() == first.model.weight.item()
-    assert LeaderNotes(os.environ).list_leftovers() == [Path("run/.ending-checkpoint-6").absolute()]
+    assert LeaderNotes(os.environ).list_leftovers() == [Path("run/_ending-6").absolute()]
 
 
 @pytest.mark.parametrize(("waits", "peak"), [(False, 2), (True, 6)])
@@ -49,3 +51,10 @@ def test_nothing_is_hidden_without_need(waits, peak, monkeypatch, tmp_path):
         monkeypatch.setenv(WAIT_VARIABLE, "1")
     train(peak)
     assert os.listdir("run") == [f"checkpoint-{peak}"]
+
+
+def test_a_further_phase_of_the_script_resumes_from_the_best_step(monkeypatch, tmp_path):
+    Launcher(monkeypatch, tmp_path)
+    monkeypatch.setenv(WAIT_VARIABLE, "1")
+    train()
+    assert [step for step, _ in train().steps.rates] == [3, 4, 5, 6]

@@ -34,13 +34,16 @@ from gradsum.worker.steps.parts import Resumed
 _LOG = logging.getLogger("gradsum.worker")
 
 SPARE: Final = "_replaced-"  # before the name of a copy that is kept while a step is saved again
-HIDDEN: Final = ".ending-"  # the same for the last step, while the script's ending may be repeated
-_NAME: Final = re.compile(rf"(?:{SPARE}|{re.escape(HIDDEN)})?checkpoint-(\d+)")
+# Before the number of the last step, while the script's ending may be repeated. The Trainer uploads
+# no name that begins with an underscore.
+HIDDEN: Final = "_ending-"
+_NAME: Final = re.compile(rf"(?:checkpoint-|{SPARE}checkpoint-|{HIDDEN})(\d+)")
 
 
 def list_copies(directory: Path) -> list[Path]:
     """Return the copies of checkpoints that the Trainer does not see."""
-    return [path for prefix in (SPARE, HIDDEN) for path in directory.glob(f"{prefix}checkpoint-*")]
+    hidden = [path for path in directory.glob(f"{HIDDEN}*") if _NAME.fullmatch(path.name)]
+    return [*directory.glob(f"{SPARE}checkpoint-*"), *hidden]
 
 
 def read_entry(directory: str | Path) -> dict[str, Any] | None:
@@ -56,7 +59,7 @@ def parse_step(path: Path) -> int | None:
 
 
 def _list_newest_first(directory: str | Path) -> list[Path]:
-    found = [each for each in Path(directory).glob("*checkpoint-*") if _NAME.fullmatch(each.name)]
+    found = [each for each in Path(directory).glob("*-*") if _NAME.fullmatch(each.name)]
     return sorted(found, key=lambda each: (parse_step(each), each.name), reverse=True)
 
 

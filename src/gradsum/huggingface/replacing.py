@@ -17,8 +17,9 @@ from typing import Any
 
 from gradsum.huggingface.accumulation import FullSizeLoss, set_temporarily
 from gradsum.huggingface.buckets import copy_checkpoint, remove_checkpoint
-from gradsum.huggingface.checkpoints import HIDDEN, SPARE, list_copies, parse_step
+from gradsum.huggingface.checkpoints import SPARE, list_copies, parse_step
 from gradsum.huggingface.integrity import STATE_FILE, is_whole
+from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.system.buckets import probe_directory
 from gradsum.system.durability import move_file, sync_tree
 from gradsum.worker.compat.huggingface import StockCheckpointHook, get_run_directory
@@ -135,14 +136,13 @@ def copy_spare(checkpoint: Path) -> None:
         shutil.rmtree(spare, ignore_errors=True)
 
 
-def hide_copy(checkpoint: Path) -> Path:
-    """Copy a checkpoint to a hidden name that a start finds, unless that exists. Return that name.
+def hide_copy(checkpoint: Path, hidden: Path) -> None:
+    """Copy a checkpoint to a name in the same directory, unless that has been done.
 
     Its files are hard links where possible. Raises OSError.
     """
-    hidden = checkpoint.with_name(HIDDEN + checkpoint.name)
     if is_whole(hidden) or not is_whole(checkpoint):
-        return hidden
+        return
     if probe_directory(checkpoint.parent).renames:
         with suppress(OSError):  # the file system has no links, or another node was faster
             with tempfile.TemporaryDirectory(prefix="_saving-", dir=checkpoint.parent) as scratch:
@@ -151,7 +151,14 @@ def hide_copy(checkpoint: Path) -> Path:
     if not is_whole(hidden):
         copy_checkpoint(checkpoint, hidden)
     sync_tree(hidden)
-    return hidden
+
+
+def remove_own_endings(directory: Path) -> None:
+    """Delete what an earlier ``train()`` of this script has hidden, so that none continues it."""
+    for path in LeaderNotes(os.environ).list_leftovers(only_own=True):
+        if path.parent.resolve() == directory.resolve():
+            with suppress(OSError):
+                remove_checkpoint(path)
 
 
 def remove_spares(directory: Path, step: int) -> None:

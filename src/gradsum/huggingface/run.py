@@ -306,8 +306,9 @@ class Run(ExitStack):
         has_best = deletes and best and Path(best).exists()
         gate = self.tracker.may_delete if has_best else lambda: False
         self.enter_context(set_temporarily(trainer.leadership, "gates", {"end": gate}))
-        if deletes and best and trainer.args.save_total_limit == 1:
-            if gate():
-                self.saver.hide_last_step(best)
-            elif has_own_ending(trainer):  # it passes no gate, and would leave no checkpoint here
+        if best and trainer.args.save_total_limit == 1:
+            may_delete = gate()
+            self.saver.hide_last_step(best, deletes=may_delete)
+            # Another ending passes no gate, and would leave no checkpoint here.
+            if deletes and not may_delete and has_own_ending(trainer):
                 self.enter_context(set_temporarily(trainer.args, "save_total_limit", None))

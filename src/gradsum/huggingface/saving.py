@@ -22,7 +22,7 @@ from gradsum.huggingface import resuming
 from gradsum.huggingface.accumulation import set_temporarily
 from gradsum.huggingface.buckets import check_bucket, clear_attempt
 from gradsum.huggingface.candidates import has_failover
-from gradsum.huggingface.checkpoints import list_candidates, locate_best, read_entry
+from gradsum.huggingface.checkpoints import HIDDEN, list_candidates, locate_best, read_entry
 from gradsum.huggingface.disk import describe_checkpoint
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
 from gradsum.huggingface.replacing import copy_spare, hide_copy, move_checkpoint, remove_spares
@@ -318,17 +318,23 @@ class Saver:
             self._autosave.rescue((self._trainer.state.global_step, 0))
         self._autosave.note_ending(is_complete=True)
 
-    def hide_last_step(self, best: str) -> None:
-        """Keep the last step for a repeated ending, before the Trainer deletes all but ``best``.
+    def hide_last_step(self, best: str, *, deletes: bool) -> None:
+        """Keep the last step for a repeated ending, if this rank ``deletes`` all but ``best``.
 
-        The launcher removes that copy once the job has finished.
+        The launcher removes that copy once the job has finished. All ranks note its name, since
+        they may share the disk.
         """
         notes = LeaderNotes(os.environ)
-        last = self.directory / f"checkpoint-{self._trainer.state.global_step}"
-        if not notes.is_awaited or self._node.local_rank or last.name == Path(best).name:
+        step = self._trainer.state.global_step
+        last = self.directory / f"checkpoint-{step}"
+        if not notes.is_awaited or last.name == Path(best).name:
+            return
+        hidden = self.directory / f"{HIDDEN}{step}"
+        notes.write_leftover(hidden)
+        if not deletes or self._node.local_rank:
             return
         try:
-            notes.write_leftover(hide_copy(last))
+            hide_copy(last, hidden)
         except OSError as error:
             _LOG.warning("cannot keep %s, so a repeated ending would train again: %r", last, error)
 

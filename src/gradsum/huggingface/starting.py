@@ -27,6 +27,7 @@ from gradsum.huggingface.integrity import (
     read_state,
 )
 from gradsum.huggingface.progress import digest_dataset
+from gradsum.huggingface.replacing import remove_own_endings
 from gradsum.huggingface.resuming import describe_batch, restore_progress
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
@@ -85,6 +86,7 @@ class Start:
     def __init__(self, client: Client, node: Node, trainer: Any, wanted: Any) -> None:
         self._trainer, self._wanted, joins = trainer, wanted, client.session.outside
         self._speaks = not (joins or node.local_rank)
+        remove_own_endings(Path(trainer.args.output_dir))
         self.tracker = TrainerDisk(client, trainer).tracker
         self.tracker.begin_stage(_list_saves if wanted or has_failover() else None)
         self._candidates = Candidates(self.tracker, trainer.args.output_dir)

@@ -73,12 +73,13 @@ class LeaderNotes:
 
     def write_leftover(self, directory: Path) -> None:
         """Note a checkpoint that only a repeated ending needs."""
-        self._notes.write_value(f"{_LEFTOVER}{directory.absolute()}", True)
+        self._notes.write_value(f"{_LEFTOVER}{self._worker}\0{directory.absolute()}", True)
 
-    def list_leftovers(self) -> list[Path]:
-        """Return those checkpoints, which the launcher deletes when the job has finished."""
-        keys = self._notes.read_values()
-        return [Path(key.removeprefix(_LEFTOVER)) for key in keys if key.startswith(_LEFTOVER)]
+    def list_leftovers(self, *, only_own: bool = False) -> list[Path]:
+        """Return those checkpoints: of all workers so far, or only of this start of this one."""
+        prefix = f"{_LEFTOVER}{self._worker}\0" if only_own else _LEFTOVER
+        keys = [key for key in self._notes.read_values() if key.startswith(prefix)]
+        return list(dict.fromkeys(Path(key.partition("\0")[2]) for key in keys))
 
     @property
     def stage(self) -> str | None:
