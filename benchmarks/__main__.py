@@ -74,7 +74,8 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
             formatter_class=argparse.RawDescriptionHelpFormatter,
         ).add_argument
         match = partial(_match_rows, rows, by_claim=name == "paper")
-        add("rows", nargs="*", type=match, metavar="ROW", help="names, or patterns: 'plan*'")
+        words_help = "names; patterns: 'plan*'; or summary: the README's and docs/performance.md's"
+        add("rows", nargs="*", type=match, metavar="ROW", help=words_help)
         add("--before", metavar="COMMIT", help="compare with this commit, or a checkout directory")
         add("--peer", metavar="COMMAND", help="compare with another system")
         add("--turns", type=int, help="turns of each job (default 7; fewer if rounds are long)")
@@ -117,6 +118,9 @@ def _parse_machine(text: str) -> Machine:
 
 def _match_rows(rows: Sequence[Row], pattern: str, *, by_claim: bool) -> list[str]:
     names = [row.name for row in rows if fnmatch(row.name, pattern)]
+    if pattern == "summary":
+        cited = manual.list_summary_rows()
+        names += [row.name for row in rows if row.name in cited]
     if by_claim:
         system = pattern.lower()
         names += [row.name for row in rows if row.claim and row.claim.system.lower() == system]

@@ -1,4 +1,4 @@
-"""Puts the missed goals of a result file into words, for docs/performance.md."""
+"""Puts the missed goals of a result file into words, for docs/internals/benchmarks.md."""
 
 from __future__ import annotations
 

@@ -1,17 +1,19 @@
-"""Writes the figures of a result file into the tables of the README and docs/performance.md.
+"""Writes the figures of a result file into the tables of the README and the manual.
 
 A comment above a table selects its rows by patterns, and may give the template of a line::
 
     <!-- ours gpt2-*-attach | {case} | {speedup:.2f} | -->
 
 ``first`` makes one line for a row, ``ours`` one for each of gradsum's contenders, and ``all`` one
-for each peer too. The table's header is written by hand.
+for each peer too. The table's header is written by hand. If its last column is ``version``, that is
+filled with the version of gradsum that has measured the row.
 
 Other tables and paragraphs are written by hand altogether, below ``<!-- figures ROW ... -->``. Up
 to the next blank line, each number with two decimals is then the figure of the next named row.
+``ROW:keys`` is the speedup of that row's contender with keys.
 
-The paragraph after ``<!-- run -->`` names the machines and their software. The table and the
-paragraph after ``<!-- goals -->`` have missed goals.
+The paragraph after ``<!-- run -->`` names the machines and the software of the page's rows. The
+table and the paragraph after ``<!-- goals -->`` have missed goals.
 """
 
 from __future__ import annotations
@@ -23,11 +25,16 @@ from typing import Any, Final
 
 from benchmarks.goals import list_goal_lines
 from benchmarks.harness.errors import Failed
-from benchmarks.harness.results import PACKAGES, Result, compute_speedup, list_peers
+from benchmarks.harness.results import PACKAGES, Result, compute_speedup, judge_speedup, list_peers
 from benchmarks.harness.spec import ROOT
-from benchmarks.rows import BY_RATIO, HEADLINES, LABELS, ROWS
+from benchmarks.rows import BY_RATIO, CUDA_ROWS, HEADLINES, LABELS, ROWS, SCALE_ROWS
 
-PAGES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
+SUMMARIES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
+PAGES: Final = (
+    *SUMMARIES,
+    ROOT / "docs/reference/measurements.md",
+    ROOT / "docs/internals/benchmarks.md",
+)
 RESULTS: Final = ROOT / "docs/results.json"
 GUARDS: Final = ROOT / "docs/guards.json"
 PLOTS: Final = ROOT / "docs/images/paper"
@@ -47,16 +54,22 @@ _FIGURES: Final = re.compile(
 )
 _NUMBER: Final = re.compile(r"\b\d+\.\d\d\b")
 _ROWS: Final = {row.name: row for row in ROWS}
+_MODELED: Final = {row.name for row in (*CUDA_ROWS, *SCALE_ROWS)}
+_WITH_KEYS: Final = ":keys"
 
 
 def list_cited_rows() -> set[str]:
     """Return the names of the rows that the manual's tables and plots need."""
     texts = [page.read_text("utf-8") for page in PAGES]
-    tables = [each for text in texts for kind in (_TABLE, _FIGURES) for each in kind.finditer(text)]
-    names = [*(_match_names(table["patterns"]) for table in tables), *list_plots().values()]
+    names = [*map(_list_names, texts), *list_plots().values()]
     if any(_GOALS.search(text) for text in texts):
         names.append([row.name for row in ROWS if row.target is not None])
     return set[str]().union(*names)
+
+
+def list_summary_rows() -> set[str]:
+    """Return the names of the rows that each release measures again: those of the summaries."""
+    return set(HEADLINES).union(*(_list_names(page.read_text("utf-8")) for page in SUMMARIES))
 
 
 def list_plots() -> dict[str, list[str]]:
@@ -79,32 +92,61 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
         return [measured[name] for name in names]
 
     def fill_table(table: re.Match[str]) -> str:
+        template = table["line"] or _SPEEDUPS
+        if "| version |\n" in table["head"]:
+            template += " {version} |"
         lines = (
-            (table["line"] or _SPEEDUPS).format_map(fields)
+            template.format(**fields, version=_read_version(row, results))
             for row in select_rows(table["patterns"])
             for fields in _list_fields(row, table["scope"])
         )
         return table["head"] + "".join(f"{line}\n" for line in lines)
 
     def fill_figures(passage: re.Match[str]) -> str:
-        rows = select_rows(passage["patterns"])
+        values = [
+            _compute_speedup_with_keys(row) if pattern.endswith(_WITH_KEYS) else row["figure"]
+            for pattern in passage["patterns"].split()
+            for row in select_rows(pattern)
+        ]
         count = len(_NUMBER.findall(passage["body"]))
-        if count != len(rows):
-            raise Failed(f"{passage['head'].strip()} names {len(rows)} rows for {count} numbers")
-        figures = (f"{row['figure']:.2f}" for row in rows)
+        if count != len(values):
+            raise Failed(f"{passage['head'].strip()} names {len(values)} rows for {count} numbers")
+        figures = (f"{value:.2f}" for value in values)
         return passage["head"] + _NUMBER.sub(lambda _: next(figures), passage["body"])
 
     def fill_goals(table: re.Match[str]) -> str:
         return table["head"] + "".join(f"{line}\n" for line in list_goal_lines(ROWS, measured))
 
-    text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_runs(results)}\n", text)
+    def fill_run(paragraph: re.Match[str]) -> str:
+        rows = select_rows(" ".join(_list_names(paragraph.string)))
+        return f"<!-- run -->\n\n{_describe_runs(rows, results)}\n"
+
+    text = _RUN.sub(fill_run, text)
     text = _GOALS.sub(fill_goals, text)
     text = _FIGURES.sub(fill_figures, text)
     return _TABLE.sub(fill_table, text)
 
 
+def _list_names(text: str) -> list[str]:
+    """Return the names of the rows that a page's tables and passages cite."""
+    tables = [each for kind in (_TABLE, _FIGURES) for each in kind.finditer(text)]
+    return [name for table in tables for name in _match_names(table["patterns"])]
+
+
+def _read_version(row: Result, results: Mapping[str, Any]) -> str:
+    return str(row.get("run", results).get("machine", {}).get("gradsum", "unknown"))
+
+
+def _compute_speedup_with_keys(row: Result) -> float:
+    for label in row["seconds"]:
+        if label.startswith("gradsum") and label.endswith(", keys"):
+            return compute_speedup(row["seconds"], label)
+    raise Failed(f"{row['name']} has no contender with keys")
+
+
 def _match_names(patterns: str) -> list[str]:
-    matches = {p: [row.name for row in ROWS if fnmatch(row.name, p)] for p in patterns.split()}
+    words = patterns.replace(_WITH_KEYS, "").split()
+    matches = {p: [row.name for row in ROWS if fnmatch(row.name, p)] for p in words}
     if unknown := [pattern for pattern, names in matches.items() if not names]:
         raise Failed(f"a table of the manual names {unknown[0]!r}, which is not in rows.py")
     return [name for names in matches.values() for name in names]
@@ -123,6 +165,7 @@ def _list_fields(row: Result, scope: str) -> Iterator[dict[str, Any]]:
         medians = {name: spread["median"] for name, spread in job["spread"].items()}
         steps = job["summary"].get("steps", 1)  # in a round
         variant = label.removeprefix("gradsum").removeprefix(", ")
+        speedup = compute_speedup({k: seconds[k] for k in labels}, label) if peers else None
         yield {
             **job["summary"],
             **medians,
@@ -138,7 +181,10 @@ def _list_fields(row: Result, scope: str) -> Iterator[dict[str, Any]]:
             "figure": row["figure"],
             "time": _format_time(row, label),
             "peers": "" if index else "; ".join(f"{p} {_format_time(row, p)}" for p in peers),
-            "speedup": compute_speedup({k: seconds[k] for k in labels}, label) if peers else None,
+            "speedup": speedup,
+            "verdict": "" if speedup is None else judge_speedup(speedup),
+            "baseline": peers[0] if peers else "",
+            "evidence": "modeled" if row["name"] in _MODELED else "measured on CPUs",
         }
 
 
@@ -147,19 +193,19 @@ def _format_time(row: Result, label: str) -> str:
     job, seconds = row["contenders"][label][0], row["seconds"][label]
     spread = job["spread"]["seconds"]
     text = f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1e3 * seconds:.3g} ms"
-    if job["rounds"] < 3:
+    if job["rounds"] < 3 or row["name"] in _MODELED:  # whose rates are assumed
         return text
     return f"{text} ±{(spread['q3'] - spread['q1']) / 2 / seconds:.0%}"
 
 
-def _describe_runs(results: Mapping[str, Any]) -> str:
-    """Return a sentence on the machines and the software of all rows."""
-    firsts = [row.get("run", results) for row in results["rows"]]
+def _describe_runs(rows: Iterable[Result], results: Mapping[str, Any]) -> str:
+    """Return a sentence on the machines and the software of these rows."""
+    firsts = [row.get("run", results) for row in rows]
     machines = [run["machine"] for first in firsts for run in (first, *first.get("resumed", ()))]
     hardware = _join_distinct(f"{each['cores']} cores ({each['processor']})" for each in machines)
     software = [f"Python {_join_distinct(each['python'] for each in machines)}"]
-    for name in PACKAGES:
-        versions = _join_distinct(each[name] for each in machines if name in each)
+    for name in ("gradsum", *PACKAGES):
+        versions = _join_distinct(sorted(each[name] for each in machines if name in each))
         if versions:
             software.append(f"{name} {versions}")
     return f"Measured on {hardware} without a GPU, with {', '.join(software)}."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ _OURS: Final = "#0072b2"
 _OURS_LIGHT: Final = "#4f9fd1"
 _PEER: Final = "#999999"
 _LIMIT: Final = "#d55e00"
+_BACKGROUND: Final = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}  # hides a line
 
 
 def draw_plot(rows: Sequence[Result], path: Path) -> None:
@@ -46,41 +47,46 @@ def draw_ratios(rows: Sequence[Result], path: Path) -> None:
 
 
 def draw_headlines(rows: Sequence[Result], path: Path) -> None:
-    """Write a PNG file with the speedup by link and precision, and the cost of killed processes."""
-    *steps, failures = rows
-    figure = Figure(figsize=(9, 2.5), layout="constrained")
-    panels = figure.subplot_mosaic("LD;LS", width_ratios=(3, 2))
-    links = panels["L"]
-    half = len(steps) // 2
-    for precision, own, offset, color in (
-        ("gradients rounded to bfloat16", steps[:half], -0.19, _OURS),
-        ("float32", steps[half:], 0.19, _OURS_LIGHT),
-    ):
-        places = [index + offset for index in range(half)]
-        bars = links.bar(places, _list_speedups(own), 0.36, color=color, label=precision)
-        links.bar_label(bars, fmt="%.2f", fontsize=8, label_type="center", color="white")
-    links.set_xticks(range(half), [_name_links(row) for row in steps[:half]])
-    links.axhline(1, color=_PEER, linewidth=1, zorder=0)
-    links.legend(fontsize=8, frameon=False, loc="upper right")
-    links.set(title="Unedited DDP on 4 machines, without spare ones", ylabel="speedup over Gloo")
-
-    jobs = {label: failures["contenders"].get(label) for label in ("gradsum", "torchft")}
-    for axes, quantity, form, meaning in (
-        (panels["D"], "kill_delay_s", "%.2f s", "longest delay of a step (less is better)"),
-        (panels["S"], "samples_per_s", "%.1f", "samples per second (more is better)"),
-    ):
-        values = {k: job[0]["spread"][quantity]["median"] for k, job in jobs.items() if job}
-        bars = axes.barh(list(values), list(values.values()), 0.7, color=_color(values))
-        axes.invert_yaxis()
-        axes.margins(x=0.2, y=0.1)
-        axes.bar_label(bars, fmt=form, fontsize=8, padding=3)
-        axes.set(xlabel=meaning, xticks=[])
-    panels["D"].set_title("One process of an elastic job is killed every 15 s")
-    figure.supxlabel("Emulated links, no GPU. All processes share one machine's cores.", fontsize=8)
-    for axes in figure.axes:
-        for text in axes.title, axes.xaxis.label, axes.yaxis.label:
-            text.set_fontsize(9)
+    """Write a PNG file with the measured and the modeled speedups, by the rate of the link."""
+    figure = Figure(figsize=(10, 3.2), layout="constrained")
+    measured, modeled = figure.subplots(1, 2, width_ratios=(2, 4), sharey=True)
+    steps, scaled = rows[:6], rows[6:]
+    jobs = {"DDP with autocast's gradients": _OURS, "DDP in plain float32": _OURS_LIGHT}
+    _draw_groups(measured, steps, jobs)
+    measured.set_xticks(range(3), [_name_links(row) for row in steps[:3]])
+    measured.set_title("Measured over Gloo: 4 machines on 2 shared cores", fontsize=9)
+    measured.set_ylabel("speedup", fontsize=9)
+    jobs = {
+        "DDP under autocast": _OURS,
+        "FSDP2": "#009e73",
+        "ZeRO-2, gradients not encrypted": "#e69f00",
+        "ZeRO-3": "#cc79a7",
+    }
+    _draw_groups(modeled, scaled, jobs)
+    machines = [_read_spec(row)["options"]["machine"] for row in scaled[:4]]
+    modeled.set_xticks(range(4), [_name_machine(machine) for machine in machines])
+    modeled.set_title("Modeled over NCCL: an 8B model on 2 machines", fontsize=9)
     _save(figure, rows, path)
+
+
+def _draw_groups(axes: Any, rows: Sequence[Result], colors: Mapping[str, str]) -> None:
+    """Draw a bar for each row. The rows are sorted by job, and each group has one of each job."""
+    groups = len(rows) // len(colors)
+    width = 0.84 / len(colors)
+    for index, (job, color) in enumerate(colors.items()):
+        offset = (index - (len(colors) - 1) / 2) * width
+        speedups = _list_speedups(rows[index * groups : (index + 1) * groups])
+        places = [group + offset for group in range(groups)]
+        bars = axes.bar(places, speedups, 0.94 * width, color=color, label=job)
+        axes.bar_label(bars, fmt="%.2f", fontsize=8, padding=2, bbox=_BACKGROUND)
+    axes.axhline(1, color=_PEER, linewidth=1, zorder=0)
+    axes.margins(y=0.1)
+    axes.legend(fontsize=8, frameon=False, loc="upper right")
+
+
+def _name_machine(machine: Mapping[str, Any]) -> str:
+    gpus = "1 GPU" if machine["gpus"] == 1 else f"{machine['gpus']} GPUs"
+    return f"{machine['link']:g} Gbit/s, {gpus}"
 
 
 def draw_claim(rows: Sequence[Result], path: Path) -> None:
@@ -104,7 +110,7 @@ def draw_claim(rows: Sequence[Result], path: Path) -> None:
             + f", speedup {compute_speedup(seconds, name):.2f}" * name.startswith("gradsum")
             for name, time in zip(names, times, strict=True)
         ]
-        axes.bar_label(bars, labels, padding=4, fontsize=8)
+        axes.bar_label(bars, labels, padding=4, fontsize=8, bbox=_BACKGROUND)
         axes.set_title(state_verdict(row), fontsize=9, fontweight="bold", loc="left")
         axes.axvline(factor * limit, color=_LIMIT, linestyle="--")
         axes.set_xlim(0, 1.35 * factor * longest)

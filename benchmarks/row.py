@@ -93,7 +93,7 @@ class Row:
     claim: Claim | None = None
     runs: int = 1  # with new processes each; the one with the median figure counts
     group: str = ""  # rows of a group take turns together and share equal jobs
-    section: str = ""  # of docs/performance.md
+    section: str = ""  # of docs/reference/measurements.md
 
     @property
     def case(self) -> str:

@@ -1,4 +1,4 @@
-"""The table of all benchmarks: in the order of the sections of docs/performance.md."""
+"""The table of all benchmarks: in the order of the sections of docs/reference/measurements.md."""
 
 from __future__ import annotations
 
@@ -500,7 +500,7 @@ def _list_cuda_rows() -> Iterator[Row]:
     zero = replace(job, workload="cuda_steps.ZeroSteps", needs=("deepspeed",))
     compare_ddp = partial(compare, "ddp", "DDP", job.with_options(kind="ddp"))
     frozen = job.with_options(kind="lora")
-    compare_lora = partial(compare, "lora", "FSDP2, frozen as for LoRA", frozen)
+    compare_lora = partial(compare, "lora", "FSDP2 that trains only biases", frozen)
     ddp = compare_ddp(2, 1.814)
     hooked = replace(ddp.list_jobs()["NCCL"][0], compression="bf16")
     title = "DDP, ratio 2, against bf16_compress_hook"
@@ -1032,9 +1032,18 @@ SCALE_ROWS: Final = tuple(row for row in ROWS if row.section == "A scale model o
 HEADLINES: Final = (
     *("amp-4+0", "amp-4+0-1g", "amp-4+0-10g"),
     *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),
-    "nodes-samples",
+    *(
+        f"{kind}-{machine}{suffix}"
+        for kind, suffix in (
+            ("scale", "-ddp"),
+            ("scale", "-fsdp"),
+            ("zero2-nccl", ""),
+            ("scale", "-zero3"),
+        )
+        for machine in ("1x10", "8x25", "4x40", "8x100")
+    ),
 )
-"""The rows of the plot for CPUs: three links with rounded gradients and in float32, and kills."""
+"""The rows of the plot by link rate: two measured jobs on three links, and four modeled on four."""
 
 BY_RATIO: Final = tuple(
     f"cuda-{kind}-{ratio:g}" for kind in ("ddp", "fsdp", "lora") for ratio in (0.5, 1, 2, 4)
@@ -1045,5 +1054,21 @@ LABELS: Final = {
     "lost-process": "a training process",
     "lost-machine": "a machine, without warning",
     "lost-coordinator": "the coordinator's machine, without warning",
+    "scale-8x25-fsdp": "FSDP2, 8 GPUs on each machine, 25 Gbit/s",
+    "scale-8x25-zero3": "ZeRO-3, 8 GPUs on each machine, 25 Gbit/s",
+    "zero2-nccl-8x25": "ZeRO-2 with unencrypted gradients, 8 GPUs on each machine, 25 Gbit/s",
+    "scale-8x25-ddp": "DDP under autocast, 8 GPUs on each machine, 25 Gbit/s",
+    "scale-1x10-ddp": "DDP under autocast, 1 GPU on each machine, 10 Gbit/s",
+    "scale-4x40-ddp": "DDP under autocast, 4 GPUs on each machine, 40 Gbit/s",
+    "scale-8x100-ddp": "DDP under autocast, 8 GPUs on each machine, 100 Gbit/s",
+    "scale-8x100-fsdp": "FSDP2, 8 GPUs on each machine, 100 Gbit/s",
+    "scale-8x100-zero2": "ZeRO-2 with encrypted gradients, 8 GPUs on each machine, 100 Gbit/s",
+    "amp-4+0": "DDP with autocast's gradients, 4 machines, 200 Mbit/s",
+    "amp-4+0-1g": "DDP with autocast's gradients, 4 machines, 1 Gbit/s",
+    "amp-4+0-10g": "DDP with autocast's gradients, 4 machines, 10 Gbit/s",
+    "ddp-4+0-10g-c10": "DDP in plain float32, 4 machines, 10 Gbit/s",
+    "real-2+0-5g": "DDP's all-reduces alone, 2 machines, 5 Gbit/s",
+    "real-2+0-10g": "DDP's all-reduces alone, 2 machines, 10 Gbit/s",
+    "links-4-gloo": "an embedding table on servers, 4 machines, 200 Mbit/s",
 }
-"""What the tables of pauses call their rows."""
+"""What the summaries call their rows."""

@@ -27,6 +27,7 @@ import psutil
 
 from benchmarks.harness.spec import ROOT, Spec
 from benchmarks.harness.turns import Timing
+from gradsum import __version__
 
 PACKAGES: Final = ("torch", "transformers", "deepspeed", "torchrec", "torchft")
 
@@ -49,7 +50,7 @@ class Result(TypedDict, total=False):
 
     name: str
     title: str
-    section: str  # of docs/performance.md
+    section: str  # of docs/reference/measurements.md
     relation: str  # between the figure and its target
     target: float | None
     claim: dict[str, str] | None  # the texts of its plot
@@ -99,6 +100,7 @@ def describe_run(command: Sequence[str]) -> dict[str, Any]:
         "load": os.getloadavg()[0],
         "kernel": platform.release(),
         "python": platform.python_version(),
+        "gradsum": __version__,
     }
     for name in PACKAGES:
         with suppress(metadata.PackageNotFoundError):
@@ -159,6 +161,13 @@ def digest_rows(rows: Sequence[Result]) -> str:
     return hashlib.sha256(json.dumps([row["seconds"] for row in rows]).encode()).hexdigest()
 
 
+def judge_speedup(speedup: float) -> str:
+    """Return "wins", "ties" or "loses". A printed speedup from 0.95 to 1.05 is a tie."""
+    if round(speedup, 2) > 1.05:
+        return "wins"
+    return "loses" if round(speedup, 2) < 0.95 else "ties"
+
+
 def state_verdict(row: Result) -> str:
     """Return one line that compares the first contender with its baseline and its fastest peer."""
     seconds = row["seconds"]
@@ -166,7 +175,7 @@ def state_verdict(row: Result) -> str:
     fastest = min(list_peers(list(seconds)), key=seconds.__getitem__)
     peer = (row.get("claim") or {}).get("baseline") or fastest
     speedup = seconds[peer] / own
-    outcome = "Faster" if speedup > 1.05 else "Slower" if speedup < 0.95 else "A tie"
+    outcome = {"wins": "Faster", "ties": "A tie", "loses": "Slower"}[judge_speedup(speedup)]
     text = f"{outcome}: {speedup:.2f} times the speed of {peer}"
     if peer != fastest:
         text += f", {seconds[fastest] / own:.2f} times that of {fastest}"

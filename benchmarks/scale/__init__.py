@@ -1,1 +1,1 @@
-"""A scale model of real machines on the fake CUDA. docs/performance.md has the method."""
+"""A scale model of real machines on the fake CUDA; see docs/internals/benchmarks.md."""

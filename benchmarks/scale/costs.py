@@ -28,7 +28,7 @@ KEPT_BLOCKS: Final = 3  # that ZeRO-3 does not gather again for the backward pas
 
 KINDS: Final = {
     "fsdp": "FSDP2",
-    "lora": "FSDP2, frozen as for LoRA",
+    "lora": "FSDP2 that trains only biases",
     "fsdp1": "FSDP1",
     "ddp": "DDP",
     "hsdp": "HSDP",

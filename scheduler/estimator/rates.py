@@ -1,4 +1,4 @@
-"""The rates that the planner shares with the scale model. docs/performance.md has their sources."""
+"""The rates that the planner shares with the scale model; see docs/internals/benchmarks.md."""
 
 from __future__ import annotations
 

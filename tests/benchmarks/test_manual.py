@@ -1,11 +1,11 @@
-"""The README, docs/performance.md and the plots show the figures of one result file."""
+"""The README, the manual and the plots show the figures of one result file."""
 
 import re
 
 import pytest
 
 from benchmarks import manual
-from benchmarks.__main__ import main
+from benchmarks.__main__ import main, parse_arguments, select_rows
 from benchmarks.driver import Options, compute_result
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import digest_rows, read_results, write_results
@@ -280,3 +280,37 @@ def test_an_unusable_run_is_not_published(copied_manual, capsys, cited, names, f
     assert publish(copied_manual.parent, make_run("b", 2), rows) == 1
     assert message in capsys.readouterr().err
     assert [path.read_bytes() for path in (manual.RESULTS, copied_manual)] == before
+
+
+@pytest.mark.parametrize(
+    ("speedup", "verdict"), [(1.06, "wins"), (1.054, "ties"), (0.946, "ties"), (0.94, "loses")]
+)
+def test_a_summary_gives_the_verdict_the_evidence_and_the_version(speedup, verdict):
+    row = measure("1g", [1.0, speedup]) | {"run": {"machine": {"gradsum": "0.3.0"}}}
+    page = "<!-- first 1g | {verdict} | {baseline} | {evidence} | -->\n| a | version |\n|---|---|\n"
+    filled = manual.fill_page(page, {"rows": [row], "machine": {"gradsum": "0.1.0"}})
+    assert filled == f"{page}| {verdict} | Gloo | measured on CPUs | 0.3.0 |\n"
+
+
+def test_a_passage_can_cite_the_contender_with_keys():
+    rows = [measure("byteps-10g", [0.25, 1.25, 0.5]), measure("1g", [1.0, 1.25])]
+    page = "<!-- figures byteps-10g:keys 1g -->\n{} and {}\n"
+    filled = manual.fill_page(page.format("0.00", "0.00"), {"rows": rows})
+    assert filled == page.format("0.40", "1.25")
+    with pytest.raises(Failed, match="1g has no contender with keys"):
+        manual.fill_page("<!-- figures 1g:keys -->\n0.00\n", {"rows": rows})
+
+
+def test_the_summary_fits_five_minutes_and_one_command_selects_its_rows():
+    text = re.sub(r"<!--.*-->|\]\(.*?\)|\|", " ", manual.SUMMARIES[1].read_text("utf-8"))
+    assert len(text.split()) <= 1000
+    suites = (select_rows(parse_arguments([suite, "summary"])) for suite in ("paper", "cuda"))
+    names = {row.name for rows in suites for row in rows}
+    assert names == manual.list_summary_rows() >= {"real-2+0-5g", "scale-8x25-fsdp", "herring"}
+
+
+def test_each_table_of_the_measurements_has_its_versions():
+    text = (manual.RESULTS.parent / "reference/measurements.md").read_text("utf-8")
+    headers = re.findall(r"^<!-- (?:first|ours|all) .*\n(.*)", text, re.MULTILINE)
+    assert len(headers) > 50 and all(header.endswith("| version |") for header in headers)
+    assert "| unknown |" not in text
