@@ -86,21 +86,29 @@ def _list_serial_rows() -> Iterator[Row]:
             row = create_row(name, machine, kind)
             title = f"{row.case}, no gain from threads: speedup"
             yield replace(row, name=f"serial-{name}-{kind}", title=title, group=f"serial-{name}")
+    for name in _README_MACHINES:
+        row = _create_zero2_row("nccl", name, replace(MACHINES[name], threaded=0.0))
+        title = f"{row.case}, no gain from threads: speedup"
+        yield replace(row, name=f"serial-nccl-{name}", title=title, group="serial-nccl")
 
 
 def _list_zero2_rows() -> Iterator[Row]:
     """Yield the rows of ZeRO-2 whose sums do not take the relay."""
     cases = [("nccl", name, target) for name, target in _MIXTURE_TARGETS.items()]
     for sums, name, target in (*cases, ("group", "4x40", None), ("group", "8x25", None)):
-        (ours,) = create_row(name, MACHINES[name], "zero2").list_jobs()["gradsum"]
-        ours = ours.with_options(sums=sums)
-        flag = "--local group"
-        if sums == "nccl":
-            flag = "--compare"
-            ours = ours.with_settings(COMPARE="1")
-        jobs = {"gradsum": ours, "NCCL": ours.with_nccl()}
-        title = f"ZeRO-2, {name}, {flag}: speedup"
-        yield Row(f"zero2-{sums}-{name}", title, jobs, SPEEDUP, target, 3, group=f"zero2-{sums}")
+        yield replace(_create_zero2_row(sums, name, MACHINES[name]), target=target)
+
+
+def _create_zero2_row(sums: str, name: str, machine: Machine) -> Row:
+    (ours,) = create_row(name, machine, "zero2").list_jobs()["gradsum"]
+    ours = ours.with_options(sums=sums)
+    flag = "--local group"
+    if sums == "nccl":
+        flag = "--compare"
+        ours = ours.with_settings(COMPARE="1")
+    jobs = {"gradsum": ours, "NCCL": ours.with_nccl()}
+    title = f"ZeRO-2, {name}, {flag}: speedup"
+    return Row(f"zero2-{sums}-{name}", title, jobs, SPEEDUP, turns=3, group=f"zero2-{sums}")
 
 
 def _list_vgg_rows() -> Iterator[Row]:

@@ -115,11 +115,11 @@ def test_a_charge_that_misses_bytes_or_sees_too_many_is_a_fault(kind, system):
 
 def test_each_figure_of_the_readme_has_a_row_without_a_gain_from_threads():
     readme = manual.PAGES[0].read_text("utf-8")
-    names = re.findall(r"\bscale-(\d\S+)", readme)
-    serial = [row for row in SCALE_ROWS if row.name.startswith("serial-")]
-    assert [row.name.removeprefix("serial-") for row in serial] == names
-    for name, row in zip(names, serial, strict=True):
-        for label, usual in find_row(f"scale-{name}").contenders.items():
+    cited = re.findall(r"\b(scale-(?=\d)|zero2-(?=nccl))(\S+)", readme)
+    assert len(cited) == 16
+    for prefix, name in cited:
+        row = find_row(f"serial-{name}")
+        for label, usual in find_row(prefix + name).contenders.items():
             machine = replace(dict(usual.options)["machine"], threaded=0)
             assert row.contenders[label] == usual.with_options(machine=machine)
 

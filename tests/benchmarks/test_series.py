@@ -45,7 +45,9 @@ def jobs(monkeypatch):
 
 def test_each_launcher_starts_once_for_each_run_and_shape(jobs):
     results = [result for group in measure_rows(CUDA_ROWS, Options()) for result in group]
-    assert jobs.started == 3 * [("gradsum", 2), ("nccl", 2)] + 3 * [("gradsum", 4), ("nccl", 4)]
+    pairs, fours = 3 * [("gradsum", 2), ("nccl", 2)], 3 * [("gradsum", 4), ("nccl", 4)]
+    # FSDP2, SyncBatchNorm, and Megatron with and without its distributed optimizer have four ranks.
+    assert jobs.started == pairs + 4 * fours
     assert [result["figures"] for result in results] == len(CUDA_ROWS) * [3 * [6 / 5]]
 
 
