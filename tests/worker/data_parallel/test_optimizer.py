@@ -259,3 +259,28 @@ def test_a_scaler_leaves_an_optimizer_alone_whose_groups_another_one_reuses():
         return first.windows, second.windows, model.weight.grad.item()
 
     assert NaiveCluster(2).run(work) == [(0, 3, 1.5)] * 2
+
+
+class Warmup(torch.optim.SGD):
+    """Keeps its own state under names that the wrapper could also choose."""
+
+    _steps_taken = 0
+    _flushing_step = 2
+    _reasons_to_wait = "none"
+
+    def step(self, closure=None):
+        self._steps_taken += 1
+        return super().step(closure)
+
+
+def test_the_attributes_of_a_subclass_stay_its_own() -> None:
+    def work(client: Client) -> tuple[int, str]:
+        model = net()
+        optimizer = wrap(client, Warmup(model.parameters(), lr=0.1), model.named_parameters())
+        for _ in range(4):
+            optimizer.zero_grad()
+            sum(parameter.sum() for parameter in model.parameters()).backward()
+            optimizer.step()
+        return optimizer._steps_taken, optimizer._reasons_to_wait
+
+    assert NaiveCluster(1).run(work) == [(4, "none")]

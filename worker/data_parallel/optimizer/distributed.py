@@ -74,10 +74,11 @@ class Distributed(WrappedOptimizer):
     _instance_step_override: Callable[..., Any] | None
     _skipping: bool
     _delayed: DelayedSteps | None
-    _reasons_to_wait: set[str]
     _awaited_window = -1
-    _steps_taken = 0
-    _flushing_step: int | None = None
+    # This object is the script's own optimizer, so new attributes need this prefix.
+    _gradsum_reasons_to_wait: set[str]
+    _gradsum_steps_taken = 0
+    _gradsum_flushing_step: int | None = None
 
     @untraced_frame
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -145,8 +146,8 @@ class Distributed(WrappedOptimizer):
         self._gradients.mark_applied()
         count_step(self)
         self._gradients.mark_step()
-        self._steps_taken += 1
-        if self._steps_taken == self._flushing_step:
+        self._gradsum_steps_taken += 1
+        if self._gradsum_steps_taken == self._gradsum_flushing_step:
             self._apply_delayed_steps()
 
     @untraced
@@ -307,8 +308,8 @@ class Distributed(WrappedOptimizer):
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
         reason = reason or self._gradients.pushes.find_barrier()
-        if reason is not None and reason not in self._reasons_to_wait:
-            self._reasons_to_wait.add(reason)
+        if reason is not None and reason not in self._gradsum_reasons_to_wait:
+            self._gradsum_reasons_to_wait.add(reason)
             _log.warning("cross_barrier: step() waits for all sums, because of %s", reason)
         return reason is None
 
@@ -433,7 +434,7 @@ def wrap(
     wrapped._instance_step_override = patched
     wrapped._skipping = False
     wrapped._delayed = delayed
-    wrapped._reasons_to_wait = set()
+    wrapped._gradsum_reasons_to_wait = set()
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_restore_sparse_gradients)
     _wrapped[id(wrapped)] = wrapped
@@ -446,7 +447,7 @@ def wrap(
 
 def flush_in_step(optimizer: torch.optim.Optimizer, step: int) -> None:
     """Make call number ``step`` of a wrapped optimizer's ``step()`` apply all delayed updates."""
-    cast(Distributed, unwrap_optimizer(optimizer))._flushing_step = step
+    cast(Distributed, unwrap_optimizer(optimizer))._gradsum_flushing_step = step
 
 
 def _extend_proxy(proxy: torch.optim.Optimizer, wrapped: Distributed) -> None:
