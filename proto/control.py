@@ -78,6 +78,18 @@ class Hello(NamedTuple):
         """
         return self.control if self.role == "worker" else self.local
 
+    @property
+    def serves_once(self) -> bool:
+        """Whether this is a server that exits after its job, and that no agent replaces.
+
+        Like ``owner``, it takes a field that a server has no other use for.
+        """
+        return self.role == "server" and self.auto_relay
+
+    def with_serves_once(self, once: bool) -> Hello:
+        """Return a copy with this ``serves_once``. Other roles than servers do not have it."""
+        return self._replace(auto_relay=once) if self.role == "server" else self
+
     def with_owner(self, owner: str | None) -> Hello:
         """Return a copy with this ``owner``."""
         if self.role == "worker":

@@ -57,7 +57,8 @@ class CutOffWatch:
         """
         if self._config.is_launched or self._config.runs_once:
             return
-        if any(not server.hello.owner for server in self._members.servers.values()):
+        hellos = [server.hello for server in self._members.servers.values()]
+        if any(not hello.owner and not hello.serves_once for hello in hellos):
             self._gap_began, self._exited_before = self._contact, -math.inf
 
     def update(self, now: float, *, protects: bool) -> None:

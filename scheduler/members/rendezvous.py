@@ -24,6 +24,7 @@ from gradsum.scheduler.members.admission import (
     decide_admission,
 )
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.leases import USUAL_LEASE
 from gradsum.scheduler.members.member import RELAY, SERVER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.minimum import list_whole_nodes
@@ -51,6 +52,7 @@ class Rendezvous:
         self._repeat = 0.0
         self._deadline = 0.0
         self._servers_due = math.inf  # from then on, the job starts with what it can get
+        self._neighbors_due = math.inf  # from then on, it may take the servers of its machines
         self.is_resumed = False  # the wait began under an earlier coordinator process
         self.silence: SilentJob | None = None  # of the current job
         self.obstacle = ""  # why the service cannot give the job its servers
@@ -61,6 +63,7 @@ class Rendezvous:
         self._members.needed_servers = self._config.servers
         self._members.adopts_neighbors = False
         self._servers_due = now + self._config.server_wait
+        self._neighbors_due = now + min(self._config.server_wait, USUAL_LEASE)
         self.is_resumed = False
         self._repeat = now
         self._last = ""
@@ -92,8 +95,7 @@ class Rendezvous:
     def choose_starters(self, now: float) -> list[Member]:
         """Return the workers with which the job starts now, in rank order, or none."""
         members, config = self._members, self._config
-        if now >= self._servers_due:
-            self._lower_demands()
+        self._lower_demands(now)
         if members.complete:
             return [worker for _, worker in sorted(members.workers.items())]
         if not config.elastic or config.needs_all_to_start:
@@ -105,10 +107,12 @@ class Rendezvous:
         whole = list_whole_nodes(members) if self._find_expired_limit(now) else []
         return whole if len(whole) >= config.min_workers else []
 
-    def _lower_demands(self) -> None:
+    def _lower_demands(self, now: float) -> None:
         """Let a job that has waited for servers start with fewer, or with those of its machines."""
         members = self._members
-        if self._config.min_servers:
+        if now < self._neighbors_due:
+            return
+        if self._config.min_servers and now >= self._servers_due:
             members.needed_servers = min(members.needed_servers, self._config.min_servers)
         # A command may hide its launcher's ID from the workers, as a container does.
         if len(members.workers) >= members.size and not (members.complete or members.list_owners()):

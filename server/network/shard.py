@@ -176,6 +176,7 @@ class Shard:
             unnamed=is_relay and settings.unnamed,
             site=settings.site or "",
         ).with_owner(settings.owner)
+        hello = hello.with_serves_once(self._once and not settings.launcher)
         may_be_early = not is_relay and settings.origin("connect_timeout") == "default"
         self._protocol = ServerProtocol(
             hello,

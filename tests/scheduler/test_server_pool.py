@@ -241,3 +241,24 @@ def test_an_elastic_job_starts_without_the_server_of_a_late_machine():
 def test_the_minimum_cannot_exceed_the_servers():
     with pytest.raises(ConfigError, match="--min-servers 3 is out of range"):
         config_of(Settings(), 2, 2, min_servers=3)
+
+
+def test_a_server_that_exits_after_one_job_is_kept_for_a_job_that_needs_it():
+    pool = Pool()
+    for number in range(2):
+        pool.add_server(number, auto_relay=True)  # Hello.serves_once
+    pool.start_job("a")
+    pool.pass_time(3)
+    assert pool.list_servers("a") == [b"s0"]
+    pool.start_job("b")
+    assert pool.list_servers("b") == [b"s1"]
+
+
+def test_a_long_lease_does_not_delay_workers_that_lack_their_launchers_id():
+    pool = Pool(lease=60.0)
+    pool.add_server(0, local="launcher", machine="a")
+    pool.start_job("a")
+    pool.pass_time(9)
+    assert pool.list_servers("a") == []
+    pool.pass_time(2)
+    assert pool.list_servers("a") == [b"s0"]

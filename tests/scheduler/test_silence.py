@@ -26,7 +26,7 @@ services = pytest.mark.parametrize("jobs", [0, 1])
 class Service(ServiceDriver):
     """Job a runs on the operator's server, with or without ``--jobs``."""
 
-    def __init__(self, jobs, is_patient=False, **config):
+    def __init__(self, jobs, is_patient=False, serves_once=False, **config):
         if jobs:
             super().__init__(jobs, **config)
         else:
@@ -34,7 +34,7 @@ class Service(ServiceDriver):
         self.report = MemberReport(extends_lease=is_patient)
         self.is_old_server = False
         self.served = self.now  # when the server last heard a worker
-        self.server(0, host="cpu")
+        self.server(0, host="cpu", auto_relay=serves_once)
         self.run("a")
         self.wait(3, beat=ALL)
         self.clear()
@@ -245,3 +245,12 @@ def test_a_silent_job_stays_while_another_has_all_that_it_needs():
     service.run("b")
     service.wait(30, beat=(*SERVER, b"s1", b"b0", b"b1"))
     assert not service.over()
+
+
+@services
+def test_a_job_that_dies_with_its_own_server_is_no_outage(jobs):
+    service = Service(jobs, serves_once=True)
+    for peer in ALL:
+        service.close(peer)
+    service.wait(6)
+    assert "its connection closed" in service.lost[0]

@@ -27,6 +27,8 @@ def choose_job(hello: Hello, jobs: Sequence[HostedJob]) -> HostedJob | None:
             return job
     if hello.owner:
         return next((job for job in allowed if job.is_open), None)
+    if hello.serves_once:  # it could not be given back
+        return None
     borrowers = [job for job in allowed if job.core.loans.can_borrow()]
     if not hello.launcher:  # a launcher of 0.8 does not say that the server is its own
         hosts = [job for job in jobs if job.has_worker_on(hello.machine or hello.host)]
