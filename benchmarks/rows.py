@@ -548,7 +548,8 @@ def _list_difference_rows() -> Iterator[Row]:
 
 def _list_other_rows() -> Iterator[Row]:
     ours = Spec(16 * MB, workers=8, per_machine=4, servers=2, relays=True, mbit=50)
-    title, jobs = "16 MB, 2 machines of 4, 50 Mbit/s", {"gradsum": ours, "Gloo": ours.with_gloo()}
+    title = "16 MB, 2 machines of 4, 50 Mbit/s"
+    jobs = {"gradsum": ours, "gradsum, keys": ours.with_keys(), "Gloo": ours.with_gloo()}
     jobs["without relays"] = replace(ours, relays=False)
     yield _speedup("herring", title, jobs, 6, target=1.6, claim=claims.HERRING)
     bf16 = replace(in_lab(20, 4 * MB), workload="compressed.CompressedMean", compression="bf16")
