@@ -23,7 +23,8 @@ def test_gradients_have_the_bits_of_calls_that_block(job, habit):
 
 
 def test_each_reason_for_blocking_has_one_line(job):
-    lines = re.findall("sums block the backward pass.*", job.log)
+    log = re.sub(r"\. Also, sums block.*", "", job.log)  # the summaries repeat some reasons
+    lines = re.findall("sums block the backward pass.*", log)
     parts = ["post_accumulate", "uses a gradient", "alias", "set_all_reduce_hook", "replaces"]
     parts += ["offloads", "partial sum"]
     assert [sum(part in line for line in lines) for part in parts] == [1] * len(lines), lines
