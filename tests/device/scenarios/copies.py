@@ -26,24 +26,28 @@ def choose_backend(run):
     return "gloo" if run.device.type in ("cpu", "cuda") else "simccl"
 
 
-def train_and_count(run, model, optimizer, count_buckets):
-    counts = []
+def train_and_count(run, model, optimizer, count_buckets, is_packed=bool):
+    counts, packed = [], []
     with count_copies(run.device) as lanes:
         for step in range(STEPS):
             optimizer.zero_grad()
             model(run.draw(step, 8, 32)).square().mean().backward()
             optimizer.step()
             counts.append(lanes and lanes.counts)
+            packed.append(int(is_packed()))
     if lanes:
-        copies = count_buckets()
-        assert torch.tensor(counts).diff(dim=0)[1:].tolist() == [[0, copies, copies]] * (STEPS - 2)
+        # The plan that packs the gradients can arrive in any step, which allocates their buffer.
+        copies, allocations = count_buckets(), torch.tensor(packed).diff()[1:].tolist()
+        expected = [[count, copies, copies] for count in allocations]
+        assert torch.tensor(counts).diff(dim=0)[1:].tolist() == expected, (counts, packed)
 
 
 @device_scenario(service="plain")
 def copies_of_small_gradients(run):
     model = make_small_model(run)
     optimizer = gradsum.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model=model)
-    train_and_count(run, model, optimizer, lambda: 1)
+    packed = optimizer._gradients.pushes._packed
+    train_and_count(run, model, optimizer, lambda: 1, lambda: bool(packed.positions))
     results = list(model.parameters())
     with count_copies(run.device) as lanes:
         for step in range(1, 4):
