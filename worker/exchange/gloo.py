@@ -130,4 +130,7 @@ def connect_in_background(create: Callable[[], Any], check: Callable[[], None]) 
     threading.Thread(target=run, name="gradsum-connect", daemon=True).start()
     while not wait([created], CHECK_INTERVAL).done:
         check()
+    if created.exception() is not None:
+        # A peer exits when the job fails, which can close the store before the next check.
+        check()
     return created.result()
