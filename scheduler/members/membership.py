@@ -109,8 +109,9 @@ class Membership:
             return True
         if not self.adopts_neighbors:
             return False
-        machine = daemon.machine or daemon.host
-        return any(worker.machine == machine for worker in self.workers.values())
+        # A machine's ID is a boot ID and a network namespace. A container shares only the first.
+        boot = (daemon.machine or daemon.host).partition(":")[0]
+        return any(worker.machine.partition(":")[0] == boot for worker in self.workers.values())
 
     def list_borrowed(self) -> list[Member]:
         """Return the operator's servers that the job has beyond ``server_count`` (E16)."""

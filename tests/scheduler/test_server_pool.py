@@ -262,3 +262,13 @@ def test_a_long_lease_does_not_delay_workers_that_lack_their_launchers_id():
     assert pool.list_servers("a") == []
     pool.pass_time(2)
     assert pool.list_servers("a") == [b"s0"]
+
+
+def test_workers_in_a_container_get_the_server_that_their_launcher_runs_outside_it():
+    pool = Pool()
+    pool.add_server(0, local="stranger", machine="another boot:1")
+    pool.add_server(1, local="launcher", machine="boot:1")
+    for rank in range(2):
+        pool.steps[pool.worker("a", rank, machine="boot:2")] = 1
+    pool.pass_time(12)
+    assert pool.list_servers("a") == [b"s1"]
