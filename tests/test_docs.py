@@ -22,6 +22,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -168,8 +169,15 @@ class Reader:
         self._output += output
 
     def machines(self, lines: list[str]) -> None:
-        ports = f"--master-port {find_lasting_port()} --coordinator 127.0.0.1:{self.port}"
-        lines = [line.replace("gradsum run", f"gradsum run {ports}") for line in lines]
+        master_ports = defaultdict(find_lasting_port)  # torchrun listens on all addresses
+
+        def add_ports(line: str) -> str:
+            master = re.search(r"--master-addr (\S+)", line)
+            port = master_ports[master and master[1]]
+            ports = f"--master-port {port} --coordinator 127.0.0.1:{self.port}"
+            return line.replace("gradsum run", f"gradsum run {ports}")
+
+        lines = [add_ports(line) for line in lines]
         if len(lines) == 1 and (listed := re.search(r"--failover ([\d.,]+) ", lines[0])):
             hosts = [f"{host}:{self.port}" for host in listed[1].split(",")]
             flags = [f"{','.join(hosts)} --node-rank {rank}" for rank in range(len(hosts))]
