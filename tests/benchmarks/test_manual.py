@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+import gradsum
 from benchmarks import manual
 from benchmarks.__main__ import main, parse_arguments, select_rows
 from benchmarks.driver import Options, compute_result
@@ -307,6 +308,13 @@ def test_the_summary_fits_five_minutes_and_one_command_selects_its_rows():
     suites = (select_rows(parse_arguments([suite, "summary"])) for suite in ("paper", "cuda"))
     names = {row.name for rows in suites for row in rows}
     assert names == manual.list_summary_rows() >= {"real-2+0-5g", "scale-8x25-fsdp", "herring"}
+
+
+def test_the_summaries_were_measured_on_one_host_with_the_last_release(published):
+    rows = [row for row in published["rows"] if row["name"] in manual.list_summary_rows()]
+    machines = [row.get("run", published)["machine"] for row in rows]
+    assert len({(each["processor"], each["kernel"], each["memory"]) for each in machines}) == 1
+    assert {each["gradsum"] for each in machines} == {gradsum.__version__}
 
 
 def test_each_table_of_the_measurements_has_its_versions():
