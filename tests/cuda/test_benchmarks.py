@@ -32,7 +32,8 @@ def test_tiny_rows_are_measured_at_their_ratios():
         (sent,) = nccl["samples"]["nccl_bytes"]
         assert ours["samples"]["nccl_bytes"][0] < 0.01 * sent, name
         # The hook halves the bytes, ZeRO-3 keeps its last blocks, and four fake GPUs form no ring.
-        if name not in ("cuda-ddp-hook-2", "cuda-zero3-2") and nccl["spec"]["workers"] == 2:
+        ranks = nccl["spec"].get("workers", 2)  # a result omits the defaults
+        if name not in ("cuda-ddp-hook-2", "cuda-zero3-2") and ranks == 2:
             ratio = sent * 1514 / 1448 * 8e-6 / MBIT / nccl["summary"]["compute_s"]
             assert ratio == pytest.approx(nccl["summary"]["ratio"], rel=0.01), name
 
