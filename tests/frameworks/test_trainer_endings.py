@@ -8,20 +8,9 @@ import pytest
 
 from gradsum.settings import exit_record
 from gradsum.settings.leader_notes import WAIT_VARIABLE, LeaderNotes
-from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
+from tests.frameworks.best_step import train
+from tests.frameworks.small_trainers import Launcher, node  # noqa: F401
 from tests.support.bucket import Bucket, GcsFuse
-
-BEST = {"max_steps": 6, "save_steps": 2, "eval_strategy": "steps", "eval_steps": 2}
-BEST |= {"load_best_model_at_end": True, "metric_for_best_model": "score", "save_total_limit": 1}
-
-
-def train(peak=2):
-    def score(_):
-        return {"score": -abs(trainer.state.global_step - peak)}
-
-    trainer = build(False, metrics=score, **BEST)
-    trainer.train(True)
-    return trainer
 
 
 def list_visible():

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from gradsum.huggingface.integrity import is_whole
+from tests.frameworks.best_step import train
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
-from tests.frameworks.test_trainer_endings import train
 from tests.support.bucket import Bucket
 
 SAMPLE = Path(__file__).parents[1] / "samples" / "1112e08c" / "trainer"

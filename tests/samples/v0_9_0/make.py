@@ -18,8 +18,8 @@ import gradsum.torch
 from gradsum.scheduler.journal import encoding
 from gradsum.scheduler.members.durable_state import Receipt
 from gradsum.settings.leader_notes import WAIT_VARIABLE
+from tests.frameworks.best_step import train
 from tests.frameworks.small_trainers import Launcher
-from tests.frameworks.test_trainer_endings import train
 from tests.support import ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
