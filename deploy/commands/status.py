@@ -137,9 +137,10 @@ def _format_release(release: str) -> str:
 
 def _describe_journal(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield whether the journal can be written, if there is one."""
-    if status.get("unkept"):
-        yield f"journal  cannot be written: {status['unkept']}; new tensors are refused"
-    elif (status.get("service") or {}).get("journal"):
+    journal = (status.get("service") or {}).get("journal") or {}
+    if error := journal.get("error", status.get("unkept")):  # 0.8.0 reports only the latter
+        yield f"journal  cannot be written: {error}; new tensors are refused"
+    elif journal:
         yield "journal  can be written"
 
 

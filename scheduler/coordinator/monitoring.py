@@ -88,10 +88,7 @@ class CoordinatorMonitoring:
 
     def extend(self, status: Mapping[str, Any]) -> dict[str, Any]:
         """Return a core's status with the job's bottleneck, the service and the table servers."""
-        service = self._service()
-        added = {"release": RELEASE, "service": service}
-        if service["journal"] is not None:  # a core knows only of its own writes
-            added["unkept"] = service["journal"]["error"]
+        added = {"release": RELEASE, "service": self._service()}
         return self._with_bottleneck(status) | added | self._table_servers()
 
     def close(self) -> None:
