@@ -123,6 +123,8 @@ def test_a_full_disk_is_shown_until_there_is_space(service: Service, what: str) 
             service.worker("b", 0)
         assert service.metrics()["gradsum_journal_writable",] == 0
         assert f"journal cannot be written: {FULL}; new tensors are refused" in service.lines()
+        own = service.core.status()
+        assert service.monitoring.extend(own)["unkept"] == own["unkept"]
     service.now += file.RETRY
     if what == "a job's file":
         service.worker("a", 0)
@@ -136,7 +138,7 @@ def test_a_lent_server_is_usable_and_that_of_a_launcher_is_not_shared(service: S
     service.run("a")
     for peer in (b"a0", b"a1"):
         service.send(peer, Heartbeat(service.tokens[peer], 1, 1, 0, b"", 0.0, {}))
-    service.server(1)
+    service.server(1, pulse=new_name())
     service.server(2, local="a launcher")
     pool = service.monitoring.extend(service.core.status())["service"]["pool"]
     assert [(row["state"], row["shared"], row["available"]) for row in pool] == [

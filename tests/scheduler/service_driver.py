@@ -54,7 +54,8 @@ class ServiceDriver(CoreDriver):
     def server(self, number: int, agent: str = "", **changes: Any) -> bytes:
         """A server says hello."""
         peer = b"s%d" % number
-        self.send(peer, hello("server", number, launcher=agent, pulse=pulse(peer), **changes))
+        changes.setdefault("pulse", pulse(peer))
+        self.send(peer, hello("server", number, launcher=agent, **changes))
         return peer
 
     def worker(self, job: str, rank: int | None, world: int | None = 2, **changes: Any) -> bytes:

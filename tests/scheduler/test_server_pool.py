@@ -16,6 +16,7 @@ from gradsum.proto.control import (
     Welcome,
 )
 from gradsum.proto.plans import PlanAck, PlanMessage
+from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.monitoring import ServiceView
 from gradsum.scheduler.coordinator.own_status import OwnStatus
@@ -39,7 +40,9 @@ class Pool(ServiceDriver):
         self.idle = {}
         self.steps = {}
 
-    def add_server(self, number, **changes):
+    def add_server(self, number, is_old=False, **changes):
+        if not is_old:
+            changes["pulse"] = new_name()
         self.idle[self.server(number, **changes)] = number, changes
 
     def start_job(self, name, owner="", step=1):
@@ -149,7 +152,7 @@ def test_the_server_of_an_older_launcher_is_not_lent_to_another_machine():
     pool.add_server(1)
     pool.start_job("a", step=0)
     pool.start_job("b")
-    pool.add_server(2, machine="a")
+    pool.add_server(2, is_old=True, machine="a")
     pool.pass_time(2)
     assert pool.list_servers("b") == [b"s1"]
 
@@ -272,3 +275,13 @@ def test_workers_in_a_container_get_the_server_that_their_launcher_runs_outside_
         pool.steps[pool.worker("a", rank, machine="boot:2")] = 1
     pool.pass_time(12)
     assert pool.list_servers("a") == [b"s1"]
+
+
+@pytest.mark.parametrize(("agent", "used"), [("", [b"s0"]), ("x", [b"s0", b"s1"])])
+def test_an_older_server_is_lent_only_if_it_is_one_process_of_several(agent, used):
+    pool = Pool()
+    pool.add_server(0, is_old=True)
+    pool.add_server(1, is_old=True, agent=agent)
+    pool.start_job("a")
+    pool.pass_time(3)
+    assert pool.list_servers("a") == used

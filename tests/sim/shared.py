@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from gradsum.errors import GradsumError
+from gradsum.proto.releases import PULSE_BYTES, RELEASE
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
@@ -54,7 +55,8 @@ class PoolServer(Server):
 
     def __init__(self, index, coordinator, machine, owner, **common):
         super().__init__(index, coordinator, machine, **common)
-        self._protocol.hello = self._protocol.hello.with_owner(owner)
+        pulse = b"%*d" % (PULSE_BYTES, index) + RELEASE.encode()
+        self._protocol.hello = self._protocol.hello.with_owner(owner)._replace(pulse=pulse)
         self._protocol.outbox[:] = [self._protocol.hello]
 
     def stop(self):

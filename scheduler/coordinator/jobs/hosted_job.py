@@ -110,10 +110,6 @@ class HostedJob:
             return self.core.members.owns(server)
         return server.launcher not in self.agents
 
-    def has_worker_on(self, machine: str) -> bool:
-        """Return whether one of the job's workers runs on a machine."""
-        return any(worker.machine == machine for worker in self.core.members.workers.values())
-
     def has_released(self, peer: bytes, hello: Hello) -> bool:
         """Return whether a Hello comes from a server that is no longer the job's."""
         if hello.role != SERVER or self.core.left_out.holds(peer):

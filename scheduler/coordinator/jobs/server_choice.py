@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from gradsum.proto.control import Hello
+from gradsum.proto.releases import UNKNOWN, read_member_release
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.members.member import Member
 
@@ -29,10 +30,10 @@ def choose_job(hello: Hello, jobs: Sequence[HostedJob]) -> HostedJob | None:
         return next((job for job in allowed if job.is_open), None)
     if hello.serves_once:  # it could not be given back
         return None
+    # A server of 0.8 does not say whether it has --once or belongs to a launcher.
+    if not hello.launcher and read_member_release(hello.pulse) == UNKNOWN:
+        return None
     borrowers = [job for job in allowed if job.core.loans.can_borrow()]
-    if not hello.launcher:  # a launcher of 0.8 does not say that the server is its own
-        hosts = [job for job in jobs if job.has_worker_on(hello.machine or hello.host)]
-        borrowers = [job for job in borrowers if not hosts or job in hosts]
     return min(borrowers, key=lambda job: len(job.core.members.servers), default=None)
 
 
