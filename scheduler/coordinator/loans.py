@@ -22,12 +22,15 @@ from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.leases import USUAL_LEASE
 from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import parse_spec
+
+DRAIN_TIME: Final = 2.0
+"""Seconds that a recalled server waits for a fence. They count against the other job's
+``start_timeout``, whereas a forced epoch only repeats the pushes that are under way."""
 
 _NO_SERVER: Final = "no server of the job is left"
 
@@ -151,7 +154,7 @@ class Loans:
             return False
         if frozen_reason(job.registry.table) or job.left:  # no further fence opens
             return True
-        return now - server.recalled >= min(self._config.server_wait, USUAL_LEASE)
+        return now - server.recalled >= min(self._config.server_wait, DRAIN_TIME)
 
     def _release(self, server: Member, now: float) -> None:
         """Tell a server that its job is over, and that it must register again for the next."""

@@ -177,6 +177,23 @@ def test_each_job_has_its_servers(case, seeds):
         case(seed)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_lender_that_takes_no_step_delays_another_job_by_at_most_five_seconds(seed):
+    with run_shared(seed, machines=2) as service:
+        a = service.start_job("a")
+        service.until(lambda: a.list_summing() == {"cpu0", "cpu1"})
+        a.train()
+        a.is_idle = True
+        b = service.start_job("b")
+        began = service.clock.now
+        service.until(b.list_summing)
+        assert service.clock.now - began <= 5.0
+        a.is_idle = False
+        a.train()
+        b.finish()
+        a.finish()
+
+
 def keep_waiting(rendezvous, now, original=Rendezvous.open):
     original(rendezvous, now)
     rendezvous._servers_due = float("inf")
