@@ -25,7 +25,7 @@ finder.classify = lambda members, link: finder.Bottleneck("processor", members[0
 sys.exit(main(sys.argv[1:]))
 """
 SCRIPT = """
-import os, torch, gradsum
+import os, sys, torch, gradsum
 from gradsum.deploy.commands.status import ask
 gradsum.init()
 torch.manual_seed(gradsum.rank())
@@ -40,7 +40,8 @@ while not is_measured:
     found = torch.tensor([float(bool(status.get("bottleneck")))])
     is_measured = gradsum.push_pull(found, name="found").item() == 1
 network = status["network"]
-print("ratio", network["gradients_condensed"] / network["gradients"])
+ratio = network["gradients_condensed"] / network["gradients"]
+sys.stdout.write(f"ratio {ratio}\\n")  # the pieces of print() can mix with the other rank's
 gradsum.shutdown()
 """
 
