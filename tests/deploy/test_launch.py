@@ -374,7 +374,7 @@ signal.signal(signal.SIGUSR1, save)
 signal.signal(signal.SIGUSR2, save)
 if not os.fork(): time.sleep(600)  # as a loader of data: it has the handler, but nothing to save
 print("up", flush=True)
-while True: time.sleep(600)
+while True: time.sleep(0.1)  # a handler may have to wait for the end of a sleep
 """
 
 

@@ -73,7 +73,8 @@ for number in signal.SIGTERM, signal.SIGUSR1, signal.SIGWINCH:
 from gradsum.system.held_signal import accept_release
 accept_release()
 print(os.getpid(), flush=True)
-time.sleep(600)
+# If a signal comes just before a sleep starts or resumes, Python runs its handler after that sleep.
+for _ in range(6000): time.sleep(0.1)
 """
 
 

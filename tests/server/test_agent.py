@@ -100,7 +100,8 @@ def serve(tell, link):
         return 0
     signal.signal(signal.SIGTERM, lambda *_: (os.write(writer, b"outlived"), os._exit(0)))
     os.kill(os.getppid(), agent.RETIRE)
-    time.sleep(60)
+    for _ in range(600):  # a handler may have to wait for the end of a sleep
+        time.sleep(0.1)
 
 sys.exit(agent.Agent(serve, 2).run())
 """
