@@ -53,7 +53,7 @@ from gradsum.deploy.launch.leader_wait import Verdict
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
-from gradsum.deploy.launch.own_job import fetch_own_status
+from gradsum.deploy.launch.own_job import fetch_final_status, fetch_own_status
 from gradsum.deploy.launch.planning import make_relay_variables
 from gradsum.deploy.launch.serve import agree_on_network
 from gradsum.deploy.launch.service import (
@@ -577,8 +577,9 @@ class Launcher:
             return
         from gradsum.deploy.launch.summary import describe_launch  # it is slow to import
 
+        plan = self._service.plan
         try:
-            status = fetch_own_status(launch.settings, address, self._service.plan, STATUS_TIMEOUT)
+            status = fetch_final_status(launch.settings, address, plan, STATUS_TIMEOUT)
         except GradsumError:  # a hint must not change the exit code
             return
         for line in describe_launch(status, launch.job):

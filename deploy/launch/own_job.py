@@ -28,13 +28,32 @@ def fetch_own_status(
     Its state is "idle" if only other jobs run. The launcher that has started the coordinator gets
     the status of any job, since its exit would end that.
     """
+    owner = plan.variables.get(OWNER_VARIABLE)
+    if owner is None or plan.coordinator_options:
+        return fetch_status(settings, address, timeout)
+    return _fetch_by_owner(settings, address, owner, timeout)
+
+
+def fetch_final_status(
+    settings: Settings, address: str, plan: ServicePlan, timeout: float
+) -> dict[str, Any] | None:
+    """Return a status that includes this launcher's finished job, if its key may see that job.
+
+    A coordinator with ``--jobs`` does not give its whole status to a worker's key. So a launcher
+    that has keys but no ID asks with an empty ID, which is allowed for that key.
+    """
+    if settings.keys is None or OWNER_VARIABLE in plan.variables or plan.coordinator_options:
+        return fetch_own_status(settings, address, plan, timeout)
+    return _fetch_by_owner(settings, address, "", timeout)
+
+
+def _fetch_by_owner(
+    settings: Settings, address: str, owner: str, timeout: float | None
+) -> dict[str, Any] | None:
     from gradsum.deploy.commands.status import query_coordinator
     from gradsum.proto.control import OWN_JOB, StatusQuery, StatusReply
     from gradsum.proto.transport.keys import keys_of
 
-    owner = plan.variables.get(OWNER_VARIABLE)
-    if owner is None or plan.coordinator_options:
-        return fetch_status(settings, address, timeout)
     query = StatusQuery(1, OWN_JOB + owner)
     keys = keys_of(settings, "worker")
     status: dict[str, Any] | None

@@ -43,9 +43,16 @@ class OwnStatus:
             del self._numbers[owner]
 
     def describe(self, owner: str) -> dict[str, Any]:
-        """Return the status of a launcher's job, or that of an idle service if it has none."""
+        """Return the status of a launcher's job, or that of an idle service if it has none.
+
+        An empty ``owner`` gets the whole status of a coordinator of one job, which a worker's key
+        may read anyway, and no job of a coordinator with ``--jobs``.
+        """
+        if not owner and isinstance(self._view, JobView):
+            return self._extend(self._view.status()) | {"is_own": True}
         status: Mapping[str, Any] = _NO_JOB
-        for core in self._view.cores:
+        cores = self._view.cores if owner else []
+        for core in cores:
             owners = core.members.list_owners()
             daemons = core.members.everyone() if core.members.sealed else ()
             is_served = any(daemon.hello.owner == owner for daemon in daemons)

@@ -174,6 +174,19 @@ def test_a_launcher_learns_only_of_its_own_job():
     assert (bob["job"], bob["state"], bob["service"]) == (None, "idle", {"finished": finished[1:]})
 
 
+def test_a_launcher_without_an_id_learns_of_none_of_several_jobs():
+    pool = Pool()
+    pool.add_server(0)
+    pool.start_job("a")
+    service = {"running": ["a"], "finished": [{"job": "b", "number": 1}]}
+    status = OwnStatus(
+        ServiceView(pool.core), lambda job: {**job, "service": service}, is_launched=False
+    )
+    status.record_end([])
+    seen = status.describe("")
+    assert (seen["job"], seen["members"], seen["service"]) == (None, (), {"finished": []})
+
+
 def test_a_workers_key_asks_only_for_a_launchers_job():
     require_role("worker", StatusQuery(1, f"{OWN_JOB}ann"), several=True)
     with pytest.raises(ProtocolError, match="admin key"):
