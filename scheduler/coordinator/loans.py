@@ -29,8 +29,11 @@ from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import parse_spec
 
 DRAIN_TIME: Final = 2.0
-"""Seconds that a recalled server waits for a fence. They count against the other job's
-``start_timeout``, whereas a forced epoch only repeats the pushes that are under way."""
+"""Seconds that a recalled server waits for a fence before its slices move in a forced epoch.
+
+The wait is short because it delays the start of another job. A forced epoch costs little: the
+workers only send their unfinished pushes again.
+"""
 
 _NO_SERVER: Final = "no server of the job is left"
 

@@ -30,7 +30,8 @@ def choose_job(hello: Hello, jobs: Sequence[HostedJob]) -> HostedJob | None:
         return next((job for job in allowed if job.is_open), None)
     if hello.serves_once:  # it could not be given back
         return None
-    # A server of 0.8 does not say whether it has --once or belongs to a launcher.
+    # A server of 0.8 does not say whether it has --once or belongs to a launcher. If it has
+    # --jobs, which sets ``hello.launcher`` to the ID of its agent, neither can be the case.
     if not hello.launcher and read_member_release(hello.pulse) == UNKNOWN:
         return None
     borrowers = [job for job in allowed if job.core.loans.can_borrow()]
