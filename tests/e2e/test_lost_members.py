@@ -139,7 +139,8 @@ def test_calls_after_an_abort_name_its_reason(service: Daemons) -> None:
 
 
 def test_a_call_that_an_abort_interrupts_names_its_reason(service: Daemons) -> None:
-    plain, other = join_beside(service, f"await:{service.folder / 'aborted'}", "sum:w")
+    # Rank 0 pushes before it aborts, so rank 1 may get the first of these sums, but not the second.
+    plain, other = join_beside(service, f"await:{service.folder / 'aborted'}", "sum:w", "sum:w")
     abort = threading.Timer(0.5, plain.session.abort, ["another worker of its node has failed"])
     abort.start()
     with pytest.raises(UsageError, match="shut down, because this rank failed: another worker"):
@@ -147,6 +148,7 @@ def test_a_call_that_an_abort_interrupts_names_its_reason(service: Daemons) -> N
     abort.join()
     (service.folder / "aborted").touch()
     assert other.wait(20.0) != 0
+    assert "another worker of its node has failed" in other.err
     require_next_job(service)
 
 
