@@ -8,6 +8,7 @@ waits, receives and decrypts. It behaves like a Poller, which serves where it is
 from __future__ import annotations
 
 import logging
+import threading
 from functools import cache, partial
 from importlib import import_module
 from typing import Any, Final
@@ -35,6 +36,10 @@ _AEGIS_FUNCTIONS: Final = {
 
 log = logging.getLogger("gradsum")
 
+# cffi builds a function's type on first use, without a lock. If a garbage collection in the middle
+# of that lets another thread build the same type, cffi aborts the process.
+_cffi_lock = threading.Lock()
+
 
 @cache
 def bind_libraries(native: Any) -> tuple[bool, bool]:
@@ -61,12 +66,14 @@ def bind_aegis(native: Any) -> bool:
     try:
         from aeg._loader import ffi, lib
 
-        functions = {name: ffi.addressof(lib, name) for name in _AEGIS_FUNCTIONS}
+        with _cffi_lock:
+            functions = [ffi.addressof(lib, name) for name in _AEGIS_FUNCTIONS]
+            if list(map(ffi.typeof, functions)) != list(map(ffi.typeof, _AEGIS_FUNCTIONS.values())):
+                return False
+            addresses = [int(ffi.cast("uintptr_t", each)) for each in functions]
     except (ImportError, AttributeError):
         return False
-    if any(ffi.typeof(functions[name]) != ffi.typeof(it) for name, it in _AEGIS_FUNCTIONS.items()):
-        return False
-    native.bind_aegis(*(int(ffi.cast("uintptr_t", each)) for each in functions.values()))
+    native.bind_aegis(*addresses)
     return True
 
 
