@@ -145,11 +145,11 @@ class CoordinatorClient:
 
     def follow(self, now: float) -> None:
         """Resolve a silent coordinator's host name again, and reconnect if its address changed."""
+        self._check_keys()
         if self._link.follow(silent=self._protocol.is_silent(now)):
             self._protocol.resend_hello()  # messages sent on the old connection are lost
             self._poller.used.add(self.socket)
         self._protocol.lookup_error = self._link.missing
-        self._check_keys()
         if self._protocol.patience and self._protocol.is_silent(now):
             self._port_probe.update(self._link.places, now)
         else:
@@ -161,6 +161,8 @@ class CoordinatorClient:
         protocol, check = self._protocol, self._key_check
         is_member = protocol.welcome is not None
         check.update(probe=not is_member)
+        if check.refusals:
+            self._poller.used.add(self.socket)
         refusal = None if is_member else check.refusal
         if refusal and refusal != protocol.key_error:
             log.warning("cannot join the coordinator at %s: %s; %s", protocol.address, *refusal)

@@ -17,6 +17,8 @@ CONNECT_MS: Final = 2500
 """The timeout of one connection attempt. TCP's own backoff would grow to a minute."""
 MIN_UNACKNOWLEDGED: Final = 10.0
 """Seconds after which a connection is replaced if its data does not arrive, for the same reason."""
+MAX_REDIAL_INTERVAL: Final = 32
+"""The most calls of ``follow`` between two reconnects, so that a key that is allowed late works."""
 
 
 class Dealer:
@@ -88,12 +90,14 @@ class Dealer:
         self._duplicates.add(place)
 
     def _must_redial(self, silent: bool) -> bool:
-        """Return whether to force a reconnect, with exponential backoff.
+        """Return whether to force a reconnect, with bounded exponential backoff.
 
-        ZeroMQ does not reconnect after a CURVE message fails authentication.
+        ZeroMQ does not reconnect after a key is refused or a CURVE message fails authentication.
         """
         curve = silent and self.socket.mechanism == zmq.CURVE
         self._unusable = self._unusable + 1 if curve and not self.socket.poll(0, zmq.POLLOUT) else 0
+        if self._unusable > MAX_REDIAL_INTERVAL:
+            return self._unusable % MAX_REDIAL_INTERVAL == 0
         return self._unusable.bit_count() == 1
 
     @property

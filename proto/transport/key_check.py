@@ -58,15 +58,18 @@ class KeyCheck:
         self.monitors[socket] = socket.get_monitor_socket(sum(_OUTCOMES), name)
 
     def update(self, *, probe: bool = True) -> None:
-        """Read the outcomes of new handshakes.
+        """Read the outcomes of new handshakes, and disconnect from the endpoints that refused.
 
-        With ``probe``, connect to a peer that has closed one to find out why, which may block.
+        Call this before reconnecting, since an old refusal would end the new connection. With
+        ``probe``, connect to a peer that has closed a handshake to find out why, which may block.
         """
         closed: Counter[str] = Counter()
-        for monitor in self.monitors.values():
+        for socket, monitor in self.monitors.items():
+            refused: set[str] = set()  # at their latest handshake
             while int(monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
                 head, where = monitor.recv_multipart()
                 event, endpoint = int.from_bytes(head[:2], sys.byteorder), where.decode()
+                refused.discard(endpoint)
                 self.is_accepted = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
                 if self.is_accepted:
                     self.refusals.pop(endpoint, None)
@@ -75,6 +78,9 @@ class KeyCheck:
                     closed[endpoint] += 1
                 else:
                     self.refusals[endpoint] = self.explain_failure(event)
+                    refused.add(endpoint)
+            for endpoint in refused:
+                _drop_refused(socket, endpoint)
         for endpoint in closed.keys() - self.refusals.keys() if probe else ():
             self._probe(endpoint, closed[endpoint])
 
@@ -120,6 +126,17 @@ class KeyCheck:
             socket, monitor = self.monitors.popitem()
             socket.disable_monitor()
             monitor.close(0)
+
+
+def _drop_refused(socket: Socket, endpoint: str) -> None:
+    """Disconnect from an endpoint that has refused the socket, so that the socket is not writable.
+
+    ZeroMQ never retries such a connection, and normally removes its queue. But if the refusal
+    arrives before ``connect`` has returned, libzmq 4.3.5 keeps the queue. The socket then accepts
+    messages forever, and its owner sees no reason to reconnect.
+    """
+    with contextlib.suppress(zmq.ZMQError):  # it is already disconnected
+        socket.disconnect(endpoint)
 
 
 def _read_mechanism(endpoint: str) -> bytes:

@@ -262,8 +262,8 @@ class TableServer:
     def _report(self, now: float) -> None:
         engine, silence = self._engine, now - self._heard
         self._next_report, self._reported = now + self._settings.heartbeat, engine.used
-        self._coordinator.follow(silent=silence > self._settings.suspect)
         self._key_check.update(probe=not self._by_control)
+        self._coordinator.follow(silent=silence > self._settings.suspect)
         if (refusal := self._key_check.refusal) and not self._key_check.is_accepted:
             text = "cannot join the coordinator at %s: %s; %s"
             self._limited.log(logging.WARNING, "keys", text, self._settings.coordinator, *refusal)
