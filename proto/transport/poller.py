@@ -15,7 +15,9 @@ import enum
 import operator
 import os
 import select
+import threading
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final
 
 import zmq
@@ -37,6 +39,19 @@ _recv: Final[Any] = zmq.backend.Socket.recv
 
 Received = tuple[bytes, bytes, memoryview | None]
 """Routing id (empty on a DEALER), head and body. The head is empty if there were further parts."""
+
+# cffi builds a function's type on first use, without a lock. If a garbage collection in the middle
+# of that lets another thread build the same type, cffi aborts the process.
+cffi_lock: Final = threading.Lock()
+
+
+@cache
+def _prepare_aegis() -> None:
+    """Call the two functions of ``aeg`` once, so that cffi builds their types under the lock."""
+    aegis = ciphers.load_aegis()
+    zeros = bytes(ciphers.KEY_BYTES)
+    with cffi_lock:
+        aegis.decrypt(zeros, zeros, aegis.encrypt(zeros, zeros, b""))
 
 
 class Mode(enum.Flag):
@@ -167,6 +182,8 @@ class Poller:
 
     def create_sealer(self, cipher: str) -> ciphers.Sealer:
         """Return a Sealer for messages that this poller sends or receives."""
+        if cipher == ciphers.AEGIS:
+            _prepare_aegis()
         return ciphers.create_sealer(cipher)
 
     def expect(self, socket: Any, state: KeyState, route: bytes = b"") -> None:

@@ -8,7 +8,6 @@ waits, receives and decrypts. It behaves like a Poller, which serves where it is
 from __future__ import annotations
 
 import logging
-import threading
 from functools import cache, partial
 from importlib import import_module
 from typing import Any, Final
@@ -20,7 +19,7 @@ from gradsum.proto import kernels
 from gradsum.proto.ciphers import AEGIS, AES_GCM, TAG_BYTES, Sealer
 from gradsum.proto.data import PRIORITY_OFFSET
 from gradsum.proto.sealing import KeyState
-from gradsum.proto.transport.poller import BATCH, LATEST, Mode, Poller, Received
+from gradsum.proto.transport.poller import BATCH, LATEST, Mode, Poller, Received, cffi_lock
 from gradsum.system.busy_time import record_delegated_time
 
 BATCH_BYTES: Final = 4 << 20  # taken from one socket in a turn, for each thread that works on them
@@ -35,10 +34,6 @@ _AEGIS_FUNCTIONS: Final = {
 }
 
 log = logging.getLogger("gradsum")
-
-# cffi builds a function's type on first use, without a lock. If a garbage collection in the middle
-# of that lets another thread build the same type, cffi aborts the process.
-_cffi_lock = threading.Lock()
 
 
 @cache
@@ -66,7 +61,7 @@ def bind_aegis(native: Any) -> bool:
     try:
         from aeg._loader import ffi, lib
 
-        with _cffi_lock:
+        with cffi_lock:
             functions = [ffi.addressof(lib, name) for name in _AEGIS_FUNCTIONS]
             if list(map(ffi.typeof, functions)) != list(map(ffi.typeof, _AEGIS_FUNCTIONS.values())):
                 return False
