@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -17,8 +18,8 @@ CONNECT_MS: Final = 2500
 """The timeout of one connection attempt. TCP's own backoff would grow to a minute."""
 MIN_UNACKNOWLEDGED: Final = 10.0
 """Seconds after which a connection is replaced if its data does not arrive, for the same reason."""
-MAX_REDIAL_INTERVAL: Final = 32
-"""The most calls of ``follow`` between two reconnects, so that a key that is allowed late works."""
+MAX_REDIAL_INTERVAL: Final = 30.0
+"""The most seconds between two reconnects, so that a key that is allowed late works soon."""
 
 
 class Dealer:
@@ -45,6 +46,7 @@ class Dealer:
         self._names = names
         self._duplicates: set[Address] = set()
         self._unusable = 0  # calls of ``follow`` in a row that found no connection
+        self._redialed = time.monotonic()
         self.socket = new_dealer(
             context,
             max_message=max_message,
@@ -96,9 +98,12 @@ class Dealer:
         """
         curve = silent and self.socket.mechanism == zmq.CURVE
         self._unusable = self._unusable + 1 if curve and not self.socket.poll(0, zmq.POLLOUT) else 0
-        if self._unusable > MAX_REDIAL_INTERVAL:
-            return self._unusable % MAX_REDIAL_INTERVAL == 0
-        return self._unusable.bit_count() == 1
+        now = time.monotonic()
+        is_overdue = self._unusable > 0 and now - self._redialed >= MAX_REDIAL_INTERVAL
+        if self._unusable.bit_count() != 1 and not is_overdue:
+            return False
+        self._redialed = now
+        return True
 
     @property
     def missing(self) -> str:

@@ -134,7 +134,12 @@ def _drop_refused(socket: Socket, endpoint: str) -> None:
     ZeroMQ never retries such a connection, and normally removes its queue. But if the refusal
     arrives before ``connect`` has returned, libzmq 4.3.5 keeps the queue. The socket then accepts
     messages forever, and its owner sees no reason to reconnect.
+
+    A socket with several addresses has no queue before the handshake, and is left alone: there,
+    disconnecting from a refused endpoint can close a later connection to another one.
     """
+    if socket.getsockopt(zmq.IMMEDIATE):
+        return
     with contextlib.suppress(zmq.ZMQError):  # it is already disconnected
         socket.disconnect(endpoint)
 

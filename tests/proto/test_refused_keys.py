@@ -1,6 +1,7 @@
 """A socket whose key was refused tries again, so that it connects once the key is allowed."""
 
 import struct
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -74,10 +75,28 @@ def test_an_old_refusal_does_not_end_a_later_connection(client, refusal, later):
     assert not client.dealer.follow(silent=True)
 
 
-def test_the_pause_between_two_attempts_has_a_limit(client):
+@pytest.mark.parametrize(
+    ("interval", "expected"),
+    [(1.0, [1, 2, 4, 8, 16, 32, 62, 64, 94, 124, 128, 158]), (0.1, [1, 2, 4, 8, 16, 32, 64, 128])],
+)
+def test_the_pause_between_two_attempts_grows_to_30_seconds(
+    client, monkeypatch, interval, expected
+):
+    clock = Mock()
+    monkeypatch.setattr("gradsum.proto.transport.dealer.time", clock)
     attempts = []
-    for call in range(1, 200):
+    for call in range(1, 160):
+        clock.monotonic.return_value = call * interval
         client.report(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
         if client.dealer.follow(silent=True):
             attempts.append(call)
-    assert attempts == [1, 2, 4, 8, 16, 32, 64, 96, 128, 160, 192]
+    assert attempts == expected
+
+
+def test_a_refusal_disconnects_nothing_if_there_are_several_addresses(client, monkeypatch):
+    disconnect = Mock()
+    monkeypatch.setattr(zmq.Socket, "disconnect", disconnect)
+    client.dealer.socket.setsockopt(zmq.IMMEDIATE, 1)
+    client.report(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+    assert "does not accept the key" in client.check.refusal[0]
+    disconnect.assert_not_called()
