@@ -19,7 +19,7 @@ CONNECT_MS: Final = 2500
 MIN_UNACKNOWLEDGED: Final = 10.0
 """Seconds after which a connection is replaced if its data does not arrive, for the same reason."""
 MAX_REDIAL_INTERVAL: Final = 30.0
-"""The most seconds between two reconnects, so that a key that is allowed late works soon."""
+"""Maximum seconds between reconnection attempts after the peer has refused the key."""
 
 
 class Dealer:
