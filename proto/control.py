@@ -74,7 +74,7 @@ class Hello(NamedTuple):
     def owner(self) -> str:
         """The ID of the launcher whose servers and relays serve only its own workers' job (E15).
 
-        It takes a field that the role has no other use for, so a coordinator of 0.8 ignores it.
+        It takes a field that the role has no other use for.
         """
         return self.control if self.role == "worker" else self.local
 

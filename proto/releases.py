@@ -1,4 +1,4 @@
-"""How a process tells the coordinator its release, in fields that earlier releases accept.
+"""How a process tells the coordinator its release, for which protocol 6 has no field.
 
 A member appends it to the name of its liveness connection, which is in its Hello: an idle server
 sends nothing else. A table server adds a counter whose name contains it.
@@ -14,7 +14,7 @@ from gradsum import __version__
 
 RELEASE: Final[str] = __version__
 UNKNOWN: Final = "unknown"
-"""The release of a process that does not state it, as those of 0.8.0 and earlier."""
+"""The release of a process that does not state a valid one."""
 
 PULSE_BYTES: Final = 21  # of the name of a liveness connection, before the release
 _COUNTER_PREFIX: Final = "release "

@@ -283,6 +283,7 @@ def test_table_shows_every_setting_with_its_doc() -> None:
         "company",
         "run",
         "unnamed",
+        "removed",
     }
     assert set(rows) == fields
     assert all(doc for _, _, doc in rows.values())

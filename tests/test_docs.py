@@ -249,8 +249,6 @@ def test_pages_that_the_source_names_exist() -> None:
     folders = "proto", "scheduler", "server", "worker", "deploy", "src", "benchmarks", "examples"
     texts = (file.read_text("utf-8") for top in folders for file in (ROOT / top).rglob("*.py"))
     named = {name for text in texts for name in re.findall(r"docs/[\w/-]+\.md", text)}
-    released = "compatibility elastic maintenance security sharded spot training".split()
-    named |= {f"docs/{name}.md" for name in released}  # in the messages of 0.7.0
     assert [name for name in sorted(named) if not (ROOT / name).is_file()] == []
 
 

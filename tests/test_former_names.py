@@ -1,8 +1,6 @@
 """Saved objects name the modules in which their classes once were."""
 
 import pickle
-import subprocess
-import sys
 from importlib import import_module
 
 import pytest
@@ -10,7 +8,6 @@ import pytest
 import gradsum
 from gradsum.config import Settings
 from gradsum.former_names import find_present_name
-from tests.support import PROCESS_LIMIT
 
 
 @pytest.mark.parametrize(
@@ -84,10 +81,3 @@ def test_settings_pickled_by_position_keep_their_values(module, count, expected)
 def test_other_names_are_not_found() -> None:
     with pytest.raises(ModuleNotFoundError):
         import_module("gradsum.worker.readerz")
-
-
-def test_a_former_name_runs_as_a_program() -> None:
-    words = [sys.executable, "-m", "gradsum.deploy.bench_worker", "--help"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=PROCESS_LIMIT)
-    assert done.returncode == 0, done.stderr
-    assert "--tensors" in done.stdout

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 FOLDERS = ("deploy", "proto", "scheduler", "server", "src", "worker")
-WARNS = re.compile(r"_?(warn|warning|warn_once|report_change)")
+WARNS = re.compile(r"_?(warn|warning|warn_once)")
 LEVEL = re.compile(r"\bWARN(ING)?\b|'warning'")
 
 
@@ -65,7 +65,7 @@ def test_every_warning_is_classified(repository):
     for file in (file for folder in FOLDERS for file in (repository / folder).rglob("*.py")):
         path = file.relative_to(repository).as_posix()
         source = "" if path.startswith(whole) else file.read_text("utf-8")
-        for call in list_warnings(source) if re.search("(?i)warn|report_change", source) else ():
+        for call in list_warnings(source) if re.search("(?i)warn", source) else ():
             found = {(path, text) for text in exempt.get(path, ()) if text in call}
             used |= found
             unknown += [] if found else [f"{path}: {call[:150]}"]

@@ -42,6 +42,10 @@ class FailoverLauncher(Launcher):
             launch, settings, listing, self._id, self._service, self._monitor, console.note
         )
         self._reporter = self._standby.reporter
+        self._names: NameWatch | None = None
+        may_be_listed = launch.may_be_listed or (listing.has_unknown_names and not listing.own)
+        if launch.watches_names and may_be_listed:
+            self._names = NameWatch(launch.failover, settings)
         rounds = launch.max_restarts + 1 if launch.is_short else 1
         self._core: FailoverCore[Child] = FailoverCore(
             self._reporter,
@@ -50,11 +54,8 @@ class FailoverLauncher(Launcher):
             time.monotonic(),
             joins=launch.join,
             rounds=rounds,
+            is_unlisted=not listing.own and self._names is None,
         )
-        self._names: NameWatch | None = None
-        may_be_listed = launch.may_be_listed or (listing.has_unknown_names and not listing.own)
-        if launch.watches_names and may_be_listed:
-            self._names = NameWatch(launch.failover, settings)
         self._is_listed_late = False
         self._state = LauncherState.ACTIVE
         self._retired: list[Child] = []  # killed by this launcher

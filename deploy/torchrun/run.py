@@ -136,7 +136,6 @@ class _LocalMachine:
         self._choice: network.Choice | None = None
         self._launchers: set[str] = set()  # of the round that has made that choice
         self._other_ranks: set[int] = set()  # for which this machine keeps its daemons
-        self._is_separate = False  # the coordinator serves other jobs too
         self._readers: set[str] = set()  # other hosts that ask this machine's coordinator
 
     @property
@@ -245,7 +244,6 @@ class _LocalMachine:
         first = sum(each.workers for each in machines[: meeting.rank])
         others = {*range(first), *range(first + own.workers, workers)}
         self._other_ranks = others
-        self._is_separate = host is None
         self._readers = {each.host for each in machines if host == meeting.rank} - {own.host}
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
@@ -437,8 +435,7 @@ class _LocalMachine:
             now = time.monotonic()
             if status is None or status.get("state") != "running":
                 return status
-            is_own = status.get("is_own") or not self._is_separate  # one of 0.8 does not say
-            live_ranks = _find_live_ranks(status, settings.lease) if is_own else set()
+            live_ranks = _find_live_ranks(status, settings.lease)
             if has_finished and self._other_ranks & live_ranks:
                 deadline = now + LINGER
                 if not has_said and now - start > settings.stall_warning:

@@ -14,10 +14,7 @@ MAX_UNTIMED: Final = 0.1  # fraction of the timed waiting that may be missing fr
 
 
 def counts_optimizer_steps(info: Mapping[str, Any]) -> bool:
-    """Return whether a worker's steps are its optimizer's, and not its fence points.
-
-    Workers of earlier releases report only their fence points.
-    """
+    """Return whether a worker's steps are its optimizer's, and not its fence points."""
     return TRAINED in info and not info.get(BY_HAND)
 
 

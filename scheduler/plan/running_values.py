@@ -18,7 +18,7 @@ MAX_ADDERS: Final = 4096
 """Maximum ranks for a running value, since each reply header has one bit per rank."""
 
 NOTICE: Final = -1
-"""The turn of a Gather that only informs the coordinator. One of 0.8 ignores it."""
+"""The turn of a Gather that only informs the coordinator."""
 
 RECEIPT: Final = "receipt"
 """The tag of the notice in which a rank that leaves lists its pushes (R6)."""

@@ -77,7 +77,6 @@ class ServerProtocol(MemberProtocol):
         self._served = float("-inf")
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
         self._given_up: bytes | None = None  # the token with which it served a job that it dropped
-        self._leave_due = math.inf  # when it leaves that job, if its place is still offered
         self._noted = ""  # topic of the last ``_log_once``
         self._reminder = Reminder()
         self._drain_until = math.inf
@@ -187,7 +186,6 @@ class ServerProtocol(MemberProtocol):
     def _forget_coordinator(self) -> None:
         if self.has_job:
             self._given_up = self.hello.token
-            self._leave_due = math.inf
             self.hello = self.hello._replace(restart=self.hello.restart + 1)
         self.welcome, self.patience = None, 0.0
         self.hello = self.hello._replace(token=b"")
@@ -204,7 +202,9 @@ class ServerProtocol(MemberProtocol):
             return
         match message:
             case control.Welcome() if message.token == self._given_up:
-                self._decline_old_place(message, now)
+                # Heartbeats that were queued during the outage reach the coordinator before the new
+                # Hello does. It answers them by offering a place whose slices are gone.
+                pass
             case control.Welcome():
                 self._handle_welcome(message)
             case control.TableMessage() if self.welcome is None and self._given_up is not None:
@@ -247,17 +247,6 @@ class ServerProtocol(MemberProtocol):
             case control.Waiting():
                 if self._reminder.due(0.0, now):
                     self.notes.append(message.text)
-
-    def _decline_old_place(self, offer: control.Welcome, now: float) -> None:
-        """Ignore the offer of a place whose slices this server has dropped.
-
-        Heartbeats that were queued during the outage reach the coordinator before the new Hello
-        does, and cause such offers. A coordinator of 0.7 also answers each Hello with one, until
-        this server leaves.
-        """
-        self._leave_due = min(self._leave_due, now + offer.lease)
-        if self.welcome is None and now >= self._leave_due:
-            self.outbox.append(control.Leave("it has dropped the job"))
 
     def _handle_welcome(self, message: control.Welcome) -> None:
         if self.welcome is None:

@@ -9,10 +9,8 @@ SLOW = {"gpus": 1, "mbit": 40, "device_id": False}
 FIRST = "calls.reductions"  # a group's first call blocks, and would hide a wrong order
 
 
-def run_slowly(folder, cases, behavior=None, **options):
+def run_slowly(folder, cases, **options):
     variables = {"GRADSUM_STALL_WARNING": "2"}
-    if behavior:
-        variables["GRADSUM_BEHAVIOR"] = behavior
     return jobs.run_job(folder, "gradsum", [FIRST, *cases], variables=variables, **SLOW, **options)
 
 
@@ -33,7 +31,7 @@ def test_the_order_holds_on_a_slow_link(stock, ours, case):
 
 def test_a_deadlock_names_its_remedy_and_raises_once(ours):
     assert ours.read("stalls.synchronize_twice")[0] == ["StallTimeout", "returned"]
-    warnings = [line for line in ours.logs[0].splitlines() if "GRADSUM_BEHAVIOR=0.6" in line]
+    warnings = [line for line in ours.logs[0].splitlines() if "make the collective before" in line]
     assert any("an earlier all_reduce of 4 x float32" in line for line in warnings), ours.tail
 
 
@@ -62,10 +60,9 @@ def test_the_barrier_of_another_thread_does_not_wait_for_sums(ours):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [{"behavior": "0.6"}, {"backend": "gradsum"}], ids=str)
-def test_without_the_order_nothing_waits(tmp_path, stock, options):
+def test_without_the_order_nothing_waits(tmp_path, stock):
     case = "order.synchronize_imported_by_name"
-    job = run_slowly(tmp_path, [case, "stalls.synchronize_twice"], **options)
+    job = run_slowly(tmp_path, [case, "stalls.synchronize_twice"], backend="gradsum")
     assert job.read("stalls.synchronize_twice")[0] == ["returned", "returned"]
     assert job.read(case) != pytest.approx(stock.read(case), rel=0.1), "the link is too fast"
 

@@ -12,6 +12,7 @@ from gradsum.deploy.launch.election import Election
 from gradsum.deploy.launch.failover_core import FailoverCore, Machine
 from gradsum.deploy.launch.listed_machines import choose_own, parse_list
 from gradsum.deploy.launch.reporter import Reporter
+from gradsum.errors import Unreachable
 from gradsum.proto.control import LauncherReply, LauncherReport, LauncherState
 
 LEASE, SUSPECT, TICK = 4.0, 1.0, 0.5
@@ -234,3 +235,28 @@ def test_a_failover_is_named_if_the_host_is_lost_before_it_has_reported_the_star
     for second in range(1, 2 * int(settings.lease)):
         core.observe(idle._replace(has_workers=True, is_node=True, has_joined=True), second)
     assert reporter.report.failover == listed[0]
+
+
+@pytest.mark.parametrize(
+    ("is_unlisted", "has_reached", "rounds"),
+    [(True, False, 1), (True, True, 5), (False, False, 5)],
+)
+def test_only_a_replacement_that_never_reaches_its_job_gives_up_early(
+    is_unlisted, has_reached, rounds
+):
+    listed = ("10.0.0.1:7700", "10.0.0.2:7700")
+    settings = load({"start_timeout": 100}, {})
+    own = LauncherReport("new", "c", "j", "command", listed, None, 1, None)
+    reporter = Reporter(own, listed, settings, print, 0.0)
+    core = FailoverCore(
+        reporter, settings, print, 0.0, joins=True, rounds=5, is_unlisted=is_unlisted
+    )
+    if has_reached:  # a host that has no ranks to give, and then falls silent
+        host = own._replace(launcher="first", sizes=(2, 1, 0), rank=0, place=0, hosts=True)
+        reply = LauncherReply(host, "waiting", None, None, 0, False, False, None, "")
+        reporter.receive(0, reply, 0.0)
+    idle = Machine(LauncherState.ACTIVE, False, False, False, 0, False)
+    with pytest.raises(Unreachable, match=f"after {100 * rounds + 1} s"):
+        for second in range(1000):
+            core.observe(idle, second)
+            core.decide(idle)

@@ -145,12 +145,12 @@ def test_only_a_finished_script_is_reported_as_finished(job, code, status):
     assert (job.folder / "finished").exists() == (status == 0)
 
 
-@pytest.mark.parametrize(("first", "status"), [("fail()", 4), ("(hide(), fail())", 0)])
-def test_a_loss_is_followed_by_the_restarts_of_0_5(job, first, status):
+@pytest.mark.parametrize("first", ["fail()", "(hide(), fail())"])
+def test_a_worker_whose_job_is_over_is_not_restarted(job, first):
     words = "launch --standalone --min-workers 1 --max-restarts 1 --".split()
     code = f"session.close() if settings.restart_count else {first}"
     launcher = job.gradsum(*words, *WORKER, code)
-    assert launcher.wait(START) == status, launcher.tail
+    assert launcher.wait(START) == 4, launcher.tail
 
 
 @long

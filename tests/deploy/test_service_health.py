@@ -77,9 +77,9 @@ def test_idle_servers_and_table_servers_show_their_release(service: Service) -> 
     assert service.lines()[-5:] == [
         f"coordinator {__version__}",
         f"server {__version__} new",
-        "server unknown (0.8.0 or earlier) old",
+        "server unknown old",
         f"table server {__version__} cpu0",
-        "table server unknown (0.8.0 or earlier) cpu1",
+        "table server unknown cpu1",
     ]
     found, release = service.metrics(), f"release={__version__}"
     assert found["gradsum_coordinator_info", release] == 1
@@ -106,7 +106,7 @@ def test_members_show_their_release(
         ("role=server", "number=0", "release=unknown"),
     }
     service.worker("b", 0)
-    assert "worker unknown (0.8.0 or earlier) job b" in service.lines()
+    assert "worker unknown job b" in service.lines()
 
 
 @pytest.mark.parametrize("what", ["a new file", "the service's file", "a job's file"])

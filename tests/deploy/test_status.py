@@ -14,6 +14,8 @@ from gradsum.errors import ConfigError, Unreachable
 
 COMMON = {"host": "a", "pid": 7, "state": "here", "age": 0.25, "epoch": 1, "connected": True}
 PICTURE: dict[str, Any] = {
+    "release": "1.0",
+    "worker_release": "1.0",
     "job": "digits",
     "workers": 2,
     "servers_expected": 1,
@@ -122,8 +124,12 @@ def test_waits_between_ranks_are_listed() -> None:
 
 
 def test_a_journal_that_fails_is_said() -> None:
-    assert not any("journal" in line for line in status.describe(PICTURE | {"unkept": ""}))
-    text = "\n".join(status.describe(PICTURE | {"unkept": "No space left on device"}))
+    def describe(error: str) -> str:
+        service = {"journal": {"writable": not error, "error": error}, "pool": [], "finished": []}
+        return "\n".join(status.describe(PICTURE | {"service": service}))
+
+    assert "journal  can be written" in describe("")
+    text = describe("No space left on device")
     assert "journal  cannot be written: No space left on device; new tensors are refused" in text
 
 
@@ -156,15 +162,15 @@ def test_what_jobs_say_of_themselves_cannot_control_a_terminal(
     assert (row[0], row[1], row[-2], row[-1]) == ("train", "failed", "lost", "?[2J")
 
 
-@pytest.mark.parametrize("choice", [None, True, False])
-def test_a_script_is_told_that_finished_jobs_are_listed(
-    choice: bool | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("choice", [True, False])
+def test_finished_jobs_are_listed_on_request(
+    choice: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ann = {"job": "ann", "state": "done", "ended": 0, "workers": 1, "step": 7, "failure": None}
     monkeypatch.setattr(jobs, "ask", lambda *_: {"jobs": [], "service": {"finished": [ann]}})
     jobs.show(load({"coordinator": "127.0.0.1:1"}, {}), 1.0, as_json=False, finished=choice)
     out, err = capsys.readouterr()
-    assert ("ann" in out, "--no-finished" in err) == (choice is not False, choice is None)
+    assert ("ann" in out, err) == (choice, "")
 
 
 def test_a_real_coordinator_answers(

@@ -1,4 +1,4 @@
-"""A lost push reaches the job's own log and its exit code, also with daemons of 0.8.0 (R6)."""
+"""A lost push reaches the job's own log and its exit code, also with daemons of 0.9.0 (R6)."""
 
 import sys
 
@@ -12,14 +12,14 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.long
 
-RELEASE = "1112e08c"
+RELEASE = "1b4f9814"
 LOST = "lacks the last pushes of rank 1"
 DOUBT = "may lack the last pushes of rank 1"
 
 
 @pytest.fixture(scope="module")
 def old_release():
-    """The variables of a process of 0.8.0."""
+    """The variables of a process of 0.9.0."""
     try:
         with check_out(RELEASE) as tree:
             yield {"PYTHONPATH": str(tree / "src"), "TEST_FORKS": "0"}
@@ -35,8 +35,8 @@ def old_release():
         ("slack", "1", "killed", (), DOUBT),
         ("push_pull", "1", "killed", (), DOUBT),
         ("push_pull", "1", "leaves", ("server",), LOST),
-        ("push_pull", "1", "leaves", ("server", "coordinator"), DOUBT),
-        ("push_pull", "1", "leaves", ("job",), None),
+        ("push_pull", "1", "leaves", ("server", "coordinator"), LOST),
+        ("push_pull", "1", "leaves", ("job",), LOST),
     ],
 )
 def test_r6_a_rank_departs_while_the_only_server_is_down(
@@ -75,9 +75,8 @@ def test_r6_a_rank_departs_while_the_only_server_is_down(
             assert code == 1 and "StrictError" in reader.err and "read" not in reader.out
         else:
             assert code == 0 and reader.out == "read 2.0\n"
-        assert message is None or message in reader.err
-        if "coordinator" not in old:
-            daemons.coordinator.wait_for_log("the last pushes of rank 1", START)
+        assert message in reader.err
+        daemons.coordinator.wait_for_log("the last pushes of rank 1", START)
         assert "Traceback" not in daemons.coordinator.err
         assert "Gather" not in daemons.coordinator.err
     finally:

@@ -1,7 +1,6 @@
 """Files that libraries write for a whole model never hold one rank's part. Ranks are threads."""
 
 import copy
-import json
 import pickle
 
 import pytest
@@ -48,11 +47,9 @@ def test_accelerate_does_not_replace_a_whole_model_by_some_experts(tmp_path):
     assert_close(torch.load(file), whole.state_dict())
 
 
-@pytest.mark.parametrize(
-    "text, kind", [('{"weight', json.JSONDecodeError), ("{}", KeyError), ("[]", TypeError)]
-)
-def test_a_damaged_index_is_caught_as_in_every_release(text, kind, tmp_path):
+@pytest.mark.parametrize("text", ['{"weight', "{}", "[]"])
+def test_a_damaged_index_is_named(text, tmp_path):
     (tmp_path / "model.safetensors.index.json").write_text(text)
-    with pytest.raises(kind, match=r"damaged.*\n  hint") as caught:
+    with pytest.raises(UsageError, match=r"damaged.*\n  hint") as caught:
         load_pretrained(0, make_model("mixtral"), str(tmp_path), torch.device("cpu"))
     assert isinstance(pickle.loads(pickle.dumps(caught.value)), UsageError)

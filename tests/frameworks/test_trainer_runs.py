@@ -413,7 +413,7 @@ def test_a_resume_from_a_survivors_save_names_the_regular_checkpoint(caplog):
 
 @pytest.mark.parametrize(("wanted", "failover"), [(True, False), (None, True), (None, False)])
 def test_a_restart_that_resumes_names_both_directories_unless_it_skips_a_stage(
-    monkeypatch, tmp_path, wanted, failover
+    monkeypatch, tmp_path, caplog, wanted, failover
 ):
     launcher, strict_errors = Launcher(monkeypatch, tmp_path, failover), []
     monkeypatch.setattr(gradsum.strict, "fail_if_strict", strict_errors.append)
@@ -425,7 +425,9 @@ def test_a_restart_that_resumes_names_both_directories_unless_it_skips_a_stage(
     text = (
         f"{Path('new').absolute()}, although this run has saved step 8 in {Path('old').absolute()}"
     )
-    assert [text in each for each in strict_errors] == [True] * bool(wanted or failover)
+    warnings = [each for each in caplog.messages if "although this run has saved" in each]
+    assert [text in each for each in warnings] == [True] * bool(wanted or failover)
+    assert not strict_errors, "a sweep may skip a crashed trial"
 
 
 def test_a_loop_leaves_the_directory_to_a_run_that_has_gone_on_without_it(monkeypatch):

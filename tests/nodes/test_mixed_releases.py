@@ -1,4 +1,4 @@
-"""Jobs and daemons of this release work with the real ones of 0.8.0, which git checks out."""
+"""Jobs and daemons of this release work with the real ones of 0.9.0, which git checks out."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ from tests.support.processes import LIMIT
 
 pytestmark = pytest.mark.long
 
-RELEASE = "1112e08c"
+RELEASE = "1b4f9814"
 
 
 @pytest.fixture(scope="module")

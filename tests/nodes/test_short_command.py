@@ -58,14 +58,15 @@ def test_the_replacement_of_a_machine_gets_its_rank_before_the_start(job):
 
 
 @pytest.mark.long
-def test_a_launcher_without_a_coordinator_gives_up_when_it_has_announced(job):
-    launcher = launch(job, 2, "host0,host1", "--start-timeout 2 --max-restarts 2")
+def test_a_launcher_whose_names_may_be_its_own_gives_up_when_it_has_announced(job):
+    launcher = launch(job, 2, "late0,late1", "--start-timeout 2 --max-restarts 2")
     assert launcher.wait(LIMIT) == 3
     assert "up to 0.1 minutes" in launcher.err
     assert 6 <= int(re.search(r"after (\d+) s \(start_timeout\)", launcher.err)[1]) < 60
 
 
-def test_with_the_behavior_of_0_7_a_replacement_without_a_job_waits_only_once(job):
-    launcher = launch(job, 2, "host0,host1", "--start-timeout 2 --max-restarts 500 --behavior 0.7")
+def test_a_replacement_without_a_job_waits_only_once(job):
+    launcher = launch(job, 2, "host0,host1", "--start-timeout 2 --max-restarts 500")
     assert launcher.wait(LIMIT) == 3
+    assert "waits only once" in launcher.err
     assert 2 <= int(re.search(r"after (\d+) s \(start_timeout\)", launcher.err)[1]) < 60

@@ -114,14 +114,11 @@ def test_e6_a_save_is_released_if_the_others_train_on(signaled, step, report, is
     assert not driver.over()
 
 
-@pytest.mark.parametrize("behavior", [None, "0.2", "0.3", "0.4"])
-def test_e12_the_start_of_earlier_releases_needs_all_workers(behavior):
-    needs_all = config_of(Settings(behavior=behavior), 3, 1, (2, 0)).needs_all_to_start
-    assert needs_all == (behavior in ("0.2", "0.3"))
-    driver = CoreDriver(workers=3, min_workers=2, start_timeout=1.0, needs_all_to_start=needs_all)
+def test_e12_a_job_starts_with_its_minimum_after_the_timeout():
+    driver = CoreDriver(workers=3, min_workers=2, start_timeout=1.0)
     driver.send(b"s0", hello("server"))
     driver.send(b"w0", hello(rank=0))
     driver.send(b"w2", hello(rank=2))
     driver.wait(1.5, (b"s0", b"w0", b"w2"))
-    assert bool(driver.got(b"s0", PlanMessage)) != needs_all
-    assert bool(driver.got(b"w0", Failed)) == needs_all
+    assert driver.got(b"s0", PlanMessage)
+    assert not driver.got(b"w0", Failed)

@@ -48,7 +48,7 @@ def replace(driver, *, enters):
 
 ENDS = {
     "drained": (release, True),
-    "drained with the behavior of 0.3": (lambda d: release(d, {DONE: True}), True),
+    "drained after it has reported its end": (lambda d: release(d, {DONE: True}), True),
     "drained without a fence": (lambda d: leave(d, leaves=True), True),
     "ended by its own handler": (lambda d: leave(d, signaled=True), True),
     "its successor is drained": (lambda d: (replace(d, enters=True), release(d)), True),

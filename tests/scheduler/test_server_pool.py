@@ -40,9 +40,8 @@ class Pool(ServiceDriver):
         self.idle = {}
         self.steps = {}
 
-    def add_server(self, number, is_old=False, **changes):
-        if not is_old:
-            changes["pulse"] = new_name()
+    def add_server(self, number, **changes):
+        changes["pulse"] = new_name()
         self.idle[self.server(number, **changes)] = number, changes
 
     def start_job(self, name, owner="", step=1):
@@ -144,17 +143,6 @@ def test_two_jobs_of_one_launcher_share_its_servers():
     pool.start_job("c", owner="bob")
     pool.pass_time(15)
     assert [pool.list_servers(name) for name in "abc"] == [[b"s0"], [b"s1"], []]
-
-
-def test_the_server_of_an_older_launcher_is_not_lent_to_another_machine():
-    pool = Pool()
-    pool.add_server(0)
-    pool.add_server(1)
-    pool.start_job("a", step=0)
-    pool.start_job("b")
-    pool.add_server(2, is_old=True, machine="a")
-    pool.pass_time(2)
-    assert pool.list_servers("b") == [b"s1"]
 
 
 def test_a_launcher_learns_only_of_its_own_job():
@@ -288,13 +276,3 @@ def test_workers_in_a_container_get_the_server_that_their_launcher_runs_outside_
         pool.steps[pool.worker("a", rank, machine="boot:2")] = 1
     pool.pass_time(12)
     assert pool.list_servers("a") == [b"s1"]
-
-
-@pytest.mark.parametrize(("agent", "used"), [("", [b"s0"]), ("x", [b"s0", b"s1"])])
-def test_an_older_server_is_lent_only_if_it_is_one_process_of_several(agent, used):
-    pool = Pool()
-    pool.add_server(0, is_old=True)
-    pool.add_server(1, is_old=True, agent=agent)
-    pool.start_job("a")
-    pool.pass_time(3)
-    assert pool.list_servers("a") == used

@@ -403,4 +403,4 @@ def test_the_servers_of_a_job_are_told_its_weight(share: tuple[str, float]) -> N
     for job in ("a", "b"):
         service.worker(job, 0, 1)
     assert service.last(b"s0", Welcome).share == (3.0 if share[0] == "a" else 2.0)
-    assert service.last(b"s1", Welcome).share == 1.0, "one of an earlier release has no weight"
+    assert service.last(b"s1", Welcome).share == 1.0, "one without an agent has no weight"

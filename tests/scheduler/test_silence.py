@@ -32,7 +32,7 @@ class Service(ServiceDriver):
         else:
             CoreDriver.__init__(self, **config)
         self.report = MemberReport(extends_lease=is_patient)
-        self.is_old_server = False
+        self.omits_report = False
         self.served = self.now  # when the server last heard a worker
         self.server(0, host="cpu", auto_relay=serves_once)
         self.run("a")
@@ -43,7 +43,7 @@ class Service(ServiceDriver):
         info, report = {}, MemberReport()
         if peer.startswith(b"a"):
             self.served, report = self.now, self.report
-        elif not self.is_old_server:
+        elif not self.omits_report:
             info = {WORKER_SILENCE: self.now - self.served}
         self.send(peer, Heartbeat(self.tokens[peer], 0, 1, 0, b"", 0.0, info, report))
 
@@ -209,11 +209,11 @@ def test_a_busy_worker_is_not_silent(jobs):
 
 
 @services
-def test_a_server_that_cannot_report_keeps_the_job(jobs):
+def test_a_server_that_has_not_reported_keeps_the_job(jobs):
     service = Service(jobs, is_patient=True, reclaim_after=20.0)
-    service.is_old_server = True
+    service.omits_report = True
     service.wait(30, beat=SERVER)
-    assert "a server of release 0.8 cannot report" in service.ask(3).message
+    assert "a server has not reported yet" in service.ask(3).message
     assert not service.over()
 
 

@@ -83,17 +83,6 @@ def test_a_server_that_has_dropped_its_job_after_a_refusal_does_not_take_its_old
     assert beat(found, 20.0) == [HELLO._replace(restart=1)]
 
 
-def test_a_server_leaves_its_old_place_if_that_is_offered_for_a_whole_lease() -> None:
-    found = member()
-    found.receive(plan(), 0, 0, 0.0)
-    outlast_coordinator(found)
-    for now in 100.0, 109.0:
-        found.receive(WELCOME, 0, 0, now)
-    assert not found.outbox
-    found.receive(WELCOME, 0, 0, 110.0)
-    assert [type(sent) for sent in found.outbox] == [control.Leave]
-
-
 def test_r3_a_server_keeps_running_values_until_another_coordinator_answers() -> None:
     found = member()
     found.receive(plan(), 0, 0, 0.0)

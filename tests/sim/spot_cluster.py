@@ -288,7 +288,6 @@ class Cluster:
         self.listed = tuple(f"10.0.0.{n + 1}:7700" for n in range(rng.randint(1, size)))
         self.settings = Values(heartbeat=1, suspect=2, lease=LEASE, stall_warning=60)
         self.settings.start_timeout, self.settings.stall_timeout = START_TIMEOUT, 1800
-        self.settings.behavior = None
         self.now, self.numbers, self.lines, self.events = 100, count(), [], Counter()
         self.machines, self.stopped, self.runs, self.finished = {}, [], {}, []
         self.may_finish = False

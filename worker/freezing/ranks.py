@@ -28,19 +28,13 @@ class Ranks(NamedTuple):
         return self._sum(name, torch.tensor(values, dtype=torch.float64, device="cpu")).tolist()
 
     @torch.no_grad()
-    def equalize(self, buffers: Sequence[tuple[str, Tensor]]) -> bool:
-        """Overwrite buffers with those of the first rank, as DDP does before a forward pass.
-
-        Return whether any differed.
-        """
+    def equalize(self, buffers: Sequence[tuple[str, Tensor]]) -> None:
+        """Overwrite buffers with those of the first rank, as DDP does before a forward pass."""
         ignored = getattr(self.ddp, "parameters_to_ignore", ())
         named = [(f"AutoFreeze/{name}", b) for name, b in buffers if name not in ignored]
         pairs = list(zip(named, find_holders(b for _, b in named), strict=True))
-        has_changed = False
         if self.client is not None and (split := [pair for pair, holders in pairs if holders]):
-            copies = [(b, b.clone()) for _, b in split if is_plain(b)]
             broadcast.among_holders(self.client, split, 0)
-            has_changed = not all(torch.equal(*pair) for pair in copies)
         common = [b for (_, b), holders in pairs if not holders and is_plain(b)]
         if self.ddp is not None:
             position, size = self.ddp.process_group.rank(), self.ddp.process_group.size()
@@ -48,7 +42,7 @@ class Ranks(NamedTuple):
             ranks = list(self.client.session.ranks)
             position, size = ranks.index(self.client.session.rank), len(ranks)
         if not common or (self.ddp is None and self.client is None):
-            return has_changed
+            return
         # Sums stand in for a broadcast, whose root may have run out of data.
         data = [b.detach().cpu().contiguous().view(-1).view(torch.uint8) for b in common]
         own = [zlib.crc32(x) for d in data for x in (b"%d" % len(d), d.numpy().data)]
@@ -61,7 +55,6 @@ class Ranks(NamedTuple):
             parts = self._sum("buffers", packed).byte().split([len(data[i]) for i in unequal])
             for index, part in zip(unequal, parts, strict=True):
                 common[index].copy_(part.clone().view(common[index].dtype).view_as(common[index]))
-        return has_changed or bool(unequal)
 
     def _sum(self, name: str, total: Tensor) -> Tensor:
         if self.ddp is not None:

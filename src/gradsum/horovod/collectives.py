@@ -175,7 +175,7 @@ def grouped_allreduce(
 
     Differentiable, unless ``differentiable``, or by default the setting of that name, is False.
     """
-    if autograd.resolve_choice(differentiable, default.get().session.settings) is False:
+    if not autograd.resolve_choice(differentiable, default.get().session.settings):
         tensors = [each.detach() if autograd.needs_gradient(each) else each for each in tensors]
     how = Reduction(choose_op(average, op), name, process_set, prescale_factor, postscale_factor)
     results = _reduce(list(tensors), how._replace(compression=compression))

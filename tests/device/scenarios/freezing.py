@@ -120,19 +120,6 @@ def cached_padding(run, then):
 
 
 @device_scenario()
-def cached_padding_as_in_0_2(run):
-    model, batch = make_frozen(run), make_batch(run, 0)
-    cache = gradsum.FeatureCache(model, run.folder / f"features{run.rank}", adaptive=False)
-    cache._behavior.is_legacy = True  # the scenarios share their job's settings
-    for _ in range(2):
-        model(**batch).sum().backward()
-    with pytest.raises(UsageError, match="padded positions"):
-        model(**batch, uses_padding=True).sum().backward()
-    cache.close()
-    return [model(**batch)]
-
-
-@device_scenario()
 def cache_is_complete_after_close(run):
     model, batch = make_frozen(run), make_batch(run, 0)
     for hits in 0, 2:

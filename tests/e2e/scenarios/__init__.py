@@ -13,6 +13,7 @@ KINDS: Final = (
     "ahead",
     "api_semantics",
     "backend",
+    "call_options",
     "calls",
     "comparison",
     "verification",
@@ -46,7 +47,6 @@ KINDS: Final = (
     "together",
     "training",
     "unused_rows",
-    "upgrades",
 )
 
 EARLY: Final = not hasattr(ProcessGroup, "shutdown")

@@ -35,7 +35,7 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     log_level log_format flight condense extend_lease auto_relay staging_bytes site
     payload_threads owner""".split()
 """These act below all front ends."""
-OF_ONE_CALL = """behavior collectives compare differentiable drop_in gather_cache_bytes
+OF_ONE_CALL = """collectives compare differentiable drop_in gather_cache_bytes
     compare_all divide_last nonblocking override_backend survivor_saves table_servers
     verify""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]

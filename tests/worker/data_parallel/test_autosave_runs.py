@@ -284,16 +284,14 @@ def test_an_interrupted_move_loses_nothing(tmp_path, moved, has_links):
     assert changes > 2 and kept == moved and len(left + kept) == 3
 
 
-@pytest.mark.parametrize("behavior", ["0.3", "0.4"])
-def test_a_variable_that_an_old_behavior_leaves_empty_is_named(tmp_path, caplog, behavior):
+def test_a_resumed_state_fills_the_variables_of_the_script(tmp_path):
     for steps in 2, 4:
-        gradsum.init(behavior=behavior)
+        gradsum.init()
         state = gradsum.State(model=torch.nn.Linear(1, 1), history=(history := []))
         state.autosave(tmp_path)
         history.extend(state.steps(steps))
         gradsum.shutdown()
-    assert history == ([2, 3] if behavior == "0.3" else [0, 1, 2, 3])
-    assert caplog.text.count("set GRADSUM_BEHAVIOR=0.4") == (behavior == "0.3")
+    assert history == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(("scope", "first"), [("", 6), ("elsewhere", 0)])
@@ -319,26 +317,11 @@ def test_a_restart_names_both_directories_unless_it_skips_a_stage(
     with monkeypatch.context() as patch, pytest.raises(InterruptedError):
         patch.setattr(make_loop, "lose_service", interrupt)
         start(tmp_path / "old")
-    assert not strict_errors and start(tmp_path / "new")[0] == 0
-    (text,) = strict_errors
-    assert f"in {tmp_path}/new, although this run has saved step 6 in {tmp_path}/old." in text
+    assert "although this run has saved" not in caplog.text
+    assert start(tmp_path / "new")[0] == 0
+    text = f"in {tmp_path}/new, although this run has saved step 6 in {tmp_path}/old."
     assert text in caplog.text
-    assert "GRADSUM_BEHAVIOR=0.6" in text
-
-
-@pytest.mark.parametrize("behavior", ["0.2", "0.3", "0.4", "0.6"])
-def test_an_earlier_behavior_lets_a_strict_sweep_skip_a_crashed_trial(
-    start, tmp_path, monkeypatch, caplog, behavior
-):
-    strict_errors = []
-    monkeypatch.setattr(gradsum.strict, "fail_if_strict", strict_errors.append)
-    monkeypatch.setenv("GRADSUM_BEHAVIOR", behavior)
-    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
-        patch.setattr(make_loop, "lose_service", interrupt)
-        start(tmp_path / "trial-0")
-    assert start(tmp_path / "trial-1")[0] == 0
-    assert f"although this run has saved step 6 in {tmp_path}/trial-0." in caplog.text
-    assert not strict_errors
+    assert not strict_errors, "a sweep may skip a crashed trial"
 
 
 def test_a_restart_may_skip_a_stage_that_has_stopped_early(start, tmp_path, monkeypatch, caplog):

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset
 
 import gradsum
-from gradsum.config import load
 from gradsum.errors import UsageError
 from gradsum.worker.data_parallel.elastic.global_batch import split_batch
 from gradsum.worker.session.global_session import default
@@ -118,10 +117,7 @@ def test_a_length_that_is_not_the_steps_of_an_epoch_is_reported(warnings):
     assert "was 7 when the program read it, but an epoch has 2 steps" in warnings.pop()
 
 
-@pytest.mark.parametrize(("behavior", "length"), [(None, 4), ("0.2", 7), ("0.3", 7), ("0.4", 4)])
-def test_earlier_behaviors_keep_the_undivided_length_before_the_loop(
-    monkeypatch, caplog, behavior, length
-):
+def test_the_length_before_the_loop_is_that_of_one_rank(monkeypatch, caplog):
     caplog.set_level("INFO", "gradsum.worker")
 
     def work(client):
@@ -135,10 +131,8 @@ def test_earlier_behaviors_keep_the_undivided_length_before_the_loop(
             loader.sampler.divide(0, 2)  # as the loop does
             return before, len(loader)
 
-    cluster = NaiveCluster(2)
-    cluster.settings = load({}, {"GRADSUM_BEHAVIOR": behavior} if behavior else {})
-    assert cluster.run(work)[0] == (length, 4)
-    assert caplog.text.count("set GRADSUM_BEHAVIOR=0.3") == (behavior is None)
+    assert NaiveCluster(2).run(work)[0] == (4, 4)
+    assert not caplog.messages
 
 
 class Counting(IterableDataset):

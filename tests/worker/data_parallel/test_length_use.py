@@ -7,7 +7,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 import gradsum
-from gradsum.worker.data_parallel.elastic.length_use import LengthUse, read_length_use
+from gradsum.worker.data_parallel.elastic.length_use import divides_length
 from gradsum.worker.session.global_session import default
 from tests.worker.naive import NaiveCluster
 
@@ -32,16 +32,14 @@ PLAIN = [
 
 @pytest.mark.parametrize("source", DIVIDED + PLAIN)
 def test_a_division_by_the_ranks_is_found(source):
-    assert read_length_use(source, 1) is (
-        LengthUse.DIVIDED if source in DIVIDED else LengthUse.PLAIN
-    )
+    assert divides_length(source, 1) == (source in DIVIDED)
 
 
 def test_the_source_of_a_command_is_read():
-    source = f"from {LengthUse.__module__} import *\nranks = 1\n"
-    source += "print(find_length_use(), len('') / ranks)"
+    source = f"from {divides_length.__module__} import *\nranks = 1\n"
+    source += "print(is_length_divided(), len('') / ranks)"
     words = [sys.executable, "-c", source, "argument"]
-    assert "DIVIDED" in subprocess.check_output(words, text=True, timeout=300)
+    assert "True" in subprocess.check_output(words, text=True, timeout=300)
 
 
 def plan_for_all_ranks(loader):
@@ -73,26 +71,22 @@ def list_a_pass(loader):
 
 
 @pytest.mark.parametrize(
-    ("script", "behavior", "is_elastic", "result", "warning"),
+    ("script", "is_elastic", "result", "warning"),
     [
-        (plan_for_all_ranks, None, True, 2, "but the script divides it"),
-        (plan_for_all_ranks, None, False, 4, None),
-        (plan_for_all_ranks, "0.3", True, 4, None),
-        (plan_for_all_ranks, "0.4", True, 2, None),
-        (plan_for_one_rank, None, True, 4, None),
-        (plan_for_one_rank, None, False, 8, "was 8 when the program read it"),
-        (plan_for_one_rank, "0.3", True, 8, "was 8 when the program read it"),
-        (plan_and_peek, None, True, 4, None),
-        (plan_without_source, None, True, 4, "perhaps the script divides it"),
-        (count_a_pass, None, True, 2, "has yielded the whole dataset"),
-        (count_a_pass, "0.4", True, 2, None),
-        (list_a_pass, None, True, 8, None),
+        (plan_for_all_ranks, True, 2, None),
+        (plan_for_all_ranks, False, 4, None),
+        (plan_for_one_rank, True, 4, None),
+        (plan_for_one_rank, False, 8, "was 8 when the program read it"),
+        (plan_and_peek, True, 4, None),
+        (plan_without_source, True, 4, None),
+        (count_a_pass, True, 2, None),
+        (list_a_pass, True, 8, None),
     ],
 )
-def test_only_a_misread_length_is_reported(
-    script, behavior, is_elastic, result, warning, monkeypatch, caplog
+def test_only_a_length_that_has_changed_is_reported(
+    script, is_elastic, result, warning, monkeypatch, caplog
 ):
-    client = NaiveCluster(2, behavior=behavior).run(lambda client: client)[0]
+    client = NaiveCluster(2).run(lambda client: client)[0]
     client.session.elastic = is_elastic
     monkeypatch.setattr(default, "client", client)
     loader = DataLoader(range(32), 4, sampler=gradsum.ElasticSampler(range(32)))

@@ -17,8 +17,8 @@ from tests.worker.naive_nodes import run_nodes
 
 @pytest.fixture(params=["nodes", "workers"])
 def run(request):
-    def run_ranks(work, behavior=None):
-        cluster = NaiveCluster(2, behavior=behavior)
+    def run_ranks(work):
+        cluster = NaiveCluster(2)
         if request.param == "nodes":
             return run_nodes(2, work, cluster)
         return cluster.run(lambda client: work(client, client.session.rank))
@@ -69,26 +69,25 @@ KINDS = {
     "set": (lambda n: {n, "a"}, "x"),
     "deque": (lambda n: deque([n]), "x"),
     "tuple": (lambda n: (1, [n]), "x[1]"),
-    "tensor": (lambda n: torch.full((300, 300), n, dtype=torch.bfloat16).T, "x"),
+    "tensor": (lambda n: torch.full((300, 300), n, dtype=torch.int16).T, "x"),
     "scalar tensor": (torch.tensor, "x"),
     "array": (lambda n: np.full(3, n), "x"),
 }
 
 
-@pytest.mark.parametrize("behavior", [None, "0.2", "0.3", "0.4"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_load_overwrites_a_constant_with_a_warning_or_as_chosen(kind, behavior, caplog):
+def test_a_load_overwrites_a_constant_with_a_warning(kind, caplog):
     build, name = KINDS[kind]
 
     def work(client):
         saved = State(client, {"x": build(4)}).state_dict()
         state = State(client, {"x": (own := build(8))})
         state.load_state_dict(saved)
-        return [re.sub("0x[0-9a-f]+", "", repr(x)) for x in (own, state.x, build(4), build(8))]
+        return [re.sub("0x[0-9a-f]+", "", repr(x)) for x in (own, state.x, build(4))]
 
-    own, held, saved, given = NaiveCluster(1, behavior=behavior).run(work)[0]
-    assert (own, held) == (given if behavior in ("0.2", "0.3") else saved, saved)
-    assert list_names(caplog) == ([] if behavior else [name])
+    own, held, saved = NaiveCluster(1).run(work)[0]
+    assert (own, held) == (saved, saved)
+    assert list_names(caplog) == [name]
 
 
 def build_ordinary(client):
@@ -101,6 +100,8 @@ def build_ordinary(client):
         "best": copy.deepcopy(model.state_dict()),
         "weights": torch.randn(3),
         "center": torch.randn(3),
+        "noise": torch.randn(2, 2),
+        "projections": {"first": np.random.rand(3)},
         "scale": torch.randn(1, requires_grad=True),
         "stats": {"seen": 0, "loss": float("inf"), "rate": 0.5, "name": None},
         "history": [],
@@ -186,8 +187,7 @@ def test_a_checkpoint_of_release_0_4_is_judged_by_what_the_job_does(client, end,
     assert "secret" not in caplog.text
 
 
-@pytest.mark.parametrize("behavior", [None, "0.3", "0.4"])
-def test_the_start_names_what_the_ranks_have_built_differently(run, behavior, caplog):
+def test_the_start_names_what_the_ranks_have_built_differently(run, caplog):
     def work(client, rank):
         data, rows = torch.full((4, 2), 1.0 + rank), np.full(4, 1.0 + rank)
         args, whole = {"shard": rank, "is_main": not rank, "rate": 0.1}, data.clone()
@@ -199,10 +199,9 @@ def test_the_start_names_what_the_ranks_have_built_differently(run, behavior, ca
         own = args["shard"], data.sum().item(), rows.sum(), whole.sum().item()
         return own, (state.args["shard"], state.reader.offset, state.offset, state.divided.offset)
 
-    own = (1, 16, 8, 16) if behavior == "0.3" else (0, 12, 6, 8)
-    assert run(work, behavior)[1] == (own, (0, 0, 0, 100))
-    overwritten = ["args['is_main']", "args['shard']", "first", "rows", "whole"]
-    assert list_names(caplog) == ([] if behavior else overwritten)
+    assert run(work)[1] == ((0, 12, 6, 8), (0, 0, 0, 100))
+    overwritten = ["args['is_main']", "args['shard']", "first", "rows"]
+    assert list_names(caplog) == overwritten
     assert list_names(caplog, "replaced") == ["offset", "reader['offset']"]
 
 
@@ -222,8 +221,7 @@ def test_a_rank_without_a_checkpoint_hears_that_it_loses_its_offset(run, client,
     assert list_names(caplog, "replaced") == ["offset", "reader['offset']"]
 
 
-@pytest.mark.parametrize("behavior", [None, "0.3"])
-def test_a_join_names_only_the_constants(run, behavior, caplog):
+def test_a_join_names_only_the_constants(run, caplog):
     def work(client, rank):
         args = {"device": rank, "left": 5}
         state = State(client, {"args": args, "reader": Reader(7)})
@@ -233,5 +231,5 @@ def test_a_join_names_only_the_constants(run, behavior, caplog):
         return args, state.args
 
     job = {"device": 0, "left": 2}
-    assert run(work, behavior)[1] == ({"device": 1, "left": 5} if behavior else job, job)
-    assert list_names(caplog, "") == ([] if behavior else ["args['device']"])
+    assert run(work)[1] == (job, job)
+    assert list_names(caplog, "") == ["args['device']"]

@@ -69,11 +69,10 @@ def test_a_state_dict_fits_only_the_rows_of_its_run(other, tmp_path):
         model(draw_ids(0, 0))
         assert_close(model.state_dict(), state, rtol=0, atol=0)
 
-    World(3).run(2, work, behavior="0.3")
+    World(3).run(2, work)
 
 
-@pytest.mark.parametrize("behavior", [None, "0.2", "0.4"])
-def test_the_dense_weights_of_an_equally_long_run_can_be_loaded(behavior, caplog):
+def test_the_dense_weights_of_another_run_load_without_the_entries_of_its_table(caplog):
     def work(client):
         models = []
         for lr in 0.1, 0.2:
@@ -81,13 +80,14 @@ def test_the_dense_weights_of_an_equally_long_run_can_be_loaded(behavior, caplog
             train(client, model, optimizer, range(2))
             models.append(model)
         first, second = (export(client, model) for model in models)
-        for _ in range(2):
-            model.load_state_dict(models[0].state_dict())
-            model(draw_ids(0, 0))
+        saved = models[0].state_dict()
+        dense = {name: value for name, value in saved.items() if not name.startswith("table.")}
+        model.load_state_dict(dense, strict=False)
+        model(draw_ids(0, 0))
         assert_close(export(client, model), first | {"table.weight": second["table.weight"]})
 
-    World(1).run(1, work, behavior=behavior)
-    assert caplog.text.count("rows of another run") == (behavior is None)
+    World(1).run(1, work)
+    assert "anchor" not in caplog.text
 
 
 def test_a_lost_server_does_not_change_the_version():
@@ -119,7 +119,7 @@ def test_runs_that_branch_from_a_file_of_an_earlier_release_are_told_apart(tmp_p
         with pytest.raises(MismatchError, match="has other rows"):
             table(IDS)
 
-    World(1).run(1, work, behavior="0.3")
+    World(1).run(1, work)
 
 
 def test_a_plain_model_refuses_the_state_dict():

@@ -67,8 +67,10 @@ def test_other_code_cannot_unfreeze_blocks(way, caplog):
         assert not model.layers[2].dropout.training and not model.position.requires_grad
         return model.state_dict()
 
+    caplog.set_level("INFO", "gradsum.worker")
     store = dist.HashStore()
     assert_equal(run_ranks(script), [train_by_hand(Encoder(), 2)] * 2)
+    assert "WARNING" not in caplog.text
     assert caplog.text.count("call close() first") == 2
 
 
@@ -289,5 +291,7 @@ def test_a_new_part_is_ranked_or_named(
         assert freezer.frozen >= 2 and model.net.embedding.weight.requires_grad == bool(idle)
         return model.part[0].weight.requires_grad, model.part[1].training
 
+    caplog.set_level("INFO", "gradsum.worker")
     assert run_ranks(script, Prompted(gain, is_inside)) == [(is_trainable, is_trainable)] * 2
-    assert caplog.text.count(warning) == 2 if warning else not caplog.text
+    assert caplog.text.count(warning) == 2 if warning else "projector" not in caplog.text
+    assert ("WARNING" in caplog.text) == bool(warning and not is_trainable)

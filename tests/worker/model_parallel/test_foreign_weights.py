@@ -199,11 +199,8 @@ def test_arithmetic_counts_foreign_weights_as_zeros_and_says_so(stages, caplog):
     assert caplog.text.count("gives zeros") == 1
 
 
-@pytest.mark.parametrize("behavior, total", [(None, 0), ("0.2", 16), ("0.3", 0), ("0.4", 0)])
-def test_behavior_decides_what_a_function_of_it_adds(stages, behavior, total, caplog, monkeypatch):
-    monkeypatch.setattr(foreign.ForeignTensor, "behavior", behavior)
-    assert stages[1][0].weight.exp().sum() == total
-    assert ("=0.2; GRADSUM_BEHAVIOR=0.4" in caplog.text) == (behavior is None)
+def test_a_function_of_it_adds_nothing(stages):
+    assert stages[1][0].weight.exp().sum() == 0
 
 
 def test_a_vector_of_all_weights_is_summed_differentiated_and_written_back():

@@ -167,32 +167,28 @@ def test_pairs_that_are_arranged_for_each_microbatch_train_with_a_warning(caplog
     assert caplog.text.count("pairs rows by their positions") == 1
 
 
-@pytest.mark.parametrize("behavior, factor", [(None, 1), ("0.2", 2), ("0.3", 1), ("0.4", 1)])
-def test_behavior_decides_about_a_constant_denominator(behavior, factor, caplog):
+def test_a_loss_with_a_constant_denominator_is_averaged_over_the_pipelines():
     def loss_fn(output, labels):
         return F.cross_entropy(output, labels, reduction="sum") / 6
 
     model, (batch,) = make_mlp(), make_points([6])
     options = {"loss_fn": loss_fn, "microbatches": 1, "stages": 1}
-    cluster = NaiveCluster(2, behavior=behavior)
+    cluster = NaiveCluster(2)
     for loss in cluster.run(lambda c: make_pipe(c, model, batch, **options).step(*batch)):
-        assert_same(loss, factor * loss_fn(model(batch[0]), batch[1]))
-    assert caplog.text.count("=0.2; GRADSUM_BEHAVIOR=0.4") == (behavior is None)
+        assert_same(loss, loss_fn(model(batch[0]), batch[1]))
 
 
-@pytest.mark.parametrize("behavior, rows", [(None, 6), ("0.2", 2), ("0.3", 6), ("0.4", 6)])
-def test_behavior_decides_whether_one_row_with_many_targets_is_split(behavior, rows, caplog):
+def test_one_row_with_many_targets_is_not_split():
     model, batch, sizes = make_mlp(), (torch.randn(1, 4), torch.randn(6, 3)), []
 
     def loss_fn(output, targets):
         sizes.append(len(targets))
         return (output - targets).square().mean()
 
-    cluster = NaiveCluster(1, behavior=behavior)
+    cluster = NaiveCluster(1)
     (loss,) = cluster.run(lambda c: make_pipe(c, model, batch, loss_fn=loss_fn).step(*batch))
-    assert sizes[-1] == rows
+    assert sizes[-1] == 6
     assert_same(loss, loss_fn(model(batch[0]), batch[1]))
-    assert caplog.text.count("=0.2; GRADSUM_BEHAVIOR=0.4") == (behavior is None)
 
 
 def test_pairs_in_halves_are_refused_on_all_ranks():

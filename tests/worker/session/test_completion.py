@@ -11,24 +11,21 @@ from gradsum.worker.session.drain import Drain
 
 
 @pytest.mark.parametrize(
-    ("events", "behavior", "is_done", "warns"),
+    ("events", "is_done", "warns"),
     [
-        ("begin signal end", None, True, False),
-        ("begin end signal", None, True, False),
-        ("begin signal end begin end", None, True, False),
-        ("begin signal", None, False, False),
-        ("begin signal disable", None, False, False),
-        ("begin signal end begin", None, False, False),
-        ("begin end begin signal end", None, False, True),
-        ("begin end begin signal end", "0.4", False, False),
-        ("begin end begin signal end", "0.3", True, False),
-        ("begin signal", "0.3", True, False),
+        ("begin signal end", True, False),
+        ("begin end signal", True, False),
+        ("begin signal end begin end", True, False),
+        ("begin signal", False, False),
+        ("begin signal disable", False, False),
+        ("begin signal end begin", False, False),
+        ("begin end begin signal end", False, True),
     ],
 )
-def test_only_complete_loops_are_done(monkeypatch, events, behavior, is_done, warns):
+def test_only_complete_loops_are_done(monkeypatch, events, is_done, warns):
     monkeypatch.setattr(logging.getLogger("gradsum.worker"), "warning", warning := Mock())
     job = Mock(notes={}, elastic=False, is_signaled=False)
-    drain = Drain(job, Mock(), Settings(behavior=behavior))
+    drain = Drain(job, Mock(), Settings())
     calls = {
         "begin": drain.watch_signals,
         "signal": lambda: drain.defer_handler(Mock()),

@@ -1,6 +1,5 @@
 """When a preempted rank stops, and who stops with it."""
 
-import dataclasses
 import signal
 import time
 from types import SimpleNamespace
@@ -74,34 +73,24 @@ def test_a_script_with_a_handler_keeps_most_of_a_long_grace(
     assert now == due
 
 
-@pytest.mark.parametrize(
-    ("behavior", "saves", "announced", "due"),
-    [
-        (None, False, 1, 6),
-        (None, True, 0, 0),
-        ("0.4", False, 0, 6),
-        ("0.3", False, 0, None),
-        ("0.2", False, 0, None),
-    ],
-)
-def test_the_deadline_of_a_handler_is_announced_and_0_3_has_none(
-    session, tmp_path, monkeypatch, behavior, saves, announced, due
+@pytest.mark.parametrize(("saves", "due"), [(False, 6), (True, 0)])
+def test_a_script_with_a_handler_is_warned_only_when_it_misses_its_deadline(
+    session, tmp_path, monkeypatch, saves, due
 ):
     now, warnings = 0, []
     monkeypatch.setattr(drain, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(drain._LOG, "warning", lambda text, *args: warnings.append(text % args))
-    session.drain._settings = dataclasses.replace(session.settings, behavior=behavior)
     signal.signal(signal.SIGTERM, lambda *_: None)
     session.loop()
     session.drain.saves = saves
     for _ in range(4):
         session.pass_fence_point()
-    assert len(warnings) == announced and all("GRADSUM_BEHAVIOR=0.4" in w for w in warnings)
+    assert not warnings
     (tmp_path / TERMINATING).write_text("10")
     signal.raise_signal(signal.SIGTERM)
     while not session.job.step_gate.is_asked and now < 10:
         now += 1
         session.drain.watch_signals()
-    assert (now if session.job.step_gate.is_asked else None) == due
-    assert sum("still trains 6 s after" in each for each in warnings) == (due == 6)
+    assert session.job.step_gate.is_asked and now == due
+    assert ["still trains 6 s after" in each for each in warnings] == ([] if saves else [True])
     assert all("raise the launcher's --grace" in each for each in warnings)

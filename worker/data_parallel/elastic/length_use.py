@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import ast
-import enum
 import functools
 import linecache
 import re
@@ -20,49 +19,37 @@ _RANKS: Final = re.compile(r"(?i).*(world|ranks|replicas|num_processes|nprocs?|n
 _LIBRARIES: Final = ("gradsum", "torch", "tqdm")
 
 
-class LengthUse(enum.Enum):
-    """What a script does with a length that it reads."""
-
-    IMPLICIT = enum.auto()
-    """Another function asked for it, such as ``list``."""
-    PLAIN = enum.auto()
-    DIVIDED = enum.auto()
-    UNKNOWN = enum.auto()
-    """The script has no source."""
-
-
-def find_length_use() -> LengthUse:
-    """Return what the script does with the result of the ``len`` call that is running."""
+def is_length_divided() -> bool:
+    """Return whether the script divides the result of the running ``len`` call by the ranks."""
     file, line = find_calling_line(_LIBRARIES, "__len__")
     if not file:
-        return LengthUse.IMPLICIT
+        return False
     if file == "<string>" and sys.argv[:1] == ["-c"] and len(sys.argv) < len(sys.orig_argv):
-        return read_length_use(sys.orig_argv[-len(sys.argv)], line)
-    return read_length_use("".join(linecache.getlines(file)), line)
+        return divides_length(sys.orig_argv[-len(sys.argv)], line)
+    return divides_length("".join(linecache.getlines(file)), line)
 
 
 @functools.lru_cache(maxsize=16)
-def read_length_use(source: str, line: int) -> LengthUse:
-    """Return what a module does with the result of a call of ``len`` in one of its lines."""
+def divides_length(source: str, line: int) -> bool:
+    """Return whether a module divides the result of ``len`` in one of its lines by the ranks."""
     try:
         nodes = list(ast.walk(ast.parse(source)))
     except (SyntaxError, ValueError, RecursionError):
-        return LengthUse.UNKNOWN
-    if not source:
-        return LengthUse.UNKNOWN
+        return False
 
     def is_length(node: ast.AST) -> bool:
         is_call = isinstance(node, ast.Call) and _get_name(node.func) in ("len", "__len__")
         return is_call and getattr(node, "lineno", 0) == line
 
     if not any(map(is_length, nodes)):
-        return LengthUse.IMPLICIT
+        return False
     bindings = list(_list_bindings(nodes))
-    has_length, has_ranks = _follow(is_length, bindings), _follow(_is_ranks, bindings)
-    for dividend, divisor in _list_divisions(nodes):
-        if has_length(dividend) and has_ranks(divisor) and not has_length(divisor):
-            return LengthUse.DIVIDED
-    return LengthUse.PLAIN
+    has_length = _follow(is_length, bindings)
+    has_ranks = _follow(_is_ranks, bindings)
+    return any(
+        has_length(dividend) and has_ranks(divisor) and not has_length(divisor)
+        for dividend, divisor in _list_divisions(nodes)
+    )
 
 
 def _is_ranks(node: ast.AST) -> bool:

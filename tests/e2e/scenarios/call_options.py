@@ -1,4 +1,4 @@
-"""What programs of earlier releases rely on, and the warnings where a result has changed."""
+"""Gradients of sums, scaled integers, and the order of Horovod's calls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def compute_gradient(stage, reduce):
 
 
 @scenario()
-def a_gradient_that_nobody_chose_is_reported_once(stage):
+def a_gradient_flows_unless_the_script_turns_it_off(stage):
     def push_pull(**choice):
         return compute_gradient(stage, lambda x: gradsum.push_pull(x, name="x", **choice))
 
@@ -37,24 +37,18 @@ def a_gradient_that_nobody_chose_is_reported_once(stage):
                 equal([call(differentiable=True), call(differentiable=False)], [2.0, 1.0])
             equal(grouped(), 1.0 if setting is False else 2.0)
             equal(compute_gradient(stage, hvd.allreduce), 2.0)
-            gradsum.push_pull(torch.ones(1, requires_grad=True), name="only logged")
-            equal(stage.notices, [])
             equal([push_pull(), push_pull()], [1.0 if setting is False else 2.0] * 2)
-    (notice,) = stage.notices
-    assert "differentiable=False" in notice and "GRADSUM_DIFFERENTIABLE=false" in notice
+    equal(stage.notices, [])
 
 
 @scenario()
-def scaled_integers_are_reported_once(stage):
+def scaled_integers_are_rounded_toward_zero(stage):
     count = torch.tensor(7 + stage.rank)
     with stage.listening():
         equal(hvd.allreduce(count, op=hvd.Sum, prescale_factor=2).item(), 30)
         equal(hvd.allreduce(count.float(), op=hvd.Sum, prescale_factor=0.5).item(), 7.5)
-        equal(stage.notices, [])
-        for _ in range(2):
-            equal(hvd.allreduce(count, op=hvd.Sum, prescale_factor=1 / 20).item(), 0)
-    (notice,) = stage.notices
-    assert "tensor.float()" in notice
+        equal(hvd.allreduce(count, op=hvd.Sum, prescale_factor=1 / 20).item(), 0)
+    equal(stage.notices, [])
 
 
 @scenario(ranks=(3,), services=("plain",))

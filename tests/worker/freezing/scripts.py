@@ -1,4 +1,4 @@
-"""Scripts whose results differ between releases 0.2 and 0.3. Both can run this module."""
+"""Small scripts that freeze unusual models, or unfreeze them. Each returns one number."""
 
 import tempfile
 
