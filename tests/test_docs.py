@@ -305,6 +305,8 @@ def test_commands_flags_and_variables_that_pages_name_exist(
     torchrun = set(re.findall(r"--[a-z][a-z-]+", get_args_parser().format_help()))
     variables = {option.variable for option in options()} | {config.CONFIG_VARIABLE, NAME_VARIABLE}
     for page in PAGES:
+        if page.name == "CHANGELOG.md":  # it names what was removed
+            continue
         text = page.read_text(encoding="utf-8")
         assert set(re.findall(r"GRADSUM_[A-Z]\w+", text)) <= variables, title(page)
         assert set(re.findall(r"gradsum ([a-z]+) --", text)) <= _COMMANDS.keys(), title(page)

@@ -18,9 +18,8 @@ from gradsum.proto.control import (
 from gradsum.proto.plans import FetchPlan, PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Action, Event, Received, Send
-from gradsum.scheduler.plan.policy import Policy
 
-from .driver import hello, spec
+from .driver import hello
 from .journal_driver import JournalDriver
 
 OTHERS = (b"w0", b"s0", b"s1")
@@ -101,20 +100,6 @@ def test_e9_no_message_on_a_former_connection_makes_a_server_drop_the_job_again(
     for message in PlanAck(epoch), FetchPlan(0):
         driver.send(b"s1", message)
     assert not driver.got(b"s1", Refusal)
-
-
-@pytest.mark.parametrize("op", ["round", "state"])
-@pytest.mark.parametrize("has_left", [False, True])
-def test_r3_a_warning_names_the_rank_whose_pushes_a_lost_server_may_have_had(driver, op, has_left):
-    policy = Policy(op="state", root=0) if op == "state" else Policy()
-    for peer in driver.worker_peers:
-        driver.register(peer, 1, spec("count", 1)._replace(policy=policy))
-    if has_left:
-        driver.send(b"w1", Leave("shutdown"))
-    driver.send(b"s1", DROPPED)
-    start = "server 1 was lost after the departure of rank 1; running values such as 'count'"
-    found = [text[: len(start)] for text in driver.logs("warning") if "running values" in text]
-    assert found == ([start] if has_left and op == "state" else [])
 
 
 def test_e9_a_job_that_a_rank_has_left_ends_well_although_a_server_drops_it(driver):

@@ -1,4 +1,4 @@
-"""Writes these samples when it is run with 0.9.0. The file gradsum.toml beside it sets ``behavior``."""
+"""Writes these samples when it is run with 0.9.0. It reads gradsum.toml beside it."""
 
 import dataclasses
 import pickle
