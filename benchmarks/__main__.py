@@ -44,7 +44,7 @@ from benchmarks.rows import COST_ROWS, CUDA_ROWS, ROWS, SCALE_ROWS, SHORT_ROWS
 from benchmarks.scale.costs import KINDS
 from benchmarks.scale.machines import Machine, parse_machine
 from benchmarks.scale.rows import create_row
-from gradsum.deploy.plan.costs import MEASURED
+from tests.scheduler.simulator.costs import MEASURED
 
 SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
 _CITED: Final = manual.list_cited_rows()
@@ -57,7 +57,7 @@ SUITES: Final[dict[str, tuple[str, Sequence[Row]]]] = {
     "short": ("the data plane against its targets", SHORT_ROWS),
     "paper": ("all figures and targets but those of cuda, with plots", _PAPER),
     "cuda": ("steps on emulated GPUs against NCCL; use make bench-cuda", _EMULATED),
-    "costs": ("the planner's CPU costs", list(COST_ROWS.values())),
+    "costs": ("the simulator's CPU costs", list(COST_ROWS.values())),
 }
 
 
@@ -74,13 +74,13 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
             formatter_class=argparse.RawDescriptionHelpFormatter,
         ).add_argument
         match = partial(_match_rows, rows, by_claim=name == "paper")
-        words_help = "names; patterns: 'plan*'; or summary: the README's and docs/performance.md's"
+        words_help = "names; patterns: 'sim*'; or summary: the README's and docs/performance.md's"
         add("rows", nargs="*", type=match, metavar="ROW", help=words_help)
         add("--before", metavar="COMMIT", help="compare with this commit, or a checkout directory")
         add("--peer", metavar="COMMAND", help="compare with another system")
         add("--turns", type=int, help="turns of each job (default 7; fewer if rounds are long)")
         add("--runs", type=int, help="runs of each row, whose median counts (default 1 or 3)")
-        add("--costs", type=Path, default=MEASURED, metavar="FILE", help="the planner's costs")
+        add("--costs", type=Path, default=MEASURED, metavar="FILE", help="the simulator's costs")
         add("--set", action="append", default=[], metavar="NAME=VALUE", help="a setting of gradsum")
         add("--results", type=Path, default=f"build/{name}.json", help="default: %(default)s")
         add("--resume", action="store_true", help="keep the rows that the file has already")
@@ -91,7 +91,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
             add("--machine", type=_parse_machine, metavar="[NAME,]FIELD=VALUE,...", help=summary)
             add("--kind", action="append", choices=KINDS, help="what it trains (default fsdp)")
         elif name == "costs":
-            add("--out", type=Path, metavar="FILE", help="write the costs for gradsum plan")
+            add("--out", type=Path, metavar="FILE", help="write the costs for --costs")
     add = commands.add_parser("show", help="print a result file again").add_argument
     add("results", type=Path, metavar="FILE")
     add("--out", type=Path, metavar="DIRECTORY", help="also draw its plots")
@@ -221,7 +221,7 @@ def _publish(runs: Sequence[dict[str, Any]], reasons: Sequence[Sequence[str]]) -
 
 
 def _write_costs(rows: Sequence[Result], path: Path) -> None:
-    """Write the file that ``gradsum plan --costs`` reads."""
+    """Write the file that ``--costs`` reads."""
     measured = {row["name"]: row["values"] for row in rows if "values" in row}
     costs: dict[str, Any] = {}
     for kind, row in COST_ROWS.items():

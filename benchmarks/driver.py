@@ -19,7 +19,7 @@ from benchmarks.harness.series import time_in_series
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing, time_in_turns
 from benchmarks.row import Comparison, Figure, Row
-from gradsum.deploy.plan.costs import MEASURED
+from tests.scheduler.simulator.costs import MEASURED
 
 WITHIN: Final = 120  # seconds for the program of ``--peer``
 

@@ -28,7 +28,7 @@ _WORDINGS: Final = (  # of the goals that matter to someone who chooses gradsum
     _Wording("cuda-*", "A step on emulated GPUs ({})", "times NCCL's speed"),
     _Wording("scale-*", "A step in the scale model ({})", "times NCCL's speed"),
     _Wording("amp-cpu", "The CPU time for each GB of gradients, with keys", "times Gloo's"),
-    _Wording("plan-10g-keys", "The planner's time for a sum ({})", "times the measured time"),
+    _Wording("sim-10g-keys", "The simulator's time for a sum ({})", "times the measured time"),
     _Wording("nodes-steady", "An elastic job without failures", "times the speed of a fixed job"),
     _Wording(
         "nodes-samples",

@@ -156,7 +156,6 @@ def _list_fields(row: Result, scope: str) -> Iterator[dict[str, Any]]:
     """Yield the fields of a template for each line of a row."""
     heading = _ROWS[row["name"]].title
     seconds, title = row["seconds"], _ROWS[row["name"]].case
-    planned = row["values"].get("planned")
     labels = [label for label in seconds if label in row["contenders"] and label != "limit"]
     peers = sorted(list_peers(labels), key=seconds.__getitem__)
     shown = [label for label in labels if scope == "all" or label not in peers]
@@ -174,7 +173,6 @@ def _list_fields(row: Result, scope: str) -> Iterator[dict[str, Any]]:
             "name": row["name"],
             "heading": heading,
             "label": LABELS.get(row["name"], title),
-            "planned": "" if planned is None else f"{planned:.2f}",
             "title": title,
             "case": ", ".join(filter(None, ("the same" if index else title, variant))),
             "contender": label,

@@ -9,13 +9,12 @@ from typing import Final
 
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing
-from benchmarks.planner import (
+from benchmarks.predictions import (
     compute_best_gain,
     fit_costs,
-    plan_step,
     predict_gain,
     predict_round,
-    predict_step,
+    simulate_step,
 )
 from benchmarks.row import Comparison, Figure, Measure
 from gradsum.scheduler.estimator.rates import GOODPUT
@@ -81,15 +80,14 @@ def count_per_second(quantity: str) -> Measure:
     return Measure(compute, ">=")
 
 
-def ask_planner(spec: Spec, model: str, compute: float) -> Measure:
-    """Return the measure that runs no job: the planner's step, divided by the best possible."""
+def ask_simulator(spec: Spec, model: str, compute: float) -> Measure:
+    """Return the measure that runs no job: the simulated step, divided by the best possible."""
 
-    def plan(jobs: Comparison) -> Figure:
-        step, best = plan_step(spec, model, compute, spec.tree)
-        before = {"before": plan_step(spec, model, compute, jobs.before)[0]} if jobs.before else {}
-        return Figure(step / best, {"gradsum": step, "best": best, **before})
+    def compute_figure(jobs: Comparison) -> Figure:
+        step, best = simulate_step(spec, model, compute, jobs.costs)
+        return Figure(step / best, {"gradsum": step, "best": best})
 
-    return Measure(plan, noise=UNTIMED)
+    return Measure(compute_figure, noise=UNTIMED)
 
 
 def _compare_cpu_per_rank(jobs: Comparison) -> Figure:
@@ -109,11 +107,6 @@ def _compare_with_predicted_gain(jobs: Comparison) -> Figure:
     speedup, predicted = jobs.peer.seconds / jobs.ours.seconds, predict_gain(jobs.peer, jobs.costs)
     share = (speedup - 1) / (predicted - 1) if predicted > LEAST_GAIN else math.nan
     return Figure(share, values={"speedup": speedup, "predicted": predicted})
-
-
-def _compare_step(jobs: Comparison) -> Figure:
-    planned = predict_step(jobs.ours, jobs.costs) / jobs.ours.seconds
-    return Figure(jobs.peer.seconds / jobs.ours.seconds, values={"planned": planned})
 
 
 def _compare_with_best_gain(jobs: Comparison) -> Figure:
@@ -222,7 +215,6 @@ SECONDS: Final = Measure(lambda jobs: Figure(jobs.ours.seconds))
 MILLISECONDS: Final = Measure(lambda jobs: Figure(1e3 * jobs.ours.seconds))
 PREDICTION: Final = Measure(_compare_with_prediction, "1 +-")
 PREDICTED_GAIN: Final = Measure(_compare_with_predicted_gain, ">=", noise=0.25, least_scale=1)
-PLANNED_SPEEDUP: Final = Measure(_compare_step, ">=")
 BEST_GAIN: Final = Measure(_compare_with_best_gain, ">=", noise=0.25, least_scale=1)
 BOUND: Final = Measure(_compare_with_bound)
 COSTS: Final = Measure(_fit_costs)

@@ -16,7 +16,7 @@ class Comparison(NamedTuple):
     """What a figure is computed from: the timing of each contender, and the options of the run."""
 
     timings: Mapping[str, Timing]
-    costs: Path  # of the planner
+    costs: Path  # of the simulator
     before: Path | None  # another checkout
 
     @property

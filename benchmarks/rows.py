@@ -14,7 +14,7 @@ from benchmarks.harness.spec import FrontEnd, Network, Spec, Tcp
 from benchmarks.measures import SPEEDUP, TIME, reduce_samples
 from benchmarks.row import Claim, Measure, Row
 from benchmarks.scale.rows import list_scale_rows
-from gradsum.deploy.plan.run import GOODPUT
+from gradsum.scheduler.estimator.rates import GOODPUT
 
 KIB: Final = 1 << 10
 MB: Final = 1_000_000
@@ -68,7 +68,6 @@ def _gloo(
         measures.WORKER_CPU: "a worker's CPU time / a Gloo rank's",
         measures.CPU_PER_RANK: "CPU time per GB / Gloo's",
         SPEEDUP: "speedup",
-        measures.PLANNED_SPEEDUP: "speedup",
         measures.LONGEST_STEP: "longest step / Gloo's mean",
         measures.LINK_BYTES: "Gloo's bytes / ours",
         measures.KEPT_SPEED: "speed that the thread keeps",
@@ -83,7 +82,7 @@ def _plain(
     return Row(name, title, {"gradsum": ours, label: plain}, TIME, target)
 
 
-def _plan(name: str, title: str, ours: Spec) -> Row:
+def _predict(name: str, title: str, ours: Spec) -> Row:
     title += ": predicted / measured time"
     return Row(
         name, title, {"gradsum": ours}, measures.PREDICTION, 0.15 if ours.mbit <= 1000 else 0.2
@@ -145,7 +144,7 @@ def _list_link_rows() -> Iterator[Row]:
         3,
         _gloo("200m", "200 Mbit/s", slow, 1.42),
         _gloo("200m-cpu", "200 Mbit/s", slow, 1.5, measures.CPU_PER_GB),
-        _plan("plan-200m", "200 Mbit/s", slow),
+        _predict("sim-200m", "200 Mbit/s", slow),
         _keys_claim("byteps-200m", "200 Mbit/s", slow, "Gloo", 5, claims.BYTEPS),
     )
     title = "1 Gbit/s: time with only asynchronous calls / blocking ones"
@@ -154,15 +153,15 @@ def _list_link_rows() -> Iterator[Row]:
         _gloo("1g", "1 Gbit/s", medium, 1.35),
         _gloo("1g-keys", "1 Gbit/s with keys", medium.with_keys(), 1.25),
         _plain("1g-async", title, medium.with_options(asynchronous=True), medium, 1.03, "blocking"),
-        _plan("plan-1g", "1 Gbit/s", medium),
+        _predict("sim-1g", "1 Gbit/s", medium),
     )
     yield from _group(
         7,
         _gloo("10g", "10 Gbit/s", fast, 1.2, measures.CPU_PER_GB),
         _gloo("10g-worker", "10 Gbit/s", fast, 0.8, measures.WORKER_CPU),
         _gloo("10g-keys", "10 Gbit/s with keys", fast.with_keys(), 1.7, measures.CPU_PER_GB),
-        _plan("plan-10g", "10 Gbit/s", fast),
-        _plan("plan-10g-keys", "10 Gbit/s with keys", fast.with_keys()),
+        _predict("sim-10g", "10 Gbit/s", fast),
+        _predict("sim-10g-keys", "10 Gbit/s with keys", fast.with_keys()),
         _keys_claim("byteps-10g", "10 Gbit/s", fast, "Gloo", 5, claims.BYTEPS),
     )
     for count, mbit in {8: 25, 16: 12}.items():
@@ -180,9 +179,9 @@ def _list_link_rows() -> Iterator[Row]:
     far = {"gradsum": Spec(200 * MB, servers=2, mbit=2000, delay=0.05)}
     title = "200 MB, 2 Gbit/s, 50 ms away: time / best possible"
     yield Row("far", title, far, measures.BOUND, turns=3)
-    title = "planned GPT-2, 10 Gbit/s, 50 ms away: step / best possible"
-    planned = measures.ask_planner(replace(fast, delay=0.05), "gpt2", compute=0.001)
-    yield Row("far-plan", title, {}, planned, 1.5)
+    title = "simulated GPT-2, 10 Gbit/s, 50 ms away: step / best possible"
+    simulated = measures.ask_simulator(replace(fast, delay=0.05), "gpt2", compute=0.001)
+    yield Row("far-sim", title, {}, simulated, 1.5)
 
 
 def _list_busy_thread_rows() -> Iterator[Row]:
@@ -223,7 +222,7 @@ def _list_training_rows() -> Iterator[Row]:
     plain = replace(_GPT2, mbit=80).with_options(batch=32)  # computed faster than it is sent
     crossing, title = replace(plain, front_end="cross_barrier"), "small GPT-2, long forward pass"
     jobs = {"gradsum": crossing, "plain": plain}
-    gain = f"{title}: cross_barrier's gain / planner's"
+    gain = f"{title}: cross_barrier's gain / predicted"
     yield Row("gpt2-gain", gain, jobs, measures.PREDICTED_GAIN, 0.9, turns=5)
     pair = replace(_GPT2, workers=2, servers=2, mbit=200).with_options(batch=48)  # a core for each
     jobs = {
@@ -268,7 +267,7 @@ def _list_ddp_rows() -> Iterator[Row]:
             title = f"{machines} + {spare}{', 2 ranks each' * (ranks > 1)}, {rate}, float32"
             if tcp != SHORT_QUEUES:
                 title += f", {control.upper()}/{queue} ms"
-            rows.append(_gloo(name, title, ours, target, measures.PLANNED_SPEEDUP))
+            rows.append(_gloo(name, title, ours, target))
             if name == "ddp-4+0-200m-c10":  # the same jobs, with a target for condensing
                 rows.append(replace(rows[-1], name="amp-4+0-fp32", target=1.1))
         yield from _group(4 if mbit < 1000 else 8, *rows)
@@ -334,9 +333,7 @@ def _list_condensing_rows() -> Iterator[Row]:
     title = f"{layout}, rounded gradients"
 
     def compare(name: str, title: str, ours: Spec, target: float, turns: int = 4) -> Row:
-        is_plain_step = ours.workload == _GPT2.workload and "accumulate" not in dict(ours.options)
-        measure = measures.PLANNED_SPEEDUP if is_plain_step else SPEEDUP
-        return replace(_gloo(f"amp-{name}", title, ours, target, measure), turns=turns)
+        return replace(_gloo(f"amp-{name}", title, ours, target), turns=turns)
 
     yield compare("2+0", "2 + 0, 200 Mbit/s, rounded gradients", replace(amp, workers=2), 2.1)
     yield compare("3+0", "3 + 0, 200 Mbit/s, rounded gradients", replace(amp, workers=3), 1.5)
@@ -604,7 +601,7 @@ def _list_emulation_rows() -> Iterator[Row]:
 
 def _fit_costs(name: str, keys: bool) -> Row:
     ours = replace(in_lab(0), keys=keys, io_threads=True)
-    ours = ours.with_settings(CONDENSE="false")  # the planner adds its cost itself
+    ours = ours.with_settings(CONDENSE="false")  # the simulator adds its cost itself
     jobs = {f"{kib} KiB": replace(ours, slice_bytes=kib * KIB) for kib in (64, 1024)}
     title = f"4 + 4 on loopback{', keys' * keys}: a worker's us per frame"
     return Row(name, title, jobs, measures.COSTS, turns=5, section="CPU time")
@@ -614,7 +611,7 @@ COST_ROWS: Final = {
     "plain": _fit_costs("costs", False),
     "encrypted": _fit_costs("costs-keys", True),
 }
-"""The rows that measure the parts of the planner's file."""
+"""The rows that measure the parts of the simulator's file."""
 
 
 def _list_compression_rows() -> Iterator[Row]:

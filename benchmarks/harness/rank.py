@@ -67,5 +67,3 @@ def _alias_former_modules(tree: Path) -> None:
         status = import_module("gradsum.deploy.status")
         vars(status)["fetch_status"] = status.ask_now
         sys.modules["gradsum.deploy.commands.status"] = status
-        profiles = import_module("gradsum.scheduler.simulator.profiles")
-        sys.modules["gradsum.scheduler.estimator.profiles"] = profiles

@@ -29,7 +29,7 @@ from benchmarks.harness.workload import Workload
 from benchmarks.workloads import node_training, step_log
 from benchmarks.workloads.node_training import FINISH, RANKS_PER_NODE
 from gradsum.deploy.launch.preload import PROCESS_NAME
-from gradsum.deploy.plan.run import GOODPUT
+from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.system.parent_death import end_with_parent
 
 WITHIN: Final = 150.0  # seconds for all nodes to start, or to return after the last kill

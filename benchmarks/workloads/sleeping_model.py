@@ -22,7 +22,7 @@ from torch import nn
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads.front_ends import distribute_model
 from benchmarks.workloads.gradients import draw_gradient
-from gradsum.scheduler.estimator.profiles import Layer, profile
+from tests.scheduler.simulator.profiles import Layer, profile
 
 STEPS: Final = 4  # consecutive steps in a round
 ROUNDING: Final = 2e-5  # the relative error of a weight after hundreds of steps

@@ -1,4 +1,4 @@
-"""Measures the computation of a model's layers, for the planner."""
+"""Measures the computation of a model's layers, for the simulator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options of ``gradsum plan``. Parsing them imports no simulator, whose import is slow."""
+"""The options of ``gradsum plan``."""
 
 from __future__ import annotations
 
@@ -6,44 +6,24 @@ import argparse
 from functools import partial
 from typing import Any, Final
 
-from gradsum.deploy.plan.network_options import (
-    MAX_MACHINES,
-    add_network_arguments,
-    parse_count,
-    parse_positive,
-    parse_rates,
-)
-from gradsum.deploy.plan.quantities import parse_milliseconds, parse_precision, parse_strategy
-from gradsum.deploy.plan.strategy_options import (
-    DEFAULT_GBPS,
-    DEFAULT_GPUS,
-    DEFAULT_MACHINES,
-    add_strategy_arguments,
-)
+from gradsum.deploy.plan import quantities
+from gradsum.deploy.plan.models import MODELS
 from gradsum.scheduler.estimator.collective_times import STRATEGIES
 from gradsum.scheduler.estimator.link_bytes import COMPRESSIONS, PRECISIONS
-from gradsum.scheduler.estimator.profiles import MODELS
-from gradsum.settings.values import split_list
 from gradsum.system.paths import typed
 
-MAX_PER_MACHINE: Final = 64
-"""Maximum number of workers on one machine to plan for."""
+# The default machines resemble two of AWS's g5.12xlarge.
+DEFAULT_MACHINES: Final = 2
+DEFAULT_GPUS: Final = 4
+DEFAULT_GBPS: Final = 40.0
+VCPUS_PER_GPU: Final = 12
+GIB_PER_GPU: Final = 48
+BUS_GB_PER_SECOND: Final = 10.0
 
-DEFAULT_ROWS: Final = 65
-"""Maximum number of rows without --servers. Each takes a fraction of a second, so 10,000 would take
-an hour."""
+DEFAULT_ADAPTERS: Final = quantities.Adapters(share=0.005)
+"""About rank 16 on all linear layers of an 8B model."""
 
-LATENCY_US: Final = 100.0
-"""Microseconds from one machine to another, as in a data center."""
-
-FRAME_US: Final = 150.0
-"""Microseconds that sending or receiving one slice occupies a thread without measured costs."""
-
-SIMULATION_NOTE: Final = (
-    "gradsum plan: this models only the all-reduces of a replicated model, with spare CPU machines "
-    "or sites; to compare DDP, FSDP, ZeRO or LoRA on GPUs with NCCL, use --strategy"
-)
-"""What the command says on stderr without --strategy."""
+_MAX_GPUS: Final = 64
 
 _EXAMPLE: Final = (
     "Example: gradsum plan --strategy fsdp2 --parameters 8B --workers 2 --workers-per-machine 8 "
@@ -64,140 +44,206 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.register("action", None, _StoreGiven)
     parser.set_defaults(given=())
     parser.epilog = _EXAMPLE
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument(
-        "--strategy",
-        type=parse_strategy,
-        choices=list(STRATEGIES),
-        help="how the job trains; compares a step of gradsum run with one of NCCL",
+    _add_job_arguments(parser.add_argument_group("the job"))
+    _add_time_arguments(parser.add_argument_group("measured times"))
+    _add_machine_arguments(parser.add_argument_group("the training machines"))
+    _add_server_arguments(parser.add_argument_group("CPU machines"))
+    _add_site_arguments(parser.add_argument_group("sites"))
+    parser.add_argument("--json", action="store_true", help="print all values as JSON")
+
+
+def _add_job_arguments(group: argparse._ArgumentGroup) -> None:
+    size = group.add_mutually_exclusive_group(required=True)
+    size.add_argument(
+        "--parameters",
+        type=quantities.parse_parameters,
+        metavar="COUNT",
+        help="size of the model, such as 8B or 350M",
     )
-    what.add_argument("--model", choices=MODELS, help="a model whose profile is built in")
-    what.add_argument("--profile", type=typed, metavar="FILE", help="a model profile (JSON)")
-    parser.add_argument(
-        "--workers",
-        type=parse_count,
-        metavar="N",
-        help=f"number of worker machines (required without --strategy, else {DEFAULT_MACHINES})",
-    )
-    parser.add_argument(
-        "--workers-per-machine",
-        type=partial(parse_count, most=MAX_PER_MACHINE),
-        default=1,
-        metavar="W",
-        help="workers per machine, usually one per GPU (default %(default)s, "
-        f"or {DEFAULT_GPUS} with --strategy)",
-    )
-    parser.add_argument(
-        "--gbps",
-        type=parse_rates,
-        metavar="G",
-        help="rate of each machine's link in Gbit/s, or one for each worker machine, such as "
-        f"10,10,10,1 or 3x10,1 (required without --strategy, else {DEFAULT_GBPS:g})",
-    )
-    add_network_arguments(parser)
-    parser.add_argument(
-        "--servers",
-        type=_range,
-        metavar="K",
-        help="numbers of CPU servers, such "
-        f"as 4 or 0..64 or 0,8,16 (default 0..N in at most {DEFAULT_ROWS} "
-        "steps); with --strategy ddp, hsdp or zero2, it also says how many CPU machines are worth "
-        "renting (default: none)",
-    )
-    parser.add_argument(
-        "--step-ms",
-        type=parse_milliseconds,
-        metavar="MS",
-        help="compute time per step "
-        "in ms (default: the seconds in --profile, or as long as plain gradients take with one "
-        "server per worker); with --strategy, the time of a whole step on one machine",
-    )
-    parser.add_argument(
-        "--latency-us",
-        type=parse_positive,
-        default=LATENCY_US,
-        metavar="US",
-        help="latency between two machines (default %(default)g)",
-    )
-    parser.add_argument(
-        "--frame-us",
-        type=parse_positive,
-        default=FRAME_US,
-        metavar="US",
-        help="time that one slice occupies a thread (default: as measured, or %(default)g with "
-        "--costs none)",
-    )
-    parser.add_argument(
-        "--costs",
-        type=lambda text: text if text == "none" else typed(text),
+    size.add_argument("--model", choices=list(MODELS), help="a model whose size is built in")
+    size.add_argument(
+        "--profile",
+        type=typed,
         metavar="FILE",
-        help="CPU costs measured on your machines, or none to charge only --frame-us "
-        "(default: built-in measurements)",
+        help="a JSON file with the sizes and times of the model's layers",
     )
-    parser.add_argument(
+    add = group.add_argument
+    add(
+        "--strategy",
+        type=quantities.parse_strategy,
+        choices=list(STRATEGIES),
+        default="ddp",
+        help="how the job trains (default %(default)s)",
+    )
+    add(
+        "--lora",
+        type=quantities.parse_adapters,
+        nargs="?",
+        const=DEFAULT_ADAPTERS,
+        metavar="COUNT",
+        help="train only adapters; their size, such as 42M or 1%% (default "
+        f"{100 * DEFAULT_ADAPTERS.share:g}%%)",
+    )
+    add(
+        "--micro-batches",
+        type=quantities.parse_count,
+        default=1,
+        metavar="N",
+        help="passes whose gradients accumulate in a step (default %(default)s)",
+    )
+    add(
         "--precision",
-        type=parse_precision,
+        type=quantities.parse_precision,
         choices=list(PRECISIONS),
-        default="fp32",
-        help="what the gradients hold: float32 (default), bfloat16 or float16 values in float32 as "
-        "under autocast, or bfloat16; with --strategy, the default is amp for ddp, else bf16",
+        help="what the gradients hold: float32, bfloat16 or float16 values in float32 as under "
+        "autocast, or bfloat16 (default: amp for ddp, else bf16)",
     )
-    parser.add_argument(
+    add(
         "--compression",
         choices=["none", *COMPRESSIONS],
         default="none",
-        help="the job's compression (default %(default)s)",
+        help="the lossy compression of DDP's gradients (default %(default)s)",
     )
-    parser.add_argument(
-        "--no-condense", action="store_true", help="the job turns the setting condense off"
+    add("--no-condense", action="store_true", help="the job turns the setting condense off")
+    add("--divide-last", action="store_true", help="the job divides gradients after their sum")
+    add("--encrypted", action="store_true", help="the job encrypts, as every plan assumes")
+    add(
+        "--gather-cache-bytes",
+        type=quantities.parse_cache_bytes,
+        metavar="SIZE",
+        help="the job's limit for the cache (default: a quarter of the memory, or up to half if "
+        "the model then fits)",
     )
-    parser.add_argument(
-        "--divide-last", action="store_true", help="the job divides gradients after their sum"
-    )
-    parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
-    parser.add_argument(
-        "--cores",
-        type=parse_positive,
-        metavar="C",
-        help="cores for gradsum on each machine (default: one for each thread)",
-    )
-    parser.add_argument(
-        "--shards",
-        type=parse_count,
-        default=1,
-        metavar="S",
-        help="processes of each server and relay (default %(default)s)",
-    )
-    parser.add_argument(
-        "--io-threads",
-        type=parse_count,
-        default=1,
-        metavar="T",
-        help="I/O threads of each process (default %(default)s)",
-    )
-    parser.add_argument(
-        "--plot", type=typed, metavar="FILE", help="write a plot to FILE (needs matplotlib)"
-    )
-    parser.add_argument("--json", action="store_true", help="print all values as JSON")
-    add_strategy_arguments(parser)
 
 
-def list_missing_flags(args: argparse.Namespace) -> list[str]:
-    """Return the flags that this form of the command requires, but lacks."""
-    required = ("--parameters",) if args.strategy else ("--workers", "--gbps")
-    return [flag for flag in required if flag not in args.given]
+def _add_time_arguments(group: argparse._ArgumentGroup) -> None:
+    add = group.add_argument
+    add(
+        "--step-ms",
+        type=quantities.parse_milliseconds,
+        metavar="MS",
+        help="time of a whole step on one machine",
+    )
+    add(
+        "--compute-ms",
+        type=quantities.parse_milliseconds,
+        metavar="MS",
+        help="time of a step without any collective, instead of --step-ms (default: the seconds "
+        "in --profile, or a guess from the model's size)",
+    )
+    add(
+        "--nccl-step-ms",
+        type=quantities.parse_milliseconds,
+        metavar="MS",
+        help="measured time of a step on all machines under torchrun; replaces the model of NCCL",
+    )
+    add(
+        "--nccl-gbps",
+        type=quantities.parse_gbps,
+        metavar="G",
+        help="the bus bandwidth of nccl-tests on all GPUs, in Gbit/s: its GB/s times 8 (default: "
+        "NCCL fills the link)",
+    )
 
 
-def _range(text: str) -> tuple[int, ...]:
-    """Parse server counts written as ``4``, ``0..64`` or ``0,8,16``."""
-    found: set[int] = set()
-    for part in split_list(text):
-        low, dots, high = part.partition("..")
-        ends = (low, high if dots else low)
-        if not all(end.isascii() and end.isdigit() and int(end) <= MAX_MACHINES for end in ends):
-            expected = "numbers or ranges, such as 4, 0..64 or 0,8,16"
-            raise argparse.ArgumentTypeError(f"{text!r}: expected {expected}")
-        found.update(range(int(ends[0]), int(ends[1]) + 1))
-    if not found:
-        raise argparse.ArgumentTypeError(f"{text!r} is an empty range")
-    return tuple(sorted(found))
+def _add_machine_arguments(group: argparse._ArgumentGroup) -> None:
+    add = group.add_argument
+    add(
+        "--workers",
+        type=quantities.parse_count,
+        default=DEFAULT_MACHINES,
+        metavar="N",
+        help="number of training machines (default %(default)s)",
+    )
+    add(
+        "--workers-per-machine",
+        type=partial(quantities.parse_count, most=_MAX_GPUS),
+        default=DEFAULT_GPUS,
+        metavar="W",
+        help="GPUs of each machine (default %(default)s)",
+    )
+    add(
+        "--gbps",
+        type=quantities.parse_rates,
+        metavar="G",
+        help="rate of each machine's link in Gbit/s, or one for each machine, such as 10,10,10,1 "
+        f"or 3x10,1 (default {DEFAULT_GBPS:g})",
+    )
+    add(
+        "--vcpus",
+        type=partial(quantities.parse_count, most=4096),
+        metavar="N",
+        help=f"vCPUs of each machine (default: {VCPUS_PER_GPU} for each GPU)",
+    )
+    add(
+        "--memory",
+        type=quantities.parse_memory,
+        metavar="SIZE",
+        help=f"memory of each machine, such as 192GiB (default: {GIB_PER_GPU}GiB for each GPU)",
+    )
+    add(
+        "--interconnect",
+        type=quantities.parse_interconnect,
+        metavar="KIND",
+        help="what connects a machine's GPUs: nvlink, pcie, or NCCL's measured bus bandwidth in "
+        "GB/s (default: pcie, unless --step-ms is too short for it)",
+    )
+    add(
+        "--bus",
+        type=quantities.parse_bandwidth,
+        default=BUS_GB_PER_SECOND,
+        metavar="GB/S",
+        help="GB/s between each GPU and the host while all GPUs copy (default %(default)g)",
+    )
+
+
+def _add_server_arguments(group: argparse._ArgumentGroup) -> None:
+    add = group.add_argument
+    add(
+        "--servers",
+        type=quantities.parse_ranges,
+        metavar="K",
+        help="numbers of CPU machines to compare, such as 4 or 0..64 or 0,8,16; for ddp, hsdp and "
+        "zero2 (default: none)",
+    )
+    add(
+        "--server-vcpus",
+        type=partial(quantities.parse_count, most=4096),
+        metavar="N",
+        help="vCPUs of each CPU machine of --servers (default: as many as it needs)",
+    )
+    add(
+        "--spare-gbps",
+        type=quantities.parse_rates,
+        metavar="G,...",
+        help="rate of a CPU machine's link in Gbit/s: one for all, or one for each (default: that "
+        "of --gbps)",
+    )
+    add(
+        "--plot",
+        type=typed,
+        metavar="FILE",
+        help="plot the step for each number of CPU machines (needs matplotlib)",
+    )
+
+
+def _add_site_arguments(group: argparse._ArgumentGroup) -> None:
+    add = group.add_argument
+    add(
+        "--sites",
+        type=quantities.parse_counts,
+        metavar="N,...",
+        help="number of training machines in each site, such as 3,3; for ddp",
+    )
+    add(
+        "--site-gbps",
+        type=quantities.parse_rates,
+        metavar="G,...",
+        help="rate of a site's link to the other sites in Gbit/s: one for all, or one for each",
+    )
+    add(
+        "--site-rtt-ms",
+        type=quantities.parse_round_trip,
+        metavar="MS",
+        help="round trip between the sites in ms (default 0)",
+    )

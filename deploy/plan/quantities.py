@@ -5,15 +5,22 @@ from __future__ import annotations
 import argparse
 import math
 import re
-from collections.abc import Mapping
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, TypeVar
 
 from gradsum.scheduler.estimator.collective_times import STRATEGIES
 from gradsum.scheduler.estimator.link_bytes import PRECISIONS
-from gradsum.settings.values import size
+from gradsum.settings.values import size, split_list
 
 MIN_PARAMETERS: Final = 10**5
 MAX_PARAMETERS: Final = 10**14
+
+MAX_MACHINES: Final = 10_000
+"""The most training machines or CPU machines to plan for."""
+
+_MAX_ROUND_TRIP_MS: Final = 60_000.0
+
+_T = TypeVar("_T")
 
 _COUNTS: Final = {"k": 1e3, "m": 1e6, "b": 1e9, "bn": 1e9, "g": 1e9, "t": 1e12}
 _COUNTS_IN_WORDS: Final = {"million": 1e6, "billion": 1e9, "trillion": 1e12}
@@ -33,6 +40,58 @@ class Adapters(NamedTuple):
 
     parameters: int = 0
     share: float = 0.0
+
+
+def parse_count(text: str, most: int = MAX_MACHINES) -> int:
+    """Parse a whole number from 1 to ``most``."""
+    if not text.isascii() or not text.isdigit() or not 1 <= float(text) <= most:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {most}")
+    return int(text)
+
+
+def parse_counts(text: str) -> tuple[int, ...]:
+    """Parse a list of whole numbers, such as ``3,3`` or ``2x3``."""
+    return _parse_list(text, parse_count)
+
+
+def parse_rates(text: str) -> tuple[float, ...]:
+    """Parse a list of link rates, such as ``10,10,10,1`` or ``3x10,1``, into Gbit/s."""
+    return _parse_list(text, parse_gbps)
+
+
+def _parse_list(text: str, parse: Callable[[str], _T]) -> tuple[_T, ...]:
+    """Parse values that are separated by commas, where ``3x10`` stands for ``10,10,10``."""
+    values: list[_T] = []
+    for part in text.split(","):
+        count, times, value = part.rpartition("x")
+        repeats = parse_count(count) if times else 1
+        values += [parse(value)] * repeats
+        if len(values) > MAX_MACHINES:
+            raise argparse.ArgumentTypeError(f"the list has more than {MAX_MACHINES} values")
+    return tuple(values)
+
+
+def parse_ranges(text: str) -> tuple[int, ...]:
+    """Parse numbers of CPU machines written as ``4``, ``0..64`` or ``0,8,16``."""
+    found: set[int] = set()
+    for part in split_list(text):
+        low, dots, high = part.partition("..")
+        ends = (low, high if dots else low)
+        if not all(end.isascii() and end.isdigit() and int(end) <= MAX_MACHINES for end in ends):
+            expected = "numbers or ranges, such as 4, 0..64 or 0,8,16"
+            raise argparse.ArgumentTypeError(f"{text!r}: expected {expected}")
+        found.update(range(int(ends[0]), int(ends[1]) + 1))
+    if not found:
+        raise argparse.ArgumentTypeError(f"{text!r} is an empty range")
+    return tuple(sorted(found))
+
+
+def parse_round_trip(text: str) -> float:
+    """Parse a round trip, such as ``20`` or ``20ms``, into milliseconds."""
+    value = _read_number(text, _MILLISECONDS)
+    if not 0 <= value <= _MAX_ROUND_TRIP_MS:
+        raise _refuse(text, f"a number of milliseconds from 0 to {_MAX_ROUND_TRIP_MS:g}")
+    return value
 
 
 def parse_parameters(text: str) -> int:

@@ -1,250 +1,158 @@
-"""The estimates of ``gradsum plan`` and their text report, normally at most 100 columns wide."""
+"""The text of ``gradsum plan``."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import pairwise
-from typing import Final
+import math
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 
-from gradsum.deploy.commands.status import columns
-from gradsum.deploy.plan.costs import CoreRequirement, describe_needs
-from gradsum.deploy.plan.machine import describe_machine
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.costs import Processors
-from gradsum.scheduler.estimator.link_bytes import PLAIN, PRECISIONS, Encoding
-from gradsum.scheduler.estimator.machine import Sustained
-from gradsum.scheduler.estimator.profiles import Profile
-from gradsum.scheduler.estimator.run import simulate
-
-SYNC_INTERVALS: Final = (10, 50, 500)
-"""The local SGD ``sync_every`` values that the report shows."""
-
-_NEGLIGIBLE_COMPUTE: Final = 1e-6  # seconds of computation
-
-
-@dataclass(frozen=True, slots=True)
-class AsyncEstimate:
-    """The estimated mean step time of asynchronous or local SGD training, in seconds.
-
-    Attributes:
-        setting: the argument that selects the mode.
-        waiting: if ranks block on each sum; None if they never do.
-        overlapped: if communication overlaps with computation.
-    """
-
-    setting: str
-    waiting: float | None
-    overlapped: float
+from gradsum.deploy.plan.advice import advise
+from gradsum.deploy.plan.comparison import Comparison, Links, Variant
+from gradsum.deploy.plan.inputs import (
+    CACHE_FRACTION,
+    GIB,
+    MAX_CACHE_FRACTION,
+    Inputs,
+)
+from gradsum.deploy.plan.server_report import describe_servers
+from gradsum.deploy.plan.servers import TOLERANCE
+from gradsum.deploy.plan.wording import (
+    RESOURCES,
+    format_count,
+    format_gib,
+    format_rates,
+    format_seconds,
+    name_servers,
+    pluralize,
+    wrap,
+)
+from gradsum.scheduler.estimator.collective_times import (
+    STRATEGIES,
+)
+from gradsum.scheduler.estimator.topology import LinkLoad
 
 
-def ahead(shape: Profile, cluster: Cluster) -> tuple[AsyncEstimate, ...]:
-    """Estimate asynchronous and local SGD step times from the compute time and one simulated
-    sum."""
-    compute = shape.seconds
-    alone = simulate(shape.paced(_NEGLIGIBLE_COMPUTE), cluster, barrier=True).seconds
-    return (
-        AsyncEstimate("slack=1", None, max(compute, alone)),
-        *(
-            AsyncEstimate(
-                f"sync_every={steps}", compute + alone / steps, max(compute, alone / steps)
-            )
-            for steps in SYNC_INTERVALS
-        ),
-    )
-
-
-def _describe_ahead(found: tuple[AsyncEstimate, ...], servers: int) -> Iterator[str]:
-    """Yield the table of asynchronous and local SGD step times."""
-    yield f"asynchronous training and local SGD, with {servers} CPU servers:"
-    yield from columns(
-        ("setting", "step ms", "with overlap ms"),
-        [
-            (
-                row.setting,
-                "-" if row.waiting is None else f"{row.waiting * 1e3:.1f}",
-                f"{row.overlapped * 1e3:.1f}",
-            )
-            for row in found
-        ],
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class StepEstimate:
-    """The estimates for one number of servers.
-
-    Attributes:
-        seconds: the simulated step time.
-        best_seconds: its lower bound.
-        fifo_seconds: the lower bound without scheduling.
-        gain: the all-reduce step time divided by ``seconds``.
-        link: the utilization of a worker's link.
-        flat_seconds: the simulated step time without summing within each machine first.
-    """
-
-    servers: int
-    seconds: float
-    best_seconds: float
-    fifo_seconds: float
-    gain: float
-    link: float
-    flat_seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class PlanReport:
-    """The results and inputs of ``gradsum plan``, in bytes, seconds and bytes per second.
-
-    Attributes:
-        assumed: whether ``compute`` is a default rather than given.
-        all_reduce: the step time with an ideal ring of machines.
-        flat_all_reduce: the same with a ring of all workers.
-        knee: the recommended number of servers.
-        adds: the summation throughput of one core.
-        ahead: asynchronous and local SGD estimates for ``knee`` servers.
-        needs: the cores needed to saturate a link with slices of ``slice_bytes``.
-        push_bytes: what one worker's or relay's push of all gradients would occupy on a link.
-        sum_bytes: the same for their sum.
-        machine: what one machine of several GPUs sustains, for each way to sum within it.
-    """
-
-    model: str
-    nbytes: int
-    workers: int
-    rate: float
-    latency: float
-    frame: float
-    compute: float
-    assumed: bool
-    all_reduce: float
-    knee: int
-    rows: tuple[StepEstimate, ...]
-    workers_per_machine: int
-    flat_all_reduce: float
-    adds: float
-    ahead: tuple[AsyncEstimate, ...]
-    encrypted: bool
-    processors: Processors
-    slice_bytes: int
-    needs: tuple[CoreRequirement, ...]
-    encoding: Encoding
-    push_bytes: float
-    sum_bytes: float
-    machine: tuple[Sustained, ...] = ()
-
-
-def describe(found: PlanReport) -> Iterator[str]:
-    """Yield the report as lines of text."""
-    several = found.workers_per_machine > 1
-    members = f"{found.workers} workers"
-    ring = f"{found.all_reduce * 1e3:.1f} ms per step"
-    if several:
-        members = f"{found.workers} machines of {found.workers_per_machine} workers"
-        ring += f" between machines, {found.flat_all_reduce * 1e3:.1f} ms over all workers"
-    yield (
-        f"{found.model}: {found.nbytes / 1e6:.1f} MB of gradients, {members}, links "
-        f"with {found.rate / 1e6:.0f} MB/s of payload"
-    )
-    yield from _describe_encoding(found)
-    how = "assumed equal to plain communication, see --step-ms" if found.assumed else "given"
-    yield f"computation: {found.compute * 1e3:.1f} ms per step ({how})"
-    yield f"all-reduce over a perfect ring: {ring}"
+def describe(found: Comparison) -> Iterator[str]:
+    """Yield the lines of the answer."""
+    yield describe_job(found.inputs)
+    if sites := found.inputs.machines.network.sites:
+        yield f"in {len(sites)} sites, with links of {format_rates([site.gbps for site in sites])}"
+    if found.servers is not None:
+        yield f"with {name_servers(found.servers.count, found.servers.vcpus)}"
     yield ""
-    yield from _table(found, several)
-    yield "all-reduce and the two lower bounds count only the links; the step includes CPU time"
-    if found.sum_bytes > found.push_bytes and any(
-        more.fifo_seconds > fewer.fifo_seconds * 1.001 for fewer, more in pairwise(found.rows)
-    ):
-        yield "more CPU servers can be slower here: they send sums, which shrink less than pushes"
+    for name, estimate in (("gradsum", found.gradsum), ("NCCL", found.nccl)):
+        limit = "as measured"
+        if estimate.limited_by is not None:
+            limit = f"limited by {RESOURCES[estimate.limited_by]}"
+        yield f"{name:9}{format_seconds(estimate.seconds)} for a step, {limit}"
+    yield f"speedup  {found.speedup:.2f}{', which rests on a guess' if found.missing else ''}"
+    yield from wrap(_describe_cache(found), "cache    ")
     yield ""
-    yield from _describe_ahead(found.ahead, found.knee)
+    yield from _tabulate_resources(found)
     yield ""
-    yield from describe_needs(found.needs, found.rate)
-    yield ""
-    yield from _describe_processors(found)
-    yield from _assumptions(found, several)
-    if found.machine:
+    if found.network is not None:
+        yield from _tabulate_links(found.network)
         yield ""
-        yield from describe_machine(found.machine)
+    if found.servers is not None:
+        yield from describe_servers(found, found.servers)
+    for text in (*map(_describe_variant, found.better), *found.warnings):
+        yield from wrap(text)
+        yield ""
+    yield from advise(found)
+    yield ""
+    yield "Assumptions:"
+    for assumption in found.assumptions:
+        yield from wrap(assumption, "- ")
 
 
-def _describe_encoding(found: PlanReport) -> Iterator[str]:
-    encoding = found.encoding
-    forms = [PRECISIONS[encoding.precision]]
-    if encoding.compression != "none":
-        forms.append(f"compressed to {encoding.compression}")
-    if not encoding.condense:
-        forms.append("not condensed")
-    push, sum_ = (
-        f"{nbytes / 1e6:.1f} MB ({nbytes / found.nbytes:.0%})"
-        for nbytes in (found.push_bytes, found.sum_bytes)
+def describe_job(inputs: Inputs) -> str:
+    """Return one line that names the job and its training machines."""
+    machines = inputs.machines
+    training = inputs.training
+    job = f"{STRATEGIES[training.strategy]}, {format_count(training.parameters)} parameters"
+    if training.adapters:
+        job += f", LoRA of {format_count(training.adapters)}"
+    where = f"{pluralize(machines.count, 'machine')} of {pluralize(machines.gpus, 'GPU')}"
+    host = f"{pluralize(inputs.vcpus, 'vCPU')}, {inputs.memory / GIB:g} GiB"
+    return f"{job}, on {where}, {host} and {format_rates(machines.network.machines)}"
+
+
+def _describe_cache(found: Comparison) -> str:
+    cache = found.cache
+    if cache is None:
+        return "not needed, since no weights cross the link"
+    if not found.inputs.training.encoding.condense:
+        return "off, because of --no-condense"
+    needed = format_gib(cache.needed_bytes)
+    limit = format_gib(cache.limit_bytes)
+    if not cache.fits:
+        most = math.ceil(cache.needed_bytes / MAX_CACHE_FRACTION / GIB)
+        default = math.ceil(cache.needed_bytes / CACHE_FRACTION / GIB)
+        return (
+            f"does not fit: its limit of {limit} holds {math.floor(100 * cache.share)}% of "
+            f"{needed}, and the rest is sent whole. It fits by default in {default} GiB of memory, "
+            f"or with a higher --gather-cache-bytes in about {most} GiB"
+        )
+    text = f"fits: {needed} of weights, in a limit of {limit}"
+    if found.inputs.sets_cache:
+        default_limit = format_gib(CACHE_FRACTION * found.inputs.memory)
+        text += f" that needs --gather-cache-bytes (the default is {default_limit})"
+    if found.inputs.training.strategy == "zero3":
+        text += "; ZeRO-3 may need twice its weights"
+    return text
+
+
+def _tabulate_resources(found: Comparison) -> Iterator[str]:
+    systems = {"gradsum": found.gradsum.busy, "NCCL": found.nccl.busy}
+    columns = {name: busy for name, busy in systems.items() if busy is not None}
+    yield f"{'busy in a step':25}" + "".join(f"{name:>10}" for name in columns)
+    for resource, label in RESOURCES.items():
+        times = [busy[resource] for busy in columns.values()]
+        if any(times):
+            cells = [format_seconds(seconds) if seconds else "-" for seconds in times]
+            yield f"{label:25}" + "".join(f"{cell:>10}" for cell in cells)
+    yield "A step is longer than its busiest resource, since some work must wait for other work."
+
+
+def _describe_variant(variant: Variant) -> str:
+    step = f"A step takes {format_seconds(variant.seconds)}, which is a speedup of "
+    step += f"{variant.speedup:.2f}."
+    if variant.sums == "machines":
+        return f"Without --site, every machine pushes its own gradients. {step}"
+    if variant.encrypts_gradients:
+        return (
+            f"With --local group, the GPUs of a machine sum first. {step} The gradients stay "
+            "encrypted between the machines."
+        )
+    return (
+        f"With --compare, NCCL takes over the all-reduces, and gradsum keeps the gathers. {step} "
+        "The gradients are then not encrypted."
     )
-    yield f"gradients: {', '.join(forms)}"
-    yield f"on the link: {push} for a push, {sum_} for a sum"
-    if encoding == Encoding(divide_last=encoding.divide_last):
-        yield "if you train under autocast, pass --precision amp: such gradients shrink much more"
-    ranks = found.workers * found.workers_per_machine
-    if encoding.compute_ratios(ranks).sum > encoding.compute_ratios(1 << ranks.bit_length()).sum:
-        yield f"sums shrink little: DDP first divides by the ranks, and {ranks} is no power of two"
-        yield "--divide-last avoids that, here and in the job"
 
 
-def _describe_processors(found: PlanReport) -> Iterator[str]:
-    cpu = found.processors
-    cores = f"--cores {cpu.cores:g}" if cpu.cores else "a core for each thread"
-    yield (
-        f"assumed: {'encrypted' if found.encrypted else 'not encrypted'}, --shards {cpu.shards}, "
-        f"--io-threads {cpu.io_threads}, {cores}, slices of {found.slice_bytes >> 10} KiB"
-    )
-    yield "sending or receiving costs " + ", ".join(
-        f"a {role} {cost.frame * 1e6:.0f} us + {cost.byte * 1e9:.2f} s/GB"
-        for role, cost in (("worker", cpu.worker.total), ("server", cpu.server.total))
-    )
-    if cpu.condensing and found.encoding.compute_ratios(found.workers) != PLAIN:
-        yield f"condensing costs each end {cpu.condensing * 1e9:.2f} s per GB of gradients"
-    if found.encoding.compression != "none":
-        yield "the CPU time of compression is not included"
+def _tabulate_links(network: Links) -> Iterator[str]:
+    """Yield a table with a line for each run of equal links."""
+    longest = max(link.seconds for link in network.links)
 
+    def format_line(link: LinkLoad) -> tuple[str, str]:
+        cells = f"{link.gbps:>8g}{link.share:>15.1%}{link.copies:>8.2f}"
+        return link.kind, f"{cells}{link.seconds / longest:>20.0%}"
 
-def _table(found: PlanReport, several: bool) -> Iterator[str]:
-    flat = ["local=off ms"] if several else []
-    fifo = "FIFO ms" if several else "without scheduling ms"  # there is less room
-    head = (
-        "CPU servers",
-        "step ms",
-        *flat,
-        "vs all-reduce",
-        "best possible ms",
-        fifo,
-        "link busy",
-        "",
-    )
-    return columns(
-        head,
-        [
-            (
-                str(r.servers),
-                f"{r.seconds * 1e3:.1f}",
-                *(f"{r.flat_seconds * 1e3:.1f}" for _ in flat),
-                f"{r.gain:.2f}x",
-                f"{r.best_seconds * 1e3:.1f}",
-                f"{r.fifo_seconds * 1e3:.1f}",
-                f"{r.link:.0%}",
-                "<- enough" if r.servers == found.knee else "",
-            )
-            for r in found.rows
-        ],
-    )
-
-
-def _assumptions(found: PlanReport, several: bool) -> Iterator[str]:
-    model = f"simulated with {found.latency * 1e6:g} us between machines"
-    if not several:
-        yield f"step: {model}; other times are lower bounds"
-        yield "more than one CPU server per worker gains nothing on the links"
+    yield f"{'link of':23}{'Gbit/s':>8}{'share of each':>15}{'copies':>8}{'busy in a transfer':>20}"
+    for (_, cells), run in groupby(network.links, format_line):
+        yield f"{_name_links(list(run)):23}{cells}"
+    if network.without_site_seconds is None or network.site_gain is None:
         return
-    yield f"step, local=off: {model}"
-    yield f"step: a relay sums the workers of each machine first and adds {found.adds / 1e9:g} GB/s"
-    yield "local=off: each worker pushes all of its gradients to the servers"
-    yield "other times are lower bounds; more than one CPU server per machine gains nothing"
+    step = f"Without --site, a step takes {format_seconds(network.without_site_seconds)}"
+    if network.site_gain > TOLERANCE:
+        yield f"{step}, so --site makes it {network.site_gain:.2f} times as fast."
+    else:
+        yield f"{step}, so --site gains nothing here."
+
+
+def _name_links(run: Sequence[LinkLoad]) -> str:
+    """Return the name of consecutive links of one kind, such as "machines 0-2"."""
+    noun = "CPU machine" if run[0].kind == "spare" else run[0].kind
+    if len(run) == 1:
+        return f"{noun} {run[0].number}"
+    return f"{noun}s {run[0].number}-{run[-1].number}"

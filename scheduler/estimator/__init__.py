@@ -1,1 +1,1 @@
-"""Step time estimation: runs the real queue, flow control and layout on a simulated network."""
+"""The formulas with which ``gradsum plan`` estimates a training step."""

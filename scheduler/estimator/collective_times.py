@@ -5,11 +5,14 @@ A time covers one collective for every layer of the model. step_times.py combine
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
-from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios, estimate_bits
+from gradsum.scheduler.estimator.link_bytes import Encoding, estimate_bits
 from gradsum.scheduler.estimator.rates import CORE_SECONDS, GOODPUT, THREADED_SHARE
+from gradsum.scheduler.estimator.topology import DividedSum, Network, Work, divide_sum, time_link
 
 STRATEGIES: Final = {
     "ddp": "DDP",
@@ -51,17 +54,26 @@ class Threads(NamedTuple):
     relay_shards: int
 
 
+class SpareMachine(NamedTuple):
+    """A CPU machine, with the server processes that it runs and the payload threads of each."""
+
+    vcpus: int
+    shards: int
+    threads: int
+
+
 @dataclass(frozen=True, slots=True)
 class Machines:
-    """The equal machines of a job.
+    """The machines of a job, which are equal but for their links.
 
     Attributes:
         gpus: Of each machine.
-        link: Gbit/s of each machine's link.
+        link: Gbit/s of the slowest training machine's link.
         bus: GB/s between each GPU and the host in each direction, while all GPUs copy.
         local: GB/s, NCCL's bus bandwidth within a machine.
         cache_bytes: The limit of each machine's gather cache.
         nccl: Gbit/s, the bus bandwidth that nccl-tests reports for all GPUs, if it is known.
+        spare: The size of the CPU machines, if the network has any.
     """
 
     count: int
@@ -71,7 +83,9 @@ class Machines:
     local: float
     threads: Threads
     cache_bytes: float
+    network: Network
     nccl: float | None = None
+    spare: SpareMachine | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +231,7 @@ def time_gather(machines: Machines, training: Training, *, is_updated: bool) -> 
     return Busy(
         down=copy / machines.count,
         host=work / _count_shard_cores(machines),
-        link=time_link(machines, sent * remote),
+        link=time_link(machines.link, sent * remote),
         up=copy * remote,
         local=time_local_call(machines, gb),
     )
@@ -233,7 +247,7 @@ def time_scatter(machines: Machines, training: Training) -> Busy:
     return Busy(
         down=copy,
         host=work / _count_shard_cores(machines),
-        link=time_link(machines, gb * remote * ratio),
+        link=time_link(machines.link, gb * remote * ratio),
         up=copy / machines.count,
         local=time_local_call(machines, gb),
     )
@@ -246,11 +260,10 @@ def time_sum(machines: Machines, training: Training, *, is_grouped: bool = False
     """
     gb = training.gradient_gb
     threads = machines.threads
-    # A machine pushes to the others' servers, and its own servers send their sums to the others.
-    ratios = find_sum_ratios(machines, training)
-    link = time_link(machines, gb * (1 - 1 / machines.count) * (ratios.push + ratios.sum))
+    divided = divide_gradients(machines, training)
+    link = divided.link_seconds
+    servers = divided.server_seconds
     threaded = gb / _find_gain(threads.for_sums)
-    servers = time_serving(gb, threads.servers, threads.for_sums)
     if is_grouped or training.strategy in REPLICATED or machines.gpus == 1:
         copy = _time_copy(machines, gb)
         host = threaded * CORE_SECONDS["send"] / machines.gpus
@@ -263,31 +276,42 @@ def time_sum(machines: Machines, training: Training, *, is_grouped: bool = False
     return Busy(down=copy, host=host, link=link, up=copy, servers=servers, relay=relay)
 
 
-def find_sum_ratios(machines: Machines, training: Training) -> Ratios:
-    """Return how a machine's push and the sum of all machines shrink on the link."""
-    summands = machines.gpus
+def divide_gradients(machines: Machines, training: Training) -> DividedSum:
+    """Return what each link carries in gradsum's all-reduce."""
+    gb = training.gradient_gb
+    threads = machines.threads
+    home_seconds = _time_serving(gb, threads.servers, threads.for_sums)
+    spare_seconds = math.inf
+    if machines.spare is not None:
+        spare_seconds = time_spare(training, machines.spare)
+    find_ratio = partial(find_sum_ratio, machines, training)
+    return divide_sum(machines.network, Work(gb, find_ratio, home_seconds, spare_seconds))
+
+
+def find_sum_ratio(machines: Machines, training: Training, count: int) -> float:
+    """Return how the sum of ``count`` machines' gradients shrinks on the link."""
+    summands = count * machines.gpus
     if training.strategy == "ddp":  # the only one that accumulates before it sums
         summands *= training.micro_batches
-    push = _find_gradient_ratio(training, summands)
-    return Ratios(push, _find_gradient_ratio(training, summands * machines.count))
+    return _find_gradient_ratio(training, summands)
 
 
-def time_serving(gb: float, servers: int, threads: int) -> float:
+def time_spare(training: Training, spare: SpareMachine) -> float:
+    """Return the seconds in which a CPU machine's cores sum as many bytes as one machine pushes."""
+    return _time_serving(training.gradient_gb, spare.shards, spare.threads)
+
+
+def _time_serving(gb: float, servers: int, threads: int) -> float:
     """Return the seconds in which a machine's servers sum pushes, each with so many threads."""
     return gb / _find_gain(threads) * CORE_SECONDS["serve"] / servers
 
 
 def _find_nccl_rate(machines: Machines) -> float:
     """Return NCCL's GB/s between machines."""
-    gbps = machines.link * GOODPUT
+    gbps = machines.network.ring_gbps * GOODPUT
     if machines.nccl is not None:
         gbps = min(gbps, machines.nccl)
     return gbps / 8
-
-
-def time_link(machines: Machines, gb: float) -> float:
-    """Return the seconds in which a machine's link carries so many GB in one direction."""
-    return gb * 8 / (machines.link * GOODPUT)
 
 
 def _time_copy(machines: Machines, gb: float) -> float:
@@ -309,12 +333,10 @@ def _find_weight_ratio(training: Training) -> float:
     """Return the bytes on the link for each byte of weights that are sent whole."""
     if not training.encoding.condense:
         return 1.0
-    return estimate_bits(training.weight_type, 1, 1) / (8 * training.weight_bytes)
+    return estimate_bits(training.weight_type, 1) / (8 * training.weight_bytes)
 
 
 def _find_gradient_ratio(training: Training, summands: int) -> float:
     """Return the same for a sum of gradients. No division has filled its low bits."""
     encoding = training.encoding
-    if not encoding.condense:
-        return 1.0
-    return estimate_bits(encoding.precision, summands, 1) / encoding.gradient_bits
+    return encoding.estimate_sent_bits(summands) / encoding.gradient_bits

@@ -42,27 +42,16 @@ class Ratios(NamedTuple):
     push: float = 1.0
     sum: float = 1.0
 
-    @property
-    def mean(self) -> float:
-        """The ratio of both directions together."""
-        return (self.push + self.sum) / 2
 
-
-PLAIN: Final = Ratios()
-"""The ratios of payloads that are not condensed."""
-
-
-def estimate_bits(precision: str, summands: int, ranks: int) -> float:
+def estimate_bits(precision: str, summands: float) -> float:
     """Return the bits for each number of a condensed sum; a worker's push has one summand.
 
-    Each summand was divided by the job's number of ``ranks``, as in DistributedDataParallel. Unless
-    that is a power of two, the division fills the low bits, which only a push can leave out.
+    No division by the number of ranks may have filled the low bits of the summands.
     """
     row = _BITS[precision]
-    if summands > 1 and ranks.bit_count() > 1:
-        return row[-1]
     position = min(math.log2(summands), len(row) - 1)
-    below, above = row[math.floor(position)], row[math.ceil(position)]
+    below = row[math.floor(position)]
+    above = row[math.ceil(position)]
     return below + (above - below) * (position % 1)
 
 
@@ -92,15 +81,9 @@ class Encoding:
         """The bits of each number after compression, and before condensing."""
         return COMPRESSIONS.get(self.compression, self.gradient_bits)
 
-    def compute_ratios(self, ranks: int, pushed: int = 1) -> Ratios:
-        """Return how payloads shrink over TCP, if a push is the sum of ``pushed`` of the ranks."""
+    def estimate_sent_bits(self, summands: float) -> float:
+        """Return the bits on the link for each number of a sum of so many gradients."""
         values = self.precision if self.compression == "none" else self.compression
         if not self.condense or values not in _BITS:
-            return PLAIN
-        divisor = 1 if self.divide_last else ranks
-        push, sum_ = (estimate_bits(values, summands, divisor) for summands in (pushed, ranks))
-        return Ratios(push / self.payload_bits, sum_ / self.payload_bits)
-
-
-UNCONDENSED: Final = Encoding(condense=False)
-"""Float32 gradients that travel as they are."""
+            return self.payload_bits
+        return estimate_bits(values, summands)

@@ -54,7 +54,7 @@ def estimate_nccl(machines: Machines, training: Training) -> Step:
         sums = time_nccl_sum(machines, gradients)
         batch = Step(forward + _overlap(LAYERS, backward, max(sums)), sums)
         if training.strategy == "ddp":
-            return _accumulate(training, batch, Step(forward + backward, Busy()))
+            return _accumulate_ddp(machines, training, batch)
         return _accumulate(training, _append(batch, max(weights), weights), batch)
     again = weights.scale(_find_regathered_share(training))
     scatter = time_ring(machines, gradients)
@@ -64,21 +64,16 @@ def estimate_nccl(machines: Machines, training: Training) -> Step:
     return _accumulate(training, batch, batch)
 
 
-def estimate_gradsum(machines: Machines, training: Training, sums: Busy | None = None) -> Step:
-    """Return a step under ``gradsum run``, which carries all collectives between the machines.
-
-    ``sums`` replaces the times of the all-reduce, for a job with CPU machines.
-    """
+def estimate_gradsum(machines: Machines, training: Training) -> Step:
+    """Return a step under ``gradsum run``, which carries all collectives between the machines."""
     if machines.count == 1:
         return estimate_nccl(machines, training)
-    if sums is None:
-        sums = time_sum(machines, training)
     if training.strategy == "ddp":
-        return _estimate_ddp(machines, training, sums)
+        return _estimate_ddp(machines, training, time_sum(machines, training))
     if training.strategy == "hsdp":
-        return _estimate_hsdp(machines, training, sums)
+        return _estimate_hsdp(machines, training, time_sum(machines, training))
     if training.strategy == "zero2":
-        return _estimate_zero2(machines, training, sums)
+        return _estimate_zero2(machines, training, time_sum(machines, training))
     first = _estimate_sharded_batch(machines, training, is_updated=True)
     later = _estimate_sharded_batch(machines, training, is_updated=False)
     return _accumulate(training, first, later)
@@ -146,7 +141,14 @@ def _estimate_ddp(machines: Machines, training: Training, sums: Busy) -> Step:
     pipeline = _overlap(LAYERS, backward, local, sums.down, _time_service(sums), sums.up, local)
     scatters_then_gathers = _overlap(LAYERS, backward, local) + local
     last = Step(forward + max(pipeline, scatters_then_gathers), sums._replace(local=2 * local))
-    return _accumulate(training, last, Step(forward + backward, Busy()))
+    return _accumulate_ddp(machines, training, last)
+
+
+def _accumulate_ddp(machines: Machines, training: Training, last: Step) -> Step:
+    """Only the last micro-batch is summed, and its last sum takes a round trip between sites."""
+    if machines.count > 1:
+        last = _append(last, machines.network.round_trip, Busy())
+    return _accumulate(training, last, Step(sum(_split_compute(training)), Busy()))
 
 
 def _estimate_hsdp(machines: Machines, training: Training, sums: Busy) -> Step:

@@ -1,45 +1,56 @@
-"""The load on each link of a network with unequal links or sites, with bytes as a fluid.
+"""The links of a job, and how long an all-reduce keeps each of them busy.
 
-Every machine has a full-duplex link. The machines of a site also share the site's link to the other
-sites, and spare machines are outside all sites. One copy of the gradients leaves each machine.
+Every machine has a full-duplex link and runs servers. The machines of a site also share the site's
+link to the other sites, and CPU machines are outside all sites. One copy of the gradients leaves
+each training machine. ``placement.balance`` divides the sums among the servers, as in a job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final, Literal, NamedTuple
 
-from gradsum.scheduler.estimator.fluid_model import ring_cost
-from gradsum.scheduler.estimator.link_bytes import Encoding
+from gradsum.scheduler.estimator.link_bytes import Ratios
+from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.scheduler.plan.placement import balance
 
-_NEAR_FASTEST: Final = 0.8  # of the fastest link in a site; a machine below it sums nothing
+_BISECTIONS: Final = 40
 
-
-class Site(NamedTuple):
-    """A number of training machines, and the bytes/s of the link that they share."""
-
-    machines: int
-    rate: float
+Kind = Literal["machine", "spare", "site"]
 
 
 @dataclass(frozen=True, slots=True)
-class Topology:
-    """A network, with rates in bytes/s.
+class Site:
+    """A number of training machines, and the Gbit/s of the link that they share."""
+
+    machines: int
+    gbps: float
+
+
+@dataclass(frozen=True, slots=True)
+class Network:
+    """The links of a job.
 
     Attributes:
-        machines: The rate of each training machine's link, site by site.
-        spares: The rate of each spare machine's link.
-        sites: The sites, if there are any.
-        per_machine: The number of workers on each training machine.
+        machines: Gbit/s of each training machine's link, site by site.
+        spares: Gbit/s of each CPU machine's link.
+        sites: Two or more sites, or none.
+        round_trip: The seconds from one site to another and back.
+        names_sites: Whether the job has ``--site``, with which each site sums its gradients first.
     """
 
     machines: tuple[float, ...]
     spares: tuple[float, ...] = ()
     sites: tuple[Site, ...] = ()
-    per_machine: int = 1
+    round_trip: float = 0.0
+    names_sites: bool = False
+
+    @property
+    def ring_gbps(self) -> float:
+        """The slowest link of a ring that enters and leaves each machine and each site once."""
+        return min([*self.machines, *(site.gbps for site in self.sites)])
 
     def list_members(self) -> list[range]:
         """Return the numbers of each site's machines."""
@@ -47,115 +58,201 @@ class Topology:
         return [range(first, end) for first, end in pairwise(ends)]
 
 
+class Work(NamedTuple):
+    """What an all-reduce sends and sums.
+
+    Attributes:
+        gb: The plain size of the gradients.
+        find_ratio: Returns how the sum of so many machines' gradients shrinks on a link.
+        home_seconds: The time in which a training machine's servers sum one copy of the gradients.
+        spare_seconds: The same for a CPU machine.
+    """
+
+    gb: float
+    find_ratio: Callable[[int], float]
+    home_seconds: float
+    spare_seconds: float
+
+
 @dataclass(frozen=True, slots=True)
 class LinkLoad:
-    """What one link carries.
+    """What one link carries in an all-reduce.
 
     Attributes:
         number: Its position among the links of its kind, from 0.
-        rate: Bytes/s.
         share: The fraction of all bytes that the servers behind it sum.
-        copies: The bytes in its busier direction, for each byte of one worker's gradients.
+        copies: The bytes in its busier direction, for each plain byte of the gradients.
+        seconds: The time for which it is busy.
     """
 
-    kind: Literal["machine", "spare", "site"]
+    kind: Kind
     number: int
-    rate: float
+    gbps: float
     share: float
     copies: float
+    seconds: float
+
+
+class DividedSum(NamedTuple):
+    """An all-reduce that the servers of all machines divide.
+
+    Attributes:
+        server_seconds: The time for which the busiest machine's servers work.
+    """
+
+    links: tuple[LinkLoad, ...]
+    server_seconds: float
 
     @property
-    def cost(self) -> float:
-        """The seconds for which each byte of one worker's gradients occupies the link."""
-        return self.copies / self.rate
+    def link_seconds(self) -> float:
+        """The time for which the busiest link is busy."""
+        return max(link.seconds for link in self.links)
+
+    @property
+    def spare_share(self) -> float:
+        """The fraction of all bytes that the CPU machines sum together."""
+        return sum((link.share for link in self.links if link.kind == "spare"), 0.0)
 
 
-def load_ring(network: Topology) -> list[LinkLoad]:
-    """Return the loads of a ring that enters and leaves each machine and each site once."""
-    copies = ring_cost(len(network.machines), 1.0)
-    loads = [LinkLoad("machine", n, rate, 0.0, copies) for n, rate in enumerate(network.machines)]
-    loads += [LinkLoad("site", n, site.rate, 0.0, copies) for n, site in enumerate(network.sites)]
-    return loads
+def time_link(gbps: float, gb: float) -> float:
+    """Return the seconds in which a link carries so many GB in one direction."""
+    return gb * 8 / (gbps * GOODPUT)
 
 
-def load_service(network: Topology, encoding: Encoding, *, names_sites: bool) -> list[LinkLoad]:
-    """Return the loads of gradsum, with a server on every machine.
+def divide_sum(network: Network, work: Work) -> DividedSum:
+    """Return the loads of an all-reduce."""
+    if network.names_sites:
+        return _divide_among_sites(network, work)
+    return _divide_among_machines(network, work)
 
-    With ``names_sites`` each site sums its gradients first, and pushes them as one sender.
+
+def _divide_among_machines(network: Network, work: Work) -> DividedSum:
+    """Every machine pushes its own gradients, also across the links between sites."""
+    count = len(network.machines)
+    traffic = _Traffic(network, work, [1] * count)
+    shares = traffic.place(network.machines)
+    links = []
+    for number, gbps in enumerate(network.machines):
+        copies = traffic.count_copies(1, shares[number])
+        links.append(traffic.load("machine", number, gbps, shares[number], copies))
+    links += traffic.load_spares(shares)
+    for number, members in enumerate(network.list_members()):
+        share = sum(shares[machine] for machine in members)
+        copies = traffic.count_copies(len(members), share)
+        links.append(traffic.load("site", number, network.sites[number].gbps, share, copies))
+    return DividedSum(tuple(links), traffic.time_servers(shares))
+
+
+def _divide_among_sites(network: Network, work: Work) -> DividedSum:
+    """Every site sums its gradients first, and pushes them as one sender.
+
+    Its machines carry equal parts of that. So a site is limited by its own link, or by the time
+    that the traffic within the site leaves to its slowest machine.
     """
-    traffic = _Traffic(network, encoding, names_sites)
-    return [*traffic.load_machines(), *traffic.load_spares(), *traffic.load_sites()]
+    sites = network.list_members()
+    traffic = _Traffic(network, work, [len(members) for members in sites])
+    inner_copies = [traffic.count_inner_copies(len(members)) for members in sites]
+    slowest = [min(network.machines[machine] for machine in members) for members in sites]
+
+    def divide(seconds: float) -> DividedSum:
+        """Return the loads if each machine spreads the traffic within its site over that time."""
+        rates = []
+        for site, gbps, copies in zip(network.sites, slowest, inner_copies, strict=True):
+            free = 1 - time_link(gbps, copies * work.gb) / seconds
+            rates.append(min(site.gbps, site.machines * gbps * free))
+        shares = traffic.place(rates)
+        machine_links = []
+        site_links = []
+        for number, members in enumerate(sites):
+            share = shares[number]
+            copies = traffic.count_copies(1, share)
+            gbps = network.sites[number].gbps
+            site_links.append(traffic.load("site", number, gbps, share, copies))
+            own_share = share / len(members)
+            own_copies = inner_copies[number] + copies / len(members)
+            for machine in members:
+                gbps = network.machines[machine]
+                machine_links.append(traffic.load("machine", machine, gbps, own_share, own_copies))
+        links = (*machine_links, *traffic.load_spares(shares), *site_links)
+        return DividedSum(links, traffic.time_servers(shares))
+
+    def find_seconds(divided: DividedSum) -> float:
+        return max(divided.link_seconds, divided.server_seconds)
+
+    pairs = zip(slowest, inner_copies, strict=True)
+    low = max(time_link(gbps, copies * work.gb) for gbps, copies in pairs)
+    best = divide(float("inf"))
+    high = find_seconds(best)
+    for _ in range(_BISECTIONS):
+        middle = (low + high) / 2
+        divided = divide(middle)
+        if find_seconds(divided) <= middle:
+            best = divided
+            high = middle
+        else:
+            low = middle
+    return best
 
 
 class _Traffic:
-    """The pushes and sums between the senders, which are machines or sites, and the servers."""
+    """The pushes and sums between the senders, which are machines or sites, and the servers.
 
-    def __init__(self, network: Topology, encoding: Encoding, names_sites: bool) -> None:
-        self._network = network
-        self._senders = [range(n, n + 1) for n in range(len(network.machines))]
-        rates = list(network.machines)
-        if names_sites:
-            self._senders = network.list_members()
-            rates = [
-                min(site.rate, sum(network.machines[n] for n in members))
-                for site, members in zip(network.sites, self._senders, strict=True)
-            ]
-        ranks = len(network.machines) * network.per_machine
-        self._machine_push, self._sum = encoding.compute_ratios(ranks, network.per_machine)
-        self._pushes = [  # each machine's part of its sender's push
-            encoding.compute_ratios(ranks, len(members) * network.per_machine).push / len(members)
-            for members in self._senders
-            for _ in members
-        ]
-        self._sums = [self._sum / len(members) for members in self._senders for _ in members]
-        self._all_pushes, self._all_sums = sum(self._pushes), sum(self._sums)
-        self._shares = self._place_sums(rates)
+    A list of shares has those of the senders, and then those of the CPU machines.
 
-    def _place_sums(self, sender_rates: list[float]) -> list[float]:
-        """Return the share of each training machine, and then of each spare."""
-        network, count = self._network, len(self._senders)
-        rates = {str(n): rate for n, rate in enumerate((*sender_rates, *network.spares))}
-        hosts = list(rates)
-        sum_ratio = self._all_sums / self._all_pushes
-        parts = list(balance(hosts[:count], hosts, rates, sum_ratio).values())
-        shares = []
-        for members, part in zip(self._senders, parts[:count], strict=True):
-            least = _NEAR_FASTEST * max(network.machines[n] for n in members)
-            summing = {n for n in members if network.machines[n] >= least}
-            shares += [part / len(summing) if n in summing else 0.0 for n in members]
-        return shares + parts[count:]
+    Args:
+        sizes: The number of machines of each sender.
+    """
 
-    def load_machines(self) -> Iterator[LinkLoad]:
-        """Yield the loads of the training machines, which include the sums within their site."""
-        for members in self._senders:
-            within = (1 - 1 / len(members)) * (self._machine_push + self._sum)
-            for n in members:
-                share = self._shares[n]
-                copies = within + self._count_copies(share, self._pushes[n], self._sums[n])
-                yield LinkLoad("machine", n, self._network.machines[n], share, copies)
+    def __init__(self, network: Network, work: Work, sizes: Sequence[int]) -> None:
+        self._spares = network.spares
+        self._work = work
+        self._senders = len(sizes)
+        self._ratios = Ratios(work.find_ratio(max(sizes)), work.find_ratio(sum(sizes)))
+        self._serving_seconds = [work.home_seconds / size for size in sizes]
+        self._serving_seconds += [work.spare_seconds] * len(network.spares)
 
-    def load_spares(self) -> Iterator[LinkLoad]:
-        """Yield the loads of the spare machines."""
-        shares = self._shares[len(self._network.machines) :]
-        for n, (rate, share) in enumerate(zip(self._network.spares, shares, strict=True)):
-            yield LinkLoad("spare", n, rate, share, self._count_copies(share, 0.0, 0.0))
+    def place(self, sender_gbps: Sequence[float]) -> list[float]:
+        """Return the shares with which the all-reduce ends first."""
+        push_gb = self._work.gb * self._ratios.push
+        # All rates are in pushes of one sender for each second.
+        links = {}
+        processors = {}
+        for number, gbps in enumerate((*sender_gbps, *self._spares)):
+            links[str(number)] = 1 / time_link(gbps, push_gb)
+            processors[str(number)] = 1 / self._serving_seconds[number]
+        hosts = list(links)
+        sum_ratio = self._ratios.sum / self._ratios.push
+        shares = balance(hosts[: self._senders], hosts, links, sum_ratio, processors)
+        return [shares[host] for host in hosts]
 
-    def load_sites(self) -> Iterator[LinkLoad]:
-        """Yield the loads of the links between the sites."""
-        for n, members in enumerate(self._network.list_members()):
-            share, pushes, sums = (
-                sum(values[machine] for machine in members)
-                for values in (self._shares, self._pushes, self._sums)
-            )
-            copies = self._count_copies(share, pushes, sums)
-            yield LinkLoad("site", n, self._network.sites[n].rate, share, copies)
+    def count_copies(self, senders: int, share: float) -> float:
+        """Return the copies in the busier direction of a link with these senders and servers."""
+        own = senders * (1 - share)
+        served = (self._senders - senders) * share
+        sent = own * self._ratios.push + served * self._ratios.sum
+        received = own * self._ratios.sum + served * self._ratios.push
+        return max(sent, received)
 
-    def _count_copies(self, share: float, pushes: float, sums: float) -> float:
-        """Return the copies in the busier direction of a link.
+    def count_inner_copies(self, machines: int) -> float:
+        """Return the copies that a machine exchanges with the others of a site of that size."""
+        with_relays = self._work.find_ratio(1) + self._ratios.sum
+        # The site's relays also push to its own servers, which have about an equal share.
+        with_servers = (self._ratios.push + self._ratios.sum) / self._senders / machines
+        return (1 - 1 / machines) * (with_relays + with_servers)
 
-        The servers behind it have ``share``. The senders behind it push ``pushes`` copies to all
-        servers together, and receive ``sums`` copies.
-        """
-        out = (1 - share) * pushes + share * (self._all_sums - sums)
-        into = (1 - share) * sums + share * (self._all_pushes - pushes)
-        return max(out, into)
+    def load(self, kind: Kind, number: int, gbps: float, share: float, copies: float) -> LinkLoad:
+        """Return the load of a link that carries so many copies."""
+        return LinkLoad(kind, number, gbps, share, copies, time_link(gbps, copies * self._work.gb))
+
+    def load_spares(self, shares: Sequence[float]) -> list[LinkLoad]:
+        """Return the loads of the CPU machines."""
+        links = []
+        for number, gbps in enumerate(self._spares):
+            share = shares[self._senders + number]
+            links.append(self.load("spare", number, gbps, share, self.count_copies(0, share)))
+        return links
+
+    def time_servers(self, shares: Sequence[float]) -> float:
+        """Return the seconds for which the busiest machine's servers work."""
+        pairs = zip(shares, self._serving_seconds, strict=True)
+        return self._senders * max(share * seconds for share, seconds in pairs)

@@ -70,7 +70,7 @@ def test_every_guard_passes_its_own_figure_and_fails_a_worse_one(processor):
         ("learn-none", 1, 5, 0.9, [], 1.02, 1.04),
         ("ring-lora", 0.01, 1, 0, [], 0.001, 0.011),
         ("gpt2-gain", -0.01, 5, 0, [], -0.2, -0.3),
-        ("plan-10g", 0.6, 5, 0, [], 1.4, 1.5),
+        ("sim-10g", 0.6, 5, 0, [], 1.4, 1.5),
         ("share-weighted", 0.77, 1, 0, [], 0.73, 0.65),
     ],
 )

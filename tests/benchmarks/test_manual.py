@@ -101,7 +101,7 @@ def test_a_passage_gets_the_figures_of_its_rows_in_their_order():
 
 def test_the_table_of_goals_has_each_missed_target(monkeypatch):
     figures = {"1g": 1.2, "1g-keys": 1.3, "shm": 1.699, "sum-int8": 2, "shared": 0.1}
-    figures |= {"net-sites": 1.599, "net-slow": 1.5, "amp-cpu": 1.6, "plan-10g-keys": None}
+    figures |= {"net-sites": 1.599, "net-slow": 1.5, "amp-cpu": 1.6, "sim-10g-keys": None}
     rows = [{"name": name, "seconds": {}, "figure": figure} for name, figure in figures.items()]
     monkeypatch.setattr(manual, "ROWS", [find_row(row["name"]) for row in rows])
     page = "<!-- goals -->\n| a | b |\n|---|---|\n| outdated |\n\nOutdated.\nThe end.\n"
@@ -109,8 +109,8 @@ def test_the_table_of_goals_has_each_missed_target(monkeypatch):
         "| A step of DDP (2 sites of 3) | 1.599 times Gloo's speed | at least 1.6 | `net-sites` |",
         "| The CPU time for each GB of gradients, with keys | 1.60 times Gloo's | at most 1.3 "
         "| `amp-cpu` |",
-        "| The planner's time for a sum (10 Gbit/s with keys) | undefined | 0.8 to 1.2 "
-        "| `plan-10g-keys` |",
+        "| The simulator's time for a sum (10 Gbit/s with keys) | undefined | 0.8 to 1.2 "
+        "| `sim-10g-keys` |",
         "",
         "gradsum reaches 3 of its 8 targets.",
         "The end.",

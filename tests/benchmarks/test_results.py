@@ -12,8 +12,8 @@ from benchmarks.harness.results import compute_speedup, describe_job, state_verd
 from benchmarks.harness.spec import Spec
 from benchmarks.report import NAME_WIDTH, TITLE_WIDTH
 from benchmarks.rows import ROWS
-from gradsum.deploy.plan.costs import read_costs
 from tests.benchmarks.timings import find_row, make_timing, make_timings
+from tests.scheduler.simulator.costs import read_costs
 
 
 def test_a_speedup_is_against_the_fastest_peer():
@@ -102,7 +102,7 @@ def test_the_median_of_three_runs_counts(monkeypatch, tmp_path, capsys):
     assert "1.100    0.900    1.200" in capsys.readouterr().out
 
 
-def test_the_planner_reads_the_measured_costs(monkeypatch, tmp_path):
+def test_the_simulator_reads_the_measured_costs(monkeypatch, tmp_path):
     def time_in_turns(specs, turns):  # the I/O threads use 0.25 s for 0.256 GB
         return {spec: make_timing(spec, 1.0, workers_io=0.25, servers_io=0.25) for spec in specs}
 

@@ -14,14 +14,14 @@ from benchmarks.harness.agreement import compare_results
 from benchmarks.harness.errors import Failed, Unavailable
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import time_in_turns
-from benchmarks.planner import predict_gain
+from benchmarks.predictions import predict_gain
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.rows import SHORT_ROWS
 from benchmarks.workloads.sleeping_model import Pace, SleepingLayer
 from benchmarks.workloads.stopwatch import Stopwatch
-from gradsum.deploy.plan.costs import MEASURED
-from gradsum.scheduler.estimator.profiles import Layer
 from tests.benchmarks.timings import find_row, make_timing, make_timings
+from tests.scheduler.simulator.costs import MEASURED
+from tests.scheduler.simulator.profiles import Layer
 
 
 def format_verdict(name, seconds):
@@ -84,7 +84,7 @@ def test_a_row_prints_its_fastest_floor_and_the_earlier_commit():
     ]
 
 
-def test_the_planner_predicts_a_gain_from_measured_layers():
+def test_the_simulator_predicts_a_gain_from_measured_layers():
     layers = [{"name": "fc", "tensors": [300_000], "forward": 0.002, "backward": 0.004}] * 3
     plain = make_timing(Spec(mbit=1000), 1.0)._replace(summary={"layers": layers})
     assert 1.02 < predict_gain(plain, MEASURED) < 1.5

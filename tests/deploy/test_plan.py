@@ -1,178 +1,154 @@
-"""``gradsum plan``: the table, its knee, and what it refuses."""
+"""``gradsum plan``: the ways to name a model, its compression, and the plot."""
 
 from __future__ import annotations
 
 import json
-import signal
 import sys
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from gradsum.cli import entry_point as cli
-from gradsum.deploy.plan.costs import read_costs
-from gradsum.deploy.plan.options import SIMULATION_NOTE
-from gradsum.deploy.plan.run import GOODPUT, answer, spread
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.costs import Processors
-from gradsum.scheduler.estimator.fluid_model import all_reduce, optimum
-from gradsum.scheduler.estimator.profiles import profile
-from gradsum.scheduler.estimator.run import simulate
-from tests.support.polling import until
-from tests.support.processes import Processes
+from gradsum.deploy.plan.models import MODELS
+from tests.deploy.plans import build_parsers_once as build_parsers_once
+from tests.deploy.plans import plan, print_plan, read_refusal
+from tests.scheduler.simulator.profiles import profile
 
-WORDS = ["plan", "--model", "resnet50", "--workers", "4", "--gbps", "10"]
-
-
-def plan(capsys: pytest.CaptureFixture[str], *more: str) -> Any:
-    assert cli.main([*WORDS, "--json", *more]) == 0
-    return json.loads(capsys.readouterr().out)
+LAYERS = [
+    {"name": "größe", "tensors": [20_000_000, 1000], "forward": 0.1, "backward": 0.2},
+    {"name": "b", "tensors": ["5000000"], "forward": "0.05", "backward": 0.15},
+]
+JOBS = [
+    "",
+    "--workers 4 --workers-per-machine 8 --gbps 25 --step-ms 170 --servers 0..4",
+    "--strategy fsdp2 --lora --micro-batches 2",
+    "--workers 6 --gbps 5x10,1 --sites 3,3 --site-gbps 2 --compute-ms 150",
+]
 
 
-def test_the_rows_are_the_models(capsys: pytest.CaptureFixture[str]) -> None:
-    found = plan(capsys, "--step-ms", "500", "--servers", "0,2..4", "--no-condense")
-    assert [row["servers"] for row in found["rows"]] == [0, 2, 3, 4]
-    rate = 10e9 / 8 * GOODPUT
-    shape = profile("resnet50").paced(0.5)
-    assert found["all_reduce"] == pytest.approx(all_reduce(shape, 4, 0, rate))
-    for row in found["rows"]:
-        cluster = Cluster.equal(4, row["servers"], rate, latency=100e-6, processors=read_costs())
-        assert row["seconds"] == pytest.approx(simulate(shape, cluster).seconds)
-        assert row["best_seconds"] == pytest.approx(optimum(shape, 4, row["servers"], rate))
-        assert row["best_seconds"] <= row["seconds"]
-        assert row["gain"] == pytest.approx(found["all_reduce"] / row["seconds"])
-        assert 0 < row["link"] <= 1 + 1e-9
-    assert (found["assumed"], found["compute"]) == (False, 0.5)
+@pytest.fixture
+def file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "mine.json"
 
 
-def test_without_a_step_time_computation_is_as_long_as_communication() -> None:
-    found = answer(profile("resnet50"), 4, 10, tuple(range(5)), None)
-    assert found.assumed
-    assert found.compute == pytest.approx(4 * 25_557_032 / (10e9 / 8 * GOODPUT))
-    assert found.knee == 4
+def test_the_strategy_is_ddp_by_default_and_the_size_is_required(capsys):
+    assert plan("--parameters 1B") == plan("--parameters 1B --strategy ddp --encrypted")
+    assert "--parameters --model --profile is required" in read_refusal(capsys, "--workers 2")
 
 
-def test_several_workers_on_each_machine(capsys: pytest.CaptureFixture[str]) -> None:
-    more = ["--model", "resnet50", "--workers", "2", "--servers", "2", "--step-ms", "50"]
-    alone, several = plan(capsys, *more), plan(capsys, *more, "--workers-per-machine", "4")
-    (one,), (row,) = alone["rows"], several["rows"]
-    assert one["flat_seconds"] == one["seconds"] < row["seconds"] < row["flat_seconds"]
-    assert row["best_seconds"] == one["best_seconds"]
-    assert several["workers_per_machine"] == 4
-    assert alone["all_reduce"] == alone["flat_all_reduce"] == several["all_reduce"]
-    rate, shape = 10e9 / 8 * GOODPUT, profile("resnet50").paced(0.05)
-    assert several["flat_all_reduce"] == pytest.approx(all_reduce(shape, 8, 0, rate))
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("job", JOBS)
+def test_a_name_stands_for_the_size_of_its_model(model, job, capsys):
+    parameters = profile(model).nbytes // 4
+    by_size = print_plan(capsys, f"--parameters {parameters} {job}")
+    assert print_plan(capsys, f"--model {model} {job}") == by_size
 
 
-def test_the_table_for_several_workers_fits_a_page(capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["plan", "--model", "resnet50", "--workers", "2", "--gbps", "10", "--servers", "0"]
-    assert cli.main([*words, "--workers-per-machine", "8"]) == 0
-    out = capsys.readouterr().out
-    assert "2 machines of 8 workers" in out and "local=off ms" in out
-    assert max(map(len, out.splitlines())) <= 100
+def test_vgg_with_four_cpu_machines_gains_a_half():
+    words = "--workers 4 --workers-per-machine 8 --gbps 25 --interconnect nvlink --step-ms 170"
+    found = plan(f"--model vgg16 --precision fp32 {words} --servers 4")
+    assert found.speedup == pytest.approx(1.52, abs=0.01)
 
 
-@pytest.mark.long
-def test_the_knee_is_where_more_gains_nothing() -> None:
-    slow = answer(profile("resnet50"), 64, 25, (0, 48, 64), 10.0)  # computes for ever
-    assert slow.knee == 0
-    fast = answer(profile("resnet50"), 64, 25, (0, 48, 64), 1e-6)
-    assert fast.knee > 40
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_a_profile_gives_the_size_and_the_computation(encoding, file):
+    text = json.dumps(LAYERS, indent=1, ensure_ascii=False)
+    file.write_text(text, encoding=encoding, newline="\r\n")
+    found = plan("--profile mine.json --micro-batches 2")
+    by_size = plan("--parameters 25001000 --micro-batches 2 --compute-ms 1s")
+    assert found.gradsum.seconds == pytest.approx(by_size.gradsum.seconds)
+    assert found.assumptions == by_size.assumptions
+    assert plan("--profile mine.json --gbps 1 --nccl-step-ms 3s").missing == ()
+    assert plan("--profile mine.json --step-ms 40") == plan("--parameters 25001000 --step-ms 40")
 
 
-def test_the_text_table(capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(WORDS) == 0
-    out = capsys.readouterr().out
-    assert "assumed" in out and out.count("<- enough") == 1
-    assert len([line for line in out.splitlines() if "x  " in line]) == 5
+def test_times_of_more_than_a_minute_are_only_proportions(file):
+    file.write_text(json.dumps([{"name": "a", "tensors": [10**6], "forward": 30, "backward": 31}]))
+    assert plan("--profile mine.json") == plan("--parameters 1M")
 
 
-def test_steps_that_wait_less(capsys: pytest.CaptureFixture[str]) -> None:
-    """On this link one sum takes longer than ten steps, and less than a hundred."""
-    more = "--gbps", "2", "--step-ms", "15", "--servers", "4", "--no-condense"
-    found = plan(capsys, *more)["ahead"]
-    slack, *others = ((row["waiting"], row["overlapped"]) for row in found)
-    assert slack[0] is None and 0.42 < slack[1] < 0.5
-    for steps, (waiting, overlapped) in zip((10, 50, 500), others, strict=True):
-        assert waiting == pytest.approx(0.015 + slack[1] / steps)
-        assert overlapped == pytest.approx(max(0.015, slack[1] / steps))
-    assert [row["setting"] for row in found][2] == "sync_every=50"
-
-
-@pytest.mark.long
-def test_a_large_job_is_planned_at_once(capsys: pytest.CaptureFixture[str]) -> None:
-    found = answer(profile("gpt2"), 10_000, 1, (0, 10_000), None)
-    assert found.rows[0].seconds > found.rows[-1].seconds
-    costs = {False: Processors.per_frame(150e-6)}  # threads decide, not links
-    fast = answer(profile("gpt2"), 10_000, 100, (0, 10_000), None, costs=costs)
-    assert fast.rows[0].seconds == fast.rows[-1].seconds
-
-
-def test_without_servers_there_are_never_too_many_rows() -> None:
-    assert spread(3) == (0, 1, 2, 3)
-    assert spread(64) == tuple(range(65))
-    many = spread(10_000)
-    assert len(many) == 65 and (many[0], many[1], many[-1]) == (0, 156, 10_000)
-
-
-def test_a_profile_of_the_users(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    file = tmp_path / "mine.json"
-    rows = [{"name": "a", "tensors": [25_000_000], "forward": 0.1, "backward": 0.2}]
-    file.write_text(json.dumps(rows))
-    words = ["plan", "--profile", str(file), "--workers", "2", "--gbps", "1", "--json"]
-    assert cli.main(words) == 0
-    found = json.loads(capsys.readouterr().out)
-    assert (found["model"], found["nbytes"]) == ("mine.json", 100_000_000)
-    assert (found["compute"], found["assumed"]) == (pytest.approx(0.3), False)
-    file.write_text("no JSON")
-    assert cli.main(words) == 2
-    assert "mine.json is not JSON" in capsys.readouterr().err
-    assert cli.main([*words[:2], str(tmp_path / "none"), *words[3:]]) == 2
-    assert "cannot read" in capsys.readouterr().err
+def test_a_profile_may_be_tiny(file, capsys):
+    file.write_text(json.dumps([{"name": "a", "tensors": [1], "forward": 1e-9, "backward": 0}]))
+    assert print_plan(capsys, "--profile mine.json --servers 2").startswith("DDP, 1 parameters")
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("text", "said"),
     [
-        (["--gbps", "0"], "above 0"),
-        (["--workers", "0"], "from 1"),
-        (["--servers", "8..4"], "empty"),
-        (["--servers", "a"], "such as"),
-        (["--step-ms", "nan"], "above 0"),
-        (["--model", "x"], "vgg16"),
-        (["--precision", "fp16"], "amp-fp16"),
-        (["--compression", "topk:0.01"], "int8"),
-        (["--workers-per-machine", "0"], "from 1 to 64"),
-        (["--workers-per-machine", "two"], "from 1 to 64"),
-        (["--workers-per-machine", "65"], "from 1 to 64"),
+        ("", "mine.json is not JSON"),
+        pytest.param("[" * 100_000, "mine.json is not JSON", id="nested"),
+        ('[{"name": "größe"}]', "mine.json is not JSON: 'utf-8' codec can't decode"),
+        ("{}", "mine.json is not a list of layers"),
+        ("[]", "not a list"),
+        ("[3]", "layer 0 is not an object"),
+        ('[{"name": "a"}]', "mine.json, layer 0 lacks the field 'tensors'"),
+        ('[{"tensors": "1000", "forward": 1, "backward": 1}]', "must be a list"),
+        ('[{"tensors": 1000, "forward": 1, "backward": 1}]', "must be a list"),
+        ('[{"tensors": [[9, 9]], "forward": 1, "backward": 1}]', "element count"),
+        ('[{"tensors": [true], "forward": 1, "backward": 1}]', "element count"),
+        ('[{"tensors": [1], "forward": NaN, "backward": 1}]', "'forward' must be"),
+        ('[{"tensors": [1], "forward": 1, "backward": 1e999}]', "finite number"),
+        ('[{"tensors": [-1], "forward": 1, "backward": 1}]', "negative"),
+        ('[{"tensors": [1], "forward": 0, "backward": 0}]', "no computation"),
+        ('[{"tensors": [], "forward": 1, "backward": 1}]', "no parameters"),
+        ('[{"tensors": [1e300], "forward": 1, "backward": 1}]', "more than 100T parameters"),
     ],
 )
-def test_invalid_arguments_are_refused(
-    more: list[str], said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit) as end:
-        cli.main([*WORDS, *more])
-    assert end.value.code == 2
-    assert said in capsys.readouterr().err
+def test_invalid_profiles_are_refused(text, said, file, capsys):
+    file.write_text(text, encoding="latin-1")
+    assert said in read_refusal(capsys, "--profile mine.json")
 
 
-def test_a_picture_needs_matplotlib(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_missing_profile_is_named(file, capsys):
+    assert "cannot read mine.json: No such file" in read_refusal(capsys, "--profile mine.json")
+
+
+@pytest.mark.parametrize(
+    "flag", ["--latency-us", "--frame-us", "--costs", "--cores", "--shards", "--io-threads"]
+)
+def test_the_options_of_a_simulation_are_unknown(flag, capsys):
+    assert f"unrecognized arguments: {flag} 1" in read_refusal(capsys, f"--model gpt2 {flag} 1")
+
+
+@pytest.mark.parametrize(
+    ("words", "gain"),
+    [
+        ("--precision fp32 --no-condense", 1.0),
+        ("--precision fp32", 1.17),
+        ("--precision amp", 2.24),
+        ("--precision amp --workers 3", 2.3),
+        ("--precision bf16", 1.4),
+        ("--compression bf16 --no-condense", 2.0),
+        ("--compression bf16", 2.83),
+        ("--compression int8", 3.94),
+    ],
+)
+def test_the_gain_on_a_slow_link_follows_the_bytes(words, gain):
+    job = "--model resnet50 --workers 4 --workers-per-machine 1 --gbps 1 --step-ms 1"
+    found = plan(f"{job} {words}")
+    assert found.speedup == pytest.approx(gain, rel=0.02)
+    assert found.nccl == plan(f"{job} {words} --compression none").nccl
+    said = " ".join(found.assumptions)
+    assert ("omits the CPU time of compression" in said) == ("--compression" in words)
+
+
+def test_a_plot_needs_matplotlib(file, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
-    assert cli.main([*WORDS, "--plot", str(tmp_path / "a.png")]) == 2
-    assert "pip install 'gradsum[plot]'" in capsys.readouterr().err
+    assert "pip install 'gradsum[plot]'" in read_refusal(capsys, "--model gpt2 --plot a.png")
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_no_process_is_left_when_it_is_ended(processes: Processes, number: int) -> None:
-    words = ("--model", "gpt2", "--workers", "40", "--gbps", "25")
-    plan = processes.gradsum("plan", *words)
-    # the command, who has started it, and a process of the pool
-    until(lambda: len(processes.find_pids("gradsum plan")) > 2, limit=60.0)
-    plan.send_signal(number)
-    code, _, err = plan.finish()
-    assert code in (130, -signal.SIGTERM)
-    assert err == f"{SIMULATION_NOTE}\n"
-    until(lambda: not processes.find_pids("gradsum plan"), limit=60.0)
+def test_the_plot_shows_the_table(file, monkeypatch, capsys):
+    figure = pytest.importorskip("matplotlib.figure")
+    words = "--model vgg16 --workers 4 --gbps 5 --step-ms 170"
+    assert "cannot write none/a.png" in read_refusal(capsys, f"{words} --plot none/a.png")
+    assert print_plan(capsys, f"{words} --plot a.png") == print_plan(
+        capsys, f"{words} --servers 0..4"
+    )
+    assert file.with_name("a.png").read_bytes().startswith(b"\x89PNG")
+
+    axes = []
+    monkeypatch.setattr(figure.Figure, "savefig", lambda self, path: axes.extend(self.axes))
+    found = json.loads(print_plan(capsys, f"{words} --plot a.png --json"))
+    lines = {line.get_label(): list(line.get_ydata()) for line in axes[0].lines}
+    assert lines["gradsum"] == [1e3 * row["seconds"] for row in found["servers"]["rows"]]
+    assert lines["NCCL"][0] == 1e3 * found["nccl"]["seconds"]
+    assert lines["recommended"] == [1e3 * found["gradsum"]["seconds"]]

@@ -1,4 +1,4 @@
-"""``gradsum plan --strategy --servers``, and the hint that the form with ``--model`` gives."""
+"""``gradsum plan --servers``: how many CPU machines are worth renting."""
 
 from __future__ import annotations
 
@@ -12,24 +12,19 @@ import pytest
 from benchmarks.scale import vgg
 from gradsum.cli import arguments
 from gradsum.cli import entry_point as cli
-from gradsum.deploy.plan.strategy_report import compare_steps
-from gradsum.deploy.plan.strategy_servers import build_spare
+from gradsum.deploy.plan.servers import build_spare
 from gradsum.proto.shard_limits import count_shards
 from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.scheduler.plan.placement import weights
 from gradsum.system import machine_limits
+from tests.deploy.plans import build_parsers_once as build_parsers_once
+from tests.deploy.plans import plan
 
 DOCS = Path(__file__).parents[2] / "docs"
-PARSERS = arguments._parsers(lambda name: True)
 ROWS = {row["name"]: row for row in json.loads((DOCS / "results.json").read_text())["rows"]}
 EIGHT = "--workers-per-machine 8 --interconnect nvlink"
 VGG = f"--strategy ddp --parameters 138M --workers 4 {EIGHT} --gbps 25 --precision fp32"
 BERT = f"--strategy ddp --parameters 340M {EIGHT} --gbps 10 --compute-ms 100"
-
-
-@pytest.fixture(autouse=True)
-def build_parsers_once(monkeypatch):
-    monkeypatch.setattr(arguments, "_parsers", lambda complete: PARSERS)
 
 
 @pytest.fixture
@@ -39,10 +34,6 @@ def output(capsys):
         return capsys.readouterr().out
 
     return run
-
-
-def plan(words):
-    return compare_steps(arguments.parse(["plan", *words.split()]))
 
 
 def join_lines(text):
@@ -200,7 +191,6 @@ def test_a_long_range_has_a_table_of_limited_length():
         ("--servers 4 --workers 1", "--servers does not apply to --workers 1"),
         ("--server-vcpus 8", "--server-vcpus needs --servers"),
         ("--servers 4 --server-vcpus 0", "--server-vcpus: '0'"),
-        ("--servers 4 --spare-gbps 10", "--spare-gbps does not apply"),
         ("--servers=-1", "--servers: '-1'"),
         ("--servers 0..99999999999", "--servers: '0..99999999999'"),
         ("--servers 4..2", "an empty range"),
@@ -214,37 +204,6 @@ def test_servers_that_make_no_sense_are_refused(words, said, capsys):
     out, err = capsys.readouterr()
     assert (code, out) == (2, "")
     assert said in err
-
-
-@pytest.fixture
-def small_model(tmp_path):
-    file = tmp_path / "profile.json"
-    file.write_text(json.dumps([{"name": "a", "tensors": [5000], "forward": 1, "backward": 2}]))
-    return f"--profile {file}"
-
-
-@pytest.mark.parametrize(
-    ("words", "options"),
-    [
-        ("--workers 3 --gbps 10", "--precision fp32 --compute-ms 3000 --servers 0..3"),
-        ("--workers 3 --gbps 10 --servers 0,2 --no-condense", "--no-condense --servers 0,2"),
-        ("--workers 1 --gbps 1e5 --step-ms 0.01", "--gbps 10000 --precision fp32 --compute-ms 0.1"),
-        ("--workers 2 --gbps 1 --precision amp --divide-last --compression int8", "--divide-last"),
-    ],
-)
-def test_the_other_form_begins_with_a_command_that_runs(words, options, small_model, output):
-    note = output(f"{small_model} --workers-per-machine 2 {words}").partition("\n\n")[0]
-    assert note.startswith("This estimate models one relay process on each machine")
-    assert ("It does not model --compression" in join_lines(note)) == ("--compression" in words)
-    command = join_lines(note.partition("\n  gradsum plan ")[2].replace("\\\n", ""))
-    assert options in command
-    assert output(command).startswith("DDP, 100K parameters, on ")
-
-
-def test_the_other_form_has_no_hint_for_single_workers_or_in_json(small_model, output):
-    words = f"{small_model} --workers 2 --gbps 1 --servers 0"
-    assert "--strategy" not in output(words)
-    assert json.loads(output(f"{words} --workers-per-machine 2 --json"))["workers"] == 2
 
 
 def test_the_manual_shows_the_real_output(output):

@@ -20,7 +20,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch
-from gradsum.scheduler.estimator.profiles import Layer, profile
+from tests.scheduler.simulator.profiles import Layer, profile
 
 WARM, STEPS = 3, 4
 ROUNDS = 5

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.estimator.fluid_model import (
+from tests.scheduler.simulator.fluid_model import (
     all_reduce,
     fifo,
     iteration,
@@ -12,7 +12,7 @@ from gradsum.scheduler.estimator.fluid_model import (
     ring_cost,
     service_cost,
 )
-from gradsum.scheduler.estimator.profiles import MODELS, Layer, Profile, profile
+from tests.scheduler.simulator.profiles import MODELS, Layer, Profile, profile
 
 RATE = 1e9
 

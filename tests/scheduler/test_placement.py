@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.scheduler.estimator.closed_form import shares
 from gradsum.scheduler.plan.placement import balance, weights
+from tests.scheduler.simulator.closed_form import shares
 
 
 def seconds(workers, extras, parts) -> float:
@@ -105,7 +105,7 @@ def test_no_other_parts_are_faster_with_unequal_links(
     own, cpu = shares(workers, extras)
     assert min(*own, *cpu, 0.0) == 0.0 and sum(own) + sum(cpu) == pytest.approx(1.0)
     best = seconds(workers, extras, (*own, *cpu))
-    if len(workers) > 1:  # the solver of jobs agrees with the planner's formula
+    if len(workers) > 1:  # the solver of jobs agrees with the closed form
         rates = {str(index): rate for index, rate in enumerate((*workers, *extras))}
         solved = balance(list(rates)[: len(workers)], list(rates), rates)
         assert seconds(workers, extras, tuple(solved.values())) == pytest.approx(best)

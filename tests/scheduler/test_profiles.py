@@ -1,13 +1,11 @@
-"""Profiles: the models' published sizes, and profiles that users write."""
+"""Profiles: the simulated models have their published sizes."""
 
 from __future__ import annotations
-
-import json
 
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.profiles import MODELS, parse, profile
+from tests.scheduler.simulator.profiles import MODELS, profile
 
 
 @pytest.mark.parametrize(
@@ -37,34 +35,6 @@ def test_shrunk_and_paced(name: str) -> None:
     assert found.seconds == pytest.approx(0.5)
     share = whole.layers[3].nbytes / whole.nbytes
     assert found.layers[3].nbytes / found.nbytes == pytest.approx(share, rel=1e-2)
-
-
-def test_a_profile_of_the_users() -> None:
-    rows = [{"name": "a", "tensors": [10, 5], "forward": 1, "backward": 2.5}]
-    found = parse(json.dumps(rows), "mine.json")
-    assert (found.name, found.nbytes, found.seconds) == ("mine.json", 60, 3.5)
-
-
-@pytest.mark.parametrize(
-    ("text", "said"),
-    [
-        ("[", "mine is not JSON"),
-        ("{}", "mine is not a list of layers"),
-        ("[]", "not a list"),
-        ('[{"name": "a"}]', "mine, layer 0 has a missing or invalid field: 'tensors'"),
-        ('[{"name": "a", "tensors": "1000", "forward": 1, "backward": 1}]', "must be a list"),
-        ('[{"name": "a", "tensors": 1000, "forward": 1, "backward": 1}]', "must be a list"),
-        ('[{"name": "a", "tensors": [[9, 9]], "forward": 1, "backward": 1}]', "element count"),
-        ('[{"name": "a", "tensors": [1], "forward": NaN, "backward": 1}]', "'forward' must be"),
-        ('[{"name": "a", "tensors": [1], "forward": 1, "backward": 1e999}]', "finite number"),
-        ("[3]", "layer 0"),
-        ('[{"name": "a", "tensors": [-1], "forward": 1, "backward": 1}]', "negative"),
-        ('[{"name": "a", "tensors": [1], "forward": 0, "backward": 0}]', "no computation"),
-    ],
-)
-def test_invalid_profiles_are_refused(text: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
-        parse(text, "mine")
 
 
 def test_an_unknown_model_is_named() -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.estimator.cluster import ADDS, Cluster
-from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
-from gradsum.scheduler.estimator.profiles import Profile, profile
-from gradsum.scheduler.estimator.run import simulate
 from gradsum.scheduler.transfer.credit import FRAME_COST
+from tests.scheduler.simulator.cluster import ADDS, Cluster
+from tests.scheduler.simulator.fluid_model import optimum, service_cost
+from tests.scheduler.simulator.profiles import Profile, profile
+from tests.scheduler.simulator.run import simulate
 
 RATE = 25e6
 MODEL_BYTES = 8_000_000

@@ -8,20 +8,20 @@ import random
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator import cluster as clusters
-from gradsum.scheduler.estimator.clock import Deadlock, Event, VirtualClock
-from gradsum.scheduler.estimator.closed_form import shares
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.costs import Cost
-from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
-from gradsum.scheduler.estimator.job import SliceVersion, build_job
-from gradsum.scheduler.estimator.members import SimulatedClient, SimulatedServer
-from gradsum.scheduler.estimator.network import Network, SimulatedMachine
-from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
-from gradsum.scheduler.estimator.run import simulate
-from gradsum.scheduler.estimator.threads import SimulatedThread
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
+from tests.scheduler.simulator import cluster as clusters
+from tests.scheduler.simulator.clock import Deadlock, Event, VirtualClock
+from tests.scheduler.simulator.closed_form import shares
+from tests.scheduler.simulator.cluster import Cluster
+from tests.scheduler.simulator.costs import Cost
+from tests.scheduler.simulator.fluid_model import optimum, service_cost
+from tests.scheduler.simulator.job import SliceVersion, build_job
+from tests.scheduler.simulator.members import SimulatedClient, SimulatedServer
+from tests.scheduler.simulator.network import Network, SimulatedMachine
+from tests.scheduler.simulator.profiles import Layer, Profile, profile
+from tests.scheduler.simulator.run import simulate
+from tests.scheduler.simulator.threads import SimulatedThread
 
 RATE = 25e6
 MODEL_BYTES = 32_000_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from gradsum.scheduler.estimator.clock import VirtualClock
-from gradsum.scheduler.estimator.costs import Cost
+from tests.scheduler.simulator.clock import VirtualClock
+from tests.scheduler.simulator.costs import Cost
 
 Traffic = tuple[float, float]
 """A number of real frames, and the bytes of them that pass through sockets."""

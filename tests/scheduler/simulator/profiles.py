@@ -7,12 +7,10 @@ gradients of a layer are complete when its backward pass ends.
 
 from __future__ import annotations
 
-import json
-import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
 from gradsum.errors import ConfigError
 
@@ -167,59 +165,3 @@ def profile(name: str) -> Profile:
             hint=f"choose one of {', '.join(MODELS)}",
         )
     return Profile(name, _layers(source()))
-
-
-def parse(text: str, origin: str) -> Profile:
-    """Parse a model profile for simulation from JSON.
-
-    The format is a list of {"name", "tensors": [elements], "forward": seconds, "backward":
-    seconds}.
-
-    Raises:
-        ConfigError: If the profile is invalid. The message names ``origin`` and the layer.
-    """
-    try:
-        rows = json.loads(text)
-    except ValueError as error:
-        raise ConfigError(f"{origin} is not JSON: {error}", hint=_FORM) from None
-    if not isinstance(rows, list) or not rows:
-        raise ConfigError(f"{origin} is not a list of layers", hint=_FORM)
-    layers = tuple(_layer(row, f"{origin}, layer {i}") for i, row in enumerate(rows))
-    found = Profile(origin, layers)
-    if not found.nbytes or found.seconds <= 0:
-        raise ConfigError(f"{origin} has no bytes or no computation", hint=_FORM)
-    return found
-
-
-def _layer(row: Any, where: str) -> Layer:
-    if not isinstance(row, dict):
-        raise ConfigError(f"{where} is not an object", hint=_FORM)
-    for key in ("tensors", "name", "forward", "backward"):
-        if key not in row:
-            raise ConfigError(f"{where} has a missing or invalid field: {key!r}", hint=_FORM)
-    if not isinstance(row["tensors"], list):
-        raise ConfigError(f"{where}: 'tensors' must be a list of element counts", hint=_FORM)
-    return Layer(
-        str(row["name"]),
-        tuple(int(_amount(count, f"{where}: an element count")) for count in row["tensors"]),
-        _amount(row["forward"], f"{where}: 'forward'"),
-        _amount(row["backward"], f"{where}: 'backward'"),
-    )
-
-
-def _amount(value: Any, what: str) -> float:
-    """Return a number, which may be quoted. Raise ConfigError unless it is finite and not
-    negative.
-    """
-    try:
-        number = math.nan if isinstance(value, bool) else float(value)
-    except (TypeError, ValueError, OverflowError):
-        number = math.nan
-    if not math.isfinite(number):
-        raise ConfigError(f"{what} must be a finite number, not {value!r:.40}", hint=_FORM)
-    if number < 0:
-        raise ConfigError(f"{what} is negative", hint=_FORM)
-    return number
-
-
-_FORM: Final = 'e.g. [{"name": "fc", "tensors": [1000, 10], "forward": 0.001, "backward": 0.002}]'

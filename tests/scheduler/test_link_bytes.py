@@ -1,25 +1,23 @@
-"""``gradsum plan`` counts the bytes on the link, as the real encoder produces them."""
+"""The planner and the simulator count the bytes on the link, as the real encoder produces them."""
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
 import torch
 
-from gradsum.cli import entry_point as cli
 from gradsum.proto import condensing, dtypes
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.costs import ProcessCosts, Processors
-from gradsum.scheduler.estimator.fluid_model import service_cost
-from gradsum.scheduler.estimator.link_bytes import PLAIN, PRECISIONS, Encoding, Ratios
-from gradsum.scheduler.estimator.profiles import Layer, Profile
-from gradsum.scheduler.estimator.run import simulate
+from gradsum.scheduler.estimator.link_bytes import PRECISIONS, Encoding, Ratios
+from tests.scheduler.simulator.cluster import Cluster
+from tests.scheduler.simulator.costs import ProcessCosts, Processors
+from tests.scheduler.simulator.fluid_model import service_cost
+from tests.scheduler.simulator.profiles import Layer, Profile
+from tests.scheduler.simulator.ratios import PLAIN, compute_ratios
+from tests.scheduler.simulator.run import simulate
 
 AMP = Encoding("amp")
 SUM = Profile("sum", (Layer("a", (25_000_000,), 1e-6, 1e-6),))
-WORDS = ["plan", "--model", "resnet50", "--workers", "4", "--gbps", "1", "--step-ms", "1"]
 VALUES = {
     "fp32": torch.float32,
     "amp": torch.bfloat16,
@@ -50,13 +48,13 @@ def measure_ratio(encoding: Encoding, summands: int, ranks: int) -> float:
 )
 def test_the_table_agrees_with_the_encoder(encoding: Encoding, ranks: int, pushed: int) -> None:
     real = [measure_ratio(encoding, summands, ranks) for summands in (pushed, ranks)]
-    assert encoding.compute_ratios(ranks, pushed) == pytest.approx(real, rel=0.03)
+    assert compute_ratios(encoding, ranks, pushed) == pytest.approx(real, rel=0.03)
 
 
 @pytest.mark.parametrize(("ranks", "pushed"), [(3, 1), (5, 1), (6, 2), (24, 8)])
 def test_sums_shrink_if_the_job_divides_last(ranks: int, pushed: int) -> None:
     real = [measure_ratio(AMP, summands, 32) for summands in (pushed, ranks)]
-    found = Encoding("amp", divide_last=True).compute_ratios(ranks, pushed)
+    found = compute_ratios(Encoding("amp", divide_last=True), ranks, pushed)
     assert found == pytest.approx(real, rel=0.03)
 
 
@@ -89,50 +87,3 @@ def test_condensing_costs_a_worker_its_time_for_each_plain_byte_in_both_directio
     cluster = Cluster.equal(2, 2, 1e13, processors=cpu, encoding=AMP)
     found = simulate(SUM, cluster, barrier=True, slice_bytes=1 << 20)
     assert found.seconds == pytest.approx(0.2, rel=0.05)
-
-
-@pytest.mark.parametrize(
-    ("more", "gain", "ring"),
-    [
-        ("--no-condense", 1.0, 1.0),
-        ("", 1.17, 1.0),
-        ("--precision amp", 2.24, 1.0),
-        ("--precision bf16", 1.4, 0.5),
-        ("--compression int8", 3.94, 1.0),
-    ],
-)
-def test_the_gain_over_a_ring_follows_the_bytes(
-    more: str, gain: float, ring: float, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert cli.main([*WORDS, "--servers", "0", "--json", *more.split()]) == 0
-    found = json.loads(capsys.readouterr().out)
-    (row,) = found["rows"]
-    assert found["all_reduce"] == pytest.approx(1.283 * ring, rel=0.01)
-    assert found["all_reduce"] / row["best_seconds"] == pytest.approx(gain, rel=0.03)
-    assert 0.9 * gain < row["gain"] < 1.03 * gain
-    sent = 0.75 * (found["push_bytes"] + found["sum_bytes"])
-    assert row["link"] == pytest.approx(sent / found["rate"] / row["seconds"])
-
-
-def test_the_text_names_the_precision_and_servers_that_do_harm(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    def plan(*more: str) -> str:
-        assert cli.main([*WORDS, "--servers", "0,1", *more]) == 0
-        return capsys.readouterr().out
-
-    plain, amp = plan(), plan("--precision", "amp")
-    assert "pass --precision amp" in plain and "can be slower" not in plain
-    assert "pass --precision amp" not in amp and "can be slower" in amp
-    assert "gradients: bfloat16 values in float32" in amp
-    assert [line[0] for line in amp.splitlines() if "<- enough" in line] == ["0"]
-    odd = plan("--precision", "amp", "--workers", "3")
-    assert "3 is no power of two" in odd and "power of two" not in amp
-    assert max(map(len, (plain + amp + odd).splitlines())) <= 100
-
-
-def test_the_command_knows_a_job_that_divides_last(capsys: pytest.CaptureFixture[str]) -> None:
-    words = [*WORDS, "--workers=3", "--servers=0", "--precision=amp", "--divide-last", "--json"]
-    assert cli.main(words) == 0
-    (row,) = json.loads(capsys.readouterr().out)["rows"]
-    assert row["gain"] == pytest.approx(2.3, rel=0.05)

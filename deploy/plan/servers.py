@@ -1,24 +1,27 @@
-"""``gradsum plan --strategy --servers``: chooses the number and the size of the CPU machines."""
+"""Chooses the number and the size of the CPU machines for ``gradsum plan --servers``."""
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
-from gradsum.deploy.plan.network_options import MAX_MACHINES
-from gradsum.deploy.plan.options import DEFAULT_ROWS
-from gradsum.deploy.plan.strategy_inputs import Inputs
-from gradsum.scheduler.estimator.collective_times import Busy
-from gradsum.scheduler.estimator.spare_machines import (
+from gradsum.deploy.plan.inputs import Inputs
+from gradsum.deploy.plan.network import Offer
+from gradsum.deploy.plan.quantities import MAX_MACHINES
+from gradsum.scheduler.estimator.collective_times import (
+    Busy,
+    Machines,
     SpareMachine,
-    divide_sum,
-    time_pushing,
+    divide_gradients,
+    find_sum_ratio,
     time_spare,
+    time_sum,
 )
 from gradsum.scheduler.estimator.step_times import Step, bound_crossing, estimate_gradsum
+from gradsum.scheduler.estimator.topology import time_link
 from gradsum.system.payload_threads import share_cores
 
 TOLERANCE: Final = 1.02
@@ -32,6 +35,7 @@ MAX_LOAD: Final = 0.8
 
 _SIZES: Final = (2, 4, 8, 16, 32, 48, 64)  # vCPUs; more would add neither shards nor threads
 _MAX_SHARDS: Final = 16  # of gradsum server --shards auto
+_MAX_ROWS: Final = 65  # of the table
 _CONTEXT_ROWS: Final = 5  # of the table, if the user gives only one number
 
 
@@ -67,6 +71,7 @@ class ServerAdvice:
         best_seconds: The step with any number of CPU machines.
         vcpus: Those of each CPU machine in all estimates.
         recommended_vcpus: Those with which a CPU machine keeps up with a training machine.
+        recommended_gbps: The link of each recommended CPU machine.
     """
 
     count: int
@@ -74,6 +79,7 @@ class ServerAdvice:
     best_seconds: float
     vcpus: int
     recommended_vcpus: int
+    recommended_gbps: tuple[float, ...]
     rows: tuple[ServerRow, ...]
 
     def get_row(self, servers: int) -> ServerRow:
@@ -82,32 +88,32 @@ class ServerAdvice:
 
 
 def advise_servers(
-    inputs: Inputs, given: Sequence[int], vcpus: int | None, nccl: float, min_speedup: float
-) -> tuple[Step, ServerAdvice]:
-    """Return the step of the plan's main estimate, and the advice on CPU machines.
+    inputs: Inputs, offer: Offer, nccl: float, min_speedup: float
+) -> tuple[Machines, ServerAdvice]:
+    """Return the machines of the plan's main estimate, and the advice on CPU machines.
 
     Args:
-        given: The numbers of ``--servers``, in ascending order.
-        vcpus: Those of a CPU machine, or None to choose them.
         nccl: The seconds of NCCL's step.
         min_speedup: The speedup over NCCL below which no CPU machine is worth renting.
     """
-    machines = inputs.machines
     training = inputs.training
+    given = offer.counts
     recommended_vcpus = _choose_vcpus(inputs)
-    spare = build_spare(vcpus or recommended_vcpus)
+    spare = build_spare(offer.vcpus or recommended_vcpus)
+
+    def rent(count: int) -> Machines:
+        network = replace(inputs.machines.network, spares=offer.list_rates(count))
+        return replace(inputs.machines, network=network, spare=spare)
 
     def estimate(count: int) -> Step:
-        divided = divide_sum(machines, training, spare, count)
-        return estimate_gradsum(machines, training, divided.busy)
+        return estimate_gradsum(rent(count), training)
 
     def find_fewest(counts: Sequence[int], seconds: float) -> int:
         # A further machine never lengthens a step, since it gets no share that would do so.
         return counts[bisect_left(counts, True, key=lambda it: estimate(it).seconds <= seconds)]
 
     def create_row(count: int) -> ServerRow:
-        divided = divide_sum(machines, training, spare, count)
-        step = estimate_gradsum(machines, training, divided.busy)
+        step = estimate(count)
         crossing = None
         if training.strategy == "ddp":
             crossing = bound_crossing(training, step)
@@ -115,13 +121,13 @@ def advise_servers(
             servers=count,
             seconds=step.seconds,
             speedup=nccl / step.seconds,
-            share=divided.share,
+            share=divide_gradients(rent(count), training).spare_share,
             limited_by=step.busy.busiest,
             transfer_limited_by=_find_transfer_limit(step.busy),
             crossing_seconds=crossing,
         )
 
-    useful = range(_count_useful(inputs, spare) + 1)
+    useful = range(_count_useful(inputs, offer, spare) + 1)
     best = estimate(useful[-1]).seconds
     recommended = 0
     longest = min(estimate(0).seconds / MIN_GAIN, nccl / min_speedup)
@@ -131,12 +137,14 @@ def advise_servers(
     if recommended in given:
         count = recommended
 
-    shown = _select_evenly(given, DEFAULT_ROWS)
+    shown = _select_evenly(given, _MAX_ROWS)
     if len(given) == 1:
-        shown = _select_evenly(range(machines.count + 1), _CONTEXT_ROWS)
+        most = offer.limit or inputs.machines.count
+        shown = _select_evenly(range(most + 1), _CONTEXT_ROWS)
     rows = tuple(map(create_row, sorted({0, count, recommended, *shown})))
-    advice = ServerAdvice(count, recommended, best, spare.vcpus, recommended_vcpus, rows)
-    return estimate(count), advice
+    rates = offer.list_rates(recommended)
+    advice = ServerAdvice(count, recommended, best, spare.vcpus, recommended_vcpus, rates, rows)
+    return rent(count), advice
 
 
 def build_spare(vcpus: int) -> SpareMachine:
@@ -147,17 +155,29 @@ def build_spare(vcpus: int) -> SpareMachine:
 
 def _choose_vcpus(inputs: Inputs) -> int:
     """Return the smallest size that sums as fast as a training machine pushes, or the largest."""
-    limit = MAX_LOAD * time_pushing(inputs.machines, inputs.training)
+    limit = MAX_LOAD * _time_pushing(inputs, inputs.machines.link)
     for vcpus in _SIZES:
         if time_spare(inputs.training, build_spare(vcpus)) <= limit:
             return vcpus
     return _SIZES[-1]
 
 
-def _count_useful(inputs: Inputs, spare: SpareMachine) -> int:
+def _count_useful(inputs: Inputs, offer: Offer, spare: SpareMachine) -> int:
     """Return a number of CPU machines beyond which neither their links nor their cores gain."""
-    slowness = time_spare(inputs.training, spare) / time_pushing(inputs.machines, inputs.training)
+    if offer.limit is not None:
+        return offer.limit
+    summing = max(time_spare(inputs.training, spare), _time_pushing(inputs, offer.rates[0]))
+    slowness = summing / _time_pushing(inputs, inputs.machines.link)
     return min(math.ceil(inputs.machines.count * max(slowness, 1.0)), MAX_MACHINES)
+
+
+def _time_pushing(inputs: Inputs, gbps: float) -> float:
+    """Return the seconds of an all-reduce for a machine with such a link that sums nothing."""
+    machines = inputs.machines
+    training = inputs.training
+    alone = time_sum(machines, training)
+    gb = training.gradient_gb * find_sum_ratio(machines, training, machines.count)
+    return max(time_link(gbps, gb), alone.host, alone.relay)
 
 
 def _find_transfer_limit(busy: Busy) -> str:

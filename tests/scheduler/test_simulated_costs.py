@@ -1,4 +1,4 @@
-"""``gradsum plan`` charges processor time, and says how many cores a link needs."""
+"""The simulator charges processor time, at costs that a benchmark measures."""
 
 import json
 
@@ -6,15 +6,13 @@ import pytest
 
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing
-from benchmarks.planner import fit_costs
-from gradsum.cli import entry_point as cli
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.costs import Cost, ProcessCosts, Processors
-from gradsum.scheduler.estimator.profiles import Layer, Profile
-from gradsum.scheduler.estimator.run import simulate
+from benchmarks.predictions import fit_costs
+from tests.scheduler.simulator.cluster import Cluster
+from tests.scheduler.simulator.costs import Cost, ProcessCosts, Processors, read_costs
+from tests.scheduler.simulator.profiles import Layer, Profile
+from tests.scheduler.simulator.run import simulate
 
 FREE, PROTOCOL, IO = ProcessCosts(), ProcessCosts(Cost(0, 1e-9)), ProcessCosts(io=Cost(0, 1e-9))
-WORDS = ["plan", "--model", "resnet50", "--workers", "2", "--servers", "2", "--gbps", "25"]
 
 
 def costs(s_per_gb):
@@ -40,28 +38,11 @@ def test_the_scarcest_processor_sets_the_time_on_fast_links(processors, seconds)
     assert found.seconds == pytest.approx(seconds, rel=0.05)
 
 
-def test_costs_from_a_file_with_and_without_encryption(tmp_path, capsys):
-    def plan(*more):
-        assert (
-            cli.main([*WORDS, "--costs", str(file), "--step-ms", "1", "--no-condense", *more]) == 0
-        )
-        return capsys.readouterr().out
-
+def test_costs_from_a_file_with_and_without_encryption(tmp_path):
     file = tmp_path / "costs.json"
-    file.write_text(json.dumps({"plain": costs(1), "encrypted": costs(2)}))
-    plain, encrypted = json.loads(plan("--json")), json.loads(plan("--json", "--encrypted"))
-    assert encrypted["rows"][0]["seconds"] / plain["rows"][0]["seconds"] == pytest.approx(2, 0.1)
-    assert ["server", "yes", "23.9", "12", "1", "1.0"] in map(str.split, plan().splitlines())
-    assert plain["frame"] == 0
-    assert json.loads(plan("--json", "--frame-us", "150"))["frame"] == 150e-6
-    assert json.loads(plan("--json", "--costs", "none"))["frame"] == 150e-6
-
-
-@pytest.mark.parametrize("content", [[], {}, {"plain": costs(-1)}, {"plain": costs("1")}])
-def test_invalid_costs_are_refused(content, tmp_path, capsys):
-    (tmp_path / "costs.json").write_text(json.dumps(content))
-    assert cli.main([*WORDS, "--costs", str(tmp_path / "costs.json")]) == 2
-    assert "cannot read costs from" in capsys.readouterr().err
+    file.write_text(json.dumps({"plain": costs(1), "encrypted": costs(2)}), encoding="utf-8-sig")
+    assert read_costs(file).worker.total == Cost(0, 2e-9)
+    assert read_costs(file, encrypted=True).server.total == Cost(0, 4e-9)
 
 
 def test_the_benchmark_recovers_known_costs():

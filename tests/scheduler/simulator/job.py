@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
-from gradsum.scheduler.estimator.profiles import Profile
+from gradsum.scheduler.estimator.link_bytes import Ratios
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Layout, Slice, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.scheduler.transfer.queue_presets import Schedule
+from tests.scheduler.simulator.profiles import Profile
+from tests.scheduler.simulator.ratios import PLAIN
 
 
 class SliceVersion(NamedTuple):

@@ -1,4 +1,4 @@
-"""Turns the options of ``gradsum plan --strategy`` into a job, and fills in what they omit."""
+"""Turns the options of ``gradsum plan`` into a job, and fills in what they omit."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from gradsum.deploy.launch.service import count_servers
-from gradsum.deploy.plan import strategy_options as defaults
+from gradsum.deploy.plan import options as defaults
+from gradsum.deploy.plan.models import Model, read_model
+from gradsum.deploy.plan.network import read_network
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator.collective_times import Machines, Threads, Training
 from gradsum.scheduler.estimator.link_bytes import Encoding
@@ -30,7 +32,6 @@ LOCAL_RATES: Final = {"pcie": 10.0, "nvlink": 200.0}
 """NCCL's assumed bus bandwidth within a machine in GB/s."""
 
 TIME_RANGE_MS: Final = (0.1, 86_400_000.0)
-LINK_RANGE_GBPS: Final = (0.001, 10_000.0)
 
 MAX_PCIE_RATE: Final = 64.0
 _MAX_LOCAL_RATES: Final = {"pcie": MAX_PCIE_RATE, "nvlink": 1800.0}  # the fastest generation's
@@ -45,6 +46,7 @@ class Inputs:
         interconnect: A key of LOCAL_RATES, or "measured".
         sets_cache: Whether the cache's limit differs from the default, and so needs its flag.
         nccl_seconds: The measured step under NCCL.
+        is_timed: Whether the computation's time was given, and not guessed.
     """
 
     machines: Machines
@@ -54,55 +56,77 @@ class Inputs:
     interconnect: str
     sets_cache: bool
     nccl_seconds: float | None
+    is_timed: bool
 
 
 def read_inputs(args: argparse.Namespace) -> Inputs:
     """Return the job of the options. Raise ConfigError if they contradict each other."""
-    gpus = defaults.DEFAULT_GPUS
-    if "--workers-per-machine" in args.given:
-        gpus = args.workers_per_machine
+    gpus = args.workers_per_machine
     vcpus = args.vcpus or defaults.VCPUS_PER_GPU * gpus
     if vcpus < gpus:
         raise ConfigError(
             f"--vcpus {vcpus} is less than one for each of {gpus} GPUs",
             hint="give the vCPUs of a whole machine, and its GPUs with --workers-per-machine",
         )
-    count = args.workers or defaults.DEFAULT_MACHINES
+    count = args.workers
     memory = args.memory or defaults.GIB_PER_GPU * GIB * gpus
-    training = _read_training(args, count * gpus)
+    model = read_model(args)
+    training = _read_training(args, model)
     cache_bytes = _choose_cache_bytes(args, training, memory)
-    link = _read_link(args)
+    network = read_network(args)
     interconnect, local = _read_interconnect(args)
-    threads = _plan_threads(gpus, vcpus)
-    machines = Machines(count, gpus, link, args.bus, local, threads, cache_bytes, args.nccl_gbps)
+    machines = Machines(
+        count=count,
+        gpus=gpus,
+        link=min(network.machines),
+        bus=args.bus,
+        local=local,
+        threads=_plan_threads(gpus, vcpus),
+        cache_bytes=cache_bytes,
+        network=network,
+        nccl=args.nccl_gbps,
+    )
     sets_cache = cache_bytes != int(CACHE_FRACTION * memory)
     nccl_seconds = _read_seconds("--nccl-step-ms", args.nccl_step_ms)
-    inputs = Inputs(machines, training, vcpus, memory, interconnect, sets_cache, nccl_seconds)
+    is_timed = any((args.step_ms, args.compute_ms, model.seconds))
+    inputs = Inputs(
+        machines, training, vcpus, memory, interconnect, sets_cache, nccl_seconds, is_timed
+    )
     if step := _read_seconds("--step-ms", args.step_ms):
         inputs = _fit_step(inputs, step, may_choose_nvlink=args.interconnect is None)
     return _fit_nccl_step(inputs, args)
 
 
-def _read_training(args: argparse.Namespace, ranks: int) -> Training:
+def _read_training(args: argparse.Namespace, model: Model) -> Training:
     adapters = None
     if args.lora is not None:
-        adapters = args.lora.parameters or math.ceil(args.lora.share * args.parameters)
-        if adapters >= args.parameters:
+        adapters = args.lora.parameters or math.ceil(args.lora.share * model.parameters)
+        if adapters >= model.parameters:
             raise ConfigError(
-                f"--lora {adapters:,} is not less than --parameters {args.parameters:,}",
+                f"--lora {adapters:,} is not less than the model's {model.parameters:,} parameters",
                 hint="give only the adapters with --lora, and the whole model with --parameters",
             )
-    precision = "amp" if args.strategy == "ddp" else "bf16"
-    if "--precision" in args.given:
-        precision = args.precision
-    # DDP's division by any other number of ranks fills the low bits of autocast's gradients.
-    gains = args.strategy == "ddp" and precision.startswith("amp") and ranks.bit_count() > 1
-    divide_last = args.divide_last or (gains and not args.no_condense)
-    encoding = Encoding(precision, condense=not args.no_condense, divide_last=divide_last)
     compute = _read_seconds("--compute-ms", args.compute_ms)
     if compute is None:
-        compute = COMPUTE_SECONDS_PER_PARAMETER * args.parameters * args.micro_batches
-    return Training(args.strategy, args.parameters, adapters, encoding, args.micro_batches, compute)
+        batch = model.seconds or COMPUTE_SECONDS_PER_PARAMETER * model.parameters
+        compute = batch * args.micro_batches
+    encoding = _read_encoding(args)
+    return Training(
+        args.strategy, model.parameters, adapters, encoding, args.micro_batches, compute
+    )
+
+
+def _read_encoding(args: argparse.Namespace) -> Encoding:
+    is_ddp = args.strategy == "ddp"
+    precision = args.precision or ("amp" if is_ddp else "bf16")
+    condense = not args.no_condense
+    divide_last = args.divide_last
+    if is_ddp and condense and precision.startswith("amp") and args.compression == "none":
+        # DDP's division fills the low bits of autocast's gradients, unless it is by a power of two.
+        ranks = args.workers * args.workers_per_machine
+        if ranks.bit_count() > 1:
+            divide_last = True
+    return Encoding(precision, args.compression, condense, divide_last)
 
 
 def _read_seconds(flag: str, milliseconds: float | None) -> float | None:
@@ -115,25 +139,6 @@ def _read_seconds(flag: str, milliseconds: float | None) -> float | None:
             hint="give milliseconds, or add a unit as in 0.5s",
         )
     return milliseconds / 1e3
-
-
-def _read_link(args: argparse.Namespace) -> float:
-    rates: tuple[float, ...] = args.gbps or (defaults.DEFAULT_GBPS,)
-    if len(rates) > 1:
-        raise ConfigError(
-            f"--gbps has {len(rates)} rates from {min(rates):g} to {max(rates):g}, but --strategy "
-            "takes one for all machines",
-            hint="give the rate of the slowest link, such as 2.5",
-        )
-    link = rates[0]
-    least, most = LINK_RANGE_GBPS
-    for flag, rate in (("--gbps", link), ("--nccl-gbps", args.nccl_gbps or link)):
-        if not least <= rate <= most:
-            raise ConfigError(
-                f"{flag} {rate:g} is not a rate from {least:g} to {most:g}",
-                hint="give it in Gbit/s, such as 0.2 for 200 Mbit/s",
-            )
-    return link
 
 
 def _read_interconnect(args: argparse.Namespace) -> tuple[str, float]:

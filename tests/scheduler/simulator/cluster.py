@@ -13,10 +13,11 @@ from functools import partial
 from typing import Final
 
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.closed_form import shares
-from gradsum.scheduler.estimator.costs import Processors
-from gradsum.scheduler.estimator.link_bytes import PLAIN, UNCONDENSED, Encoding, Ratios
+from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
 from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, compute_slice_size, round_slice_size
+from tests.scheduler.simulator.closed_form import shares
+from tests.scheduler.simulator.costs import Processors
+from tests.scheduler.simulator.ratios import PLAIN, UNCONDENSED, average_ratios, compute_ratios
 
 EXACT: Final = 16  # workers up to which every machine is simulated
 
@@ -100,7 +101,7 @@ class Cluster:
             return PLAIN
         ranks = len(self.workers) * self.per_machine
         pushed = self.per_machine if self.sums_first or self.relayed else 1
-        return self.encoding.compute_ratios(ranks, pushed)
+        return compute_ratios(self.encoding, ranks, pushed)
 
     @property
     def alone(self) -> bool:
@@ -126,7 +127,8 @@ class Cluster:
             compute_slice_size, senders=self.senders, nbytes=nbytes, servers=servers, ratio=ratio
         )
         size = choose(rate)
-        if (load := self._estimate_load(rate, round_slice_size(size) * self.ratios.mean)) >= BUSY:
+        load = self._estimate_load(rate, round_slice_size(size) * average_ratios(self.ratios))
+        if load >= BUSY:
             size = choose(rate / max(load, 1), busy=True)
         return round_slice_size(size)
 

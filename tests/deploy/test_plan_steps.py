@@ -1,4 +1,4 @@
-"""``gradsum plan --strategy``: its formulas, its advice, and what it refuses."""
+"""``gradsum plan``: its formulas, its advice, and what it refuses."""
 
 from __future__ import annotations
 
@@ -12,44 +12,15 @@ from pathlib import Path
 import pytest
 
 from gradsum.cli import arguments
-from gradsum.cli import entry_point as cli
 from gradsum.config import load
-from gradsum.deploy.plan.options import SIMULATION_NOTE
-from gradsum.deploy.plan.strategy_report import compare_steps
 from gradsum.scheduler.estimator.collective_times import STRATEGIES
 from gradsum.scheduler.estimator.step_times import list_zero2_steps
+from tests.deploy.plans import build_parsers_once as build_parsers_once
+from tests.deploy.plans import plan, print_plan, read_refusal
 
 DOCS = Path(__file__).parents[2] / "docs"
-PARSERS = arguments._parsers(lambda name: True)
 FSDP = "--strategy fsdp2 --parameters 8B"
-SIMULATED = "--model resnet50 --workers 2 --gbps 10 --servers 0"
 AZURE = "--strategy fsdp1 --parameters 7.6B --workers-per-machine 8 --gbps 40 --step-ms 0.5s"
-
-
-@pytest.fixture(autouse=True)
-def build_parsers_once(monkeypatch):
-    monkeypatch.setattr(arguments, "_parsers", lambda complete: PARSERS)
-
-
-def plan(words):
-    return compare_steps(arguments.parse(["plan", *words.split()]))
-
-
-def print_plan(capsys, words):
-    assert cli.main(["plan", *words.split()]) == 0
-    out, err = capsys.readouterr()
-    assert err == ""
-    return out
-
-
-def read_refusal(capsys, words):
-    try:
-        code = cli.main(["plan", *words.split()])
-    except SystemExit as end:
-        code = end.code
-    out, err = capsys.readouterr()
-    assert (code, out) == (2, "")
-    return err.rpartition("error:")[2]  # without the usage, which names every flag
 
 
 def read_published_rows():
@@ -245,6 +216,13 @@ def test_gradsum_run_accepts_the_printed_command(words, settings, capsys):
     assert {name: getattr(loaded, name) for name in settings} == settings
 
 
+def test_compression_needs_a_call_in_the_script_and_cannot_be_verified(capsys):
+    text = print_plan(capsys, "--parameters 1B --gbps 1 --compression int8")
+    assert "gradsum run --local group --keys" in text
+    assert 'gradsum.torch.attach(model, compression="int8")' in text
+    assert "--verify" not in text
+
+
 @pytest.mark.parametrize(
     ("words", "limit", "advice"),
     [
@@ -309,10 +287,10 @@ def test_a_bad_number_is_named_with_its_flag(name, capsys):
         ("--parameters 8GB", "'8GB'"),
         ("--memory 192", "with a unit"),
         ("--gbps 3GB/s", "'3GB/s'"),
-        ("--gbps 10,1", "--gbps has 2 rates"),
+        ("--gbps 10,1,1", "--gbps has 3 rates for 2 --workers"),
         ("--lora 16", "'16'"),
         ("--lora 100%", "'100%'"),
-        ("--lora 9B", "--lora 9,000,000,000 is not less than --parameters"),
+        ("--lora 9B", "--lora 9,000,000,000 is not less than the model's 8,000,000,000"),
         ("--vcpus 3", "--vcpus 3 is less than one for each of 4 GPUs"),
         ("--gather-cache-bytes 200G", "200GiB is more than --memory 192GiB"),
         ("--gather-cache-bytes 2G --no-condense", "cannot be combined with --no-condense"),
@@ -325,7 +303,11 @@ def test_a_bad_number_is_named_with_its_flag(name, capsys):
         ("--step-ms 500 --interconnect pcie", "more than --interconnect pcie has"),
         ("--step-ms 5s --interconnect 7", "--step-ms 5000 is less than the 5143 ms"),
         ("--divide-last", "--divide-last does not apply to --strategy fsdp2"),
-        ("--model gpt2", "--model: not allowed with argument --strategy"),
+        ("--model gpt2", "--model: not allowed with argument --parameters"),
+        ("--compression int8", "--compression does not apply to --strategy fsdp2"),
+        ("--sites 1,1 --site-gbps 1", "--sites does not apply to --strategy fsdp2"),
+        ("--spare-gbps 1", "--spare-gbps does not apply to --strategy fsdp2"),
+        ("--plot a.png", "--plot does not apply to --strategy fsdp2"),
         ("--strategy fsdp", "'fsdp2'"),
         ("--strategy FSDP", "may mean 'fsdp2', for fully_shard(), or 'fsdp1'"),
         ("--strategy ZeRO-1", "give 'zero2'"),
@@ -337,27 +319,6 @@ def test_contradictions_are_refused(words, said, capsys):
     assert said in read_refusal(capsys, f"{FSDP} {words}")
 
 
-def test_each_form_requires_its_flags(capsys):
-    assert "required: --parameters" in read_refusal(capsys, "--strategy ddp")
-    assert "required: --workers, --gbps" in read_refusal(capsys, "--model gpt2")
-
-
-def test_every_flag_applies_to_both_forms_or_is_refused_by_one(capsys):
-    shared = "workers workers_per_machine gbps step_ms precision no_condense divide_last encrypted"
-    shared += " json help strategy model profile"
-    values = {"parameters": "8B", "lora": "1%", "memory": "8G", "compression": "none"}
-    for group in PARSERS[1]["plan"]._action_groups:
-        for action in group._group_actions:
-            if action.dest in shared.split():
-                continue
-            flag = action.option_strings[0]
-            given = f"--{action.dest} {values.get(action.dest, 1)}"  # some of these are defaults
-            if group.title == "with --strategy":
-                assert f"{flag} needs --strategy" in read_refusal(capsys, f"{SIMULATED} {given}")
-            else:
-                assert f"{flag} does not apply" in read_refusal(capsys, f"{FSDP} {given}")
-
-
 def run_with_imports(words):
     """Return a new process's stderr, which has a line for each module when it is imported."""
     command = [sys.executable, "-X", "importtime", "-m", "gradsum", "plan", *words.split()]
@@ -367,14 +328,7 @@ def run_with_imports(words):
 def test_it_imports_nothing_slow():
     imported = {line.rpartition("|")[2].strip() for line in run_with_imports(FSDP).splitlines()}
     assert "gradsum.scheduler.estimator.step_times" in imported
-    assert not imported & {"torch", "numpy", "gradsum.scheduler.estimator.run", "benchmarks"}
-
-
-def test_the_other_form_says_what_it_models_before_it_imports_the_simulator():
-    before, note, after = run_with_imports(SIMULATED).partition(SIMULATION_NOTE)
-    assert "--strategy" in note
-    assert "numpy" not in before
-    assert "gradsum.scheduler.estimator.run" in after
+    assert not imported & {"torch", "numpy", "matplotlib", "tests", "benchmarks"}
 
 
 def test_the_manual_shows_the_real_output(capsys):

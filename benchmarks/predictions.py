@@ -1,31 +1,27 @@
-"""Predicts jobs with the model of ``gradsum plan``, and fits its costs to measured jobs."""
+"""Predicts jobs with the simulator of the tests, and fits its costs to measured jobs."""
 
 from __future__ import annotations
 
-import json
 import math
 import os
-import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import linear_regression
 from typing import Final
 
-from benchmarks.harness.errors import Failed
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing
-from gradsum.deploy.plan.costs import read_costs
-from gradsum.deploy.plan.options import LATENCY_US
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.fluid_model import fifo, optimum
 from gradsum.scheduler.estimator.link_bytes import Encoding
-from gradsum.scheduler.estimator.profiles import Layer, Profile, parse
 from gradsum.scheduler.estimator.rates import GOODPUT
-from gradsum.scheduler.estimator.run import simulate
+from tests.scheduler.simulator.cluster import Cluster
+from tests.scheduler.simulator.costs import ProcessCosts, read_costs
+from tests.scheduler.simulator.fluid_model import fifo, optimum
+from tests.scheduler.simulator.profiles import Layer, Profile, profile
+from tests.scheduler.simulator.ratios import compute_ratios
+from tests.scheduler.simulator.run import simulate
 
-_WITHIN: Final = 120  # seconds for ``gradsum plan``
+_LATENCY: Final = 100e-6  # seconds from one machine to another
 
 
 def predict_round(spec: Spec, costs: Path) -> float:
@@ -41,19 +37,11 @@ def predict_gain(plain: Timing, costs: Path) -> float:
     return simulate(shape, lab, barrier=True).seconds / simulate(shape, lab).seconds
 
 
-def predict_step(job: Timing, costs: Path) -> float:
-    """Return the predicted seconds of a DDP step, from the measured layers of its one bucket."""
-    layers = _read_layers(job).layers
-    forward, backward = sum(it.forward for it in layers), sum(it.backward for it in layers)
-    bucket = Layer("bucket", (job.spec.nbytes // 4,), forward, backward)
-    return simulate(Profile("ddp", (bucket,)), _model_lab(job.spec, costs), barrier=True).seconds
-
-
 def compute_best_gain(plain: Timing) -> float:
     """Return the speedup of ideal priorities over ideal FIFO, for a job's measured layers."""
     spec = plain.spec
     job = _read_layers(plain), spec.workers, spec.servers, spec.mbit * 1e6 / 8 * GOODPUT
-    ratios = _find_encoding(spec).compute_ratios(spec.workers)
+    ratios = compute_ratios(_find_encoding(spec), spec.workers)
     return fifo(*job, ratios) / optimum(*job, ratios)
 
 
@@ -64,27 +52,36 @@ def _find_encoding(spec: Spec) -> Encoding:
 
 
 def _read_layers(job: Timing) -> Profile:
-    return parse(json.dumps(job.summary["layers"]), "the measured layers")
+    layers = [
+        Layer(layer["name"], tuple(layer["tensors"]), layer["forward"], layer["backward"])
+        for layer in job.summary["layers"]
+    ]
+    return Profile("measured", tuple(layers))
 
 
-def plan_step(spec: Spec, model: str, compute: float, tree: Path) -> tuple[float, float]:
-    """Run ``gradsum plan`` for machines with ample cores; return its step and the best possible."""
-    words = [sys.executable, "-m", "gradsum", "plan", "--json", f"--model={model}"]
-    words += [f"--workers={spec.workers}", f"--servers={spec.servers}", f"--gbps={spec.mbit / 1e3}"]
-    words += [f"--latency-us={spec.delay * 1e6}", f"--step-ms={compute * 1e3}"]
-    words += ["--shards=4", "--io-threads=4", "--frame-us=1"]
-    env = os.environ | {"PYTHONPATH": str(tree / "src")}
-    try:
-        (row,) = json.loads(subprocess.check_output(words, env=env, timeout=_WITHIN))["rows"]
-    except subprocess.SubprocessError as error:
-        raise Failed(str(error)) from None
-    return row["seconds"], row["best_seconds"]
+def simulate_step(spec: Spec, model: str, compute: float, costs: Path) -> tuple[float, float]:
+    """Return a model's simulated step on machines with ample cores, and the best possible one."""
+
+    def speed_up(role: ProcessCosts) -> ProcessCosts:
+        return replace(role, protocol=replace(role.protocol, frame=1e-6))
+
+    measured = read_costs(costs)
+    worker = speed_up(measured.worker)
+    server = speed_up(measured.server)
+    cpu = replace(measured, worker=worker, server=server, shards=4, io_threads=4)
+    rate = spec.mbit * 1e6 / 8 * GOODPUT
+    cluster = Cluster.equal(
+        spec.workers, spec.servers, rate, latency=spec.delay, processors=cpu, encoding=Encoding()
+    )
+    shape = profile(model).paced(compute)
+    best = optimum(shape, spec.workers, spec.servers, rate, cluster.ratios)
+    return simulate(shape, cluster).seconds, best
 
 
 def fit_costs(timings: Sequence[Timing]) -> dict[str, float]:
     """Fit lines to the CPU times of jobs with different slice sizes, which must not condense.
 
-    Returns the costs by their paths in the planner's file, such as ``worker.io.s_per_gb``.
+    Returns the costs by their paths in the simulator's file, such as ``worker.io.s_per_gb``.
     """
     frames = [math.ceil(job.nbytes / job.slice_bytes) / job.nbytes * 1e9 for job in timings]
     costs = {}
@@ -109,7 +106,7 @@ def _model_lab(spec: Spec, costs: Path) -> Cluster:
         spec.machines,
         spec.servers,
         rate,
-        latency=LATENCY_US / 1e6,
+        latency=_LATENCY,
         per_machine=spec.per_machine,
         processors=cpu,
         encoding=_find_encoding(spec),

@@ -1,10 +1,10 @@
-"""The planner's shares, for a server on every machine and sums of the size of pushes.
+"""The simulator's shares, for a server on every machine and sums of the size of pushes.
 
 Each machine gets what its link of B bytes/s carries in the same time T. With the share w, a CPU
 machine carries T*B = n*w, and a worker's machine T*B = 1 + (n-2)*w.
 
 Jobs use ``placement.balance``, which agrees except in the last bits. Those break ties in the
-placement of slices, so using it here would change the planner's results by some percent.
+placement of slices, so using it here would change the simulator's results by some percent.
 """
 
 from __future__ import annotations

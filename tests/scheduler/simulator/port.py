@@ -11,12 +11,12 @@ from typing import Any, NamedTuple, cast
 from gradsum.proto import data, peer
 from gradsum.proto.condensing import EVERYTHING, NOTHING, Body
 from gradsum.proto.data import Frame, new_header
-from gradsum.scheduler.estimator.clock import VirtualClock
-from gradsum.scheduler.estimator.job import SimulatedJob, SliceVersion
-from gradsum.scheduler.estimator.network import Network, SimulatedMachine
-from gradsum.scheduler.estimator.threads import SimulatedThread, Traffic
 from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds
 from gradsum.scheduler.transfer.links import Links
+from tests.scheduler.simulator.clock import VirtualClock
+from tests.scheduler.simulator.job import SimulatedJob, SliceVersion
+from tests.scheduler.simulator.network import Network, SimulatedMachine
+from tests.scheduler.simulator.threads import SimulatedThread, Traffic
 
 
 class Route(NamedTuple):

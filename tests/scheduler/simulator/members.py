@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gradsum.proto import peer
-from gradsum.scheduler.estimator.clock import VirtualClock
-from gradsum.scheduler.estimator.job import SimulatedJob, SliceVersion
-from gradsum.scheduler.estimator.network import Network, SimulatedMachine
-from gradsum.scheduler.estimator.port import Port, Route
-from gradsum.scheduler.estimator.threads import SimulatedThread
 from gradsum.scheduler.transfer.reminders import Reminders
+from tests.scheduler.simulator.clock import VirtualClock
+from tests.scheduler.simulator.job import SimulatedJob, SliceVersion
+from tests.scheduler.simulator.network import Network, SimulatedMachine
+from tests.scheduler.simulator.port import Port, Route
+from tests.scheduler.simulator.threads import SimulatedThread
 
 
 class SimulatedClient:

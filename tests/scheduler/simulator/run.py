@@ -12,22 +12,22 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from gradsum.scheduler.estimator.clock import VirtualClock
-from gradsum.scheduler.estimator.cluster import ADDS, Cluster
-from gradsum.scheduler.estimator.costs import Cost
-from gradsum.scheduler.estimator.job import SimulatedJob, build_job
 from gradsum.scheduler.estimator.link_bytes import Ratios
-from gradsum.scheduler.estimator.members import (
+from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
+from tests.scheduler.simulator.clock import VirtualClock
+from tests.scheduler.simulator.cluster import ADDS, Cluster
+from tests.scheduler.simulator.costs import Cost
+from tests.scheduler.simulator.job import SimulatedJob, build_job
+from tests.scheduler.simulator.members import (
     SimulatedClient,
     SimulatedRelay,
     SimulatedServer,
     SimulatedWorker,
 )
-from gradsum.scheduler.estimator.network import Network, SimulatedMachine
-from gradsum.scheduler.estimator.port import Port
-from gradsum.scheduler.estimator.profiles import Profile
-from gradsum.scheduler.estimator.threads import Cores, SimulatedThread
-from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
+from tests.scheduler.simulator.network import Network, SimulatedMachine
+from tests.scheduler.simulator.port import Port
+from tests.scheduler.simulator.profiles import Profile
+from tests.scheduler.simulator.threads import Cores, SimulatedThread
 
 WARMUP: Final = 2  # steps until the state is steady
 TIMED: Final = 3  # steps after that, which are measured

@@ -10,7 +10,7 @@ bytes are then those of one of them.
 
 from __future__ import annotations
 
-from gradsum.scheduler.estimator.clock import Event, VirtualClock
+from tests.scheduler.simulator.clock import Event, VirtualClock
 
 
 class LinkDirection:

@@ -1,4 +1,4 @@
-"""Finds the inputs of ``gradsum plan --strategy`` on which no advice should rest."""
+"""Finds the inputs of ``gradsum plan`` on which no advice should rest."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.plan.strategy_inputs import Inputs
+from gradsum.deploy.plan.inputs import Inputs
+from gradsum.deploy.plan.network import has_servers
 from gradsum.scheduler.estimator.step_times import estimate_gradsum, estimate_nccl, list_zero2_steps
 
 MEASUREMENTS: Final = {
@@ -33,11 +34,11 @@ def list_missing_measurements(
     if inputs.nccl_seconds is None:
         return ()
     missing = []
-    if args.step_ms is None and args.compute_ms is None:
+    if not inputs.is_timed:
         missing.append("--step-ms")
     if not args.gbps or _exceeds_link(inputs):
         missing.append("--gbps")
-    elif args.servers is None and inputs.nccl_seconds < min_speedup * _time_transfers(inputs):
+    elif not has_servers(args) and inputs.nccl_seconds < min_speedup * _time_transfers(inputs):
         return ()  # gradsum could not win with any computation
     return tuple(missing)
 
@@ -58,9 +59,11 @@ def _time_transfers(inputs: Inputs) -> float:
 def question_times(inputs: Inputs, args: argparse.Namespace) -> Iterator[str]:
     """Yield a warning if a given time is shorter than the link or the fastest GPU would need."""
     if args.gbps and _exceeds_link(inputs):
+        gbps = inputs.machines.network.ring_gbps
+        flag = "--gbps" if gbps == inputs.machines.link else "--site-gbps"
         yield (
-            f"Check --gbps: a link of {inputs.machines.link:g} Gbit/s could not carry NCCL's bytes "
-            "within --nccl-step-ms. Otherwise the model, its precision or that time is wrong."
+            f"Check {flag}: a link of {gbps:g} Gbit/s could not carry NCCL's bytes within "
+            "--nccl-step-ms. Otherwise the model, its precision or that time is wrong."
         )
     training = inputs.training
     work = _FLOP_PER_PARAMETER * training.parameters * _TOKENS * training.micro_batches

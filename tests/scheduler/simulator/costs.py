@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Final
 
-from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
+from gradsum.scheduler.estimator.link_bytes import Ratios
+from tests.scheduler.simulator.ratios import PLAIN, average_ratios
+
+MEASURED: Final = Path(__file__).with_suffix(".json")
+"""The costs of float32 and AES-GCM on an AMD EPYC, from ``python -m benchmarks costs --out``."""
 
 CONDENSING: Final = 0.2e-9
 """CPU seconds to condense a plain byte, and also to restore it."""
@@ -75,7 +81,7 @@ class Processors:
             return self
 
         def add(role: ProcessCosts, part: float) -> ProcessCosts:
-            byte = role.protocol.byte + part * self.condensing / ratios.mean
+            byte = role.protocol.byte + part * self.condensing / average_ratios(ratios)
             return replace(role, protocol=replace(role.protocol, byte=byte))
 
         worker, server = add(self.worker, 1), add(self.server, (senders + 1) / (2 * senders))
@@ -87,3 +93,16 @@ class Processors:
         server's.
         """
         return max(self.worker.protocol.frame, self.server.protocol.frame)
+
+
+def read_costs(path: Path = MEASURED, *, encrypted: bool = False) -> Processors:
+    """Load the measured CPU costs of sending and receiving, with or without encryption."""
+    roles = json.loads(path.read_bytes())["encrypted" if encrypted else "plain"]
+
+    def read_cost(role: str, thread: str) -> Cost:
+        entry = roles[role][thread]
+        return Cost(entry["us_per_frame"] / 1e6, entry["s_per_gb"] / 1e9)
+
+    worker = ProcessCosts(read_cost("worker", "protocol"), read_cost("worker", "io"))
+    server = ProcessCosts(read_cost("server", "protocol"), read_cost("server", "io"))
+    return Processors(worker, server, condensing=CONDENSING)

@@ -1,6 +1,6 @@
 """Fluid model: step times without overhead, with bytes as a fluid on one link per worker.
 
-``gradsum plan`` and the benchmarks compare steps with it. Identical workers with equal links do the
+Tests and benchmarks compare steps with it. Identical workers with equal links do the
 same at the same time, so one of them stands for all. Its link carries a tensor of m bytes in
 m * cost seconds, where cost follows from the load on the busiest link. Sums leave as their bytes
 arrive. In ``optimum`` the link always carries the most urgent bytes that exist: no scheduler that
@@ -13,9 +13,10 @@ import heapq
 from dataclasses import dataclass
 from typing import Final
 
-from gradsum.scheduler.estimator.closed_form import shares
-from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
-from gradsum.scheduler.estimator.profiles import Profile
+from gradsum.scheduler.estimator.link_bytes import Ratios
+from tests.scheduler.simulator.closed_form import shares
+from tests.scheduler.simulator.profiles import Profile
+from tests.scheduler.simulator.ratios import PLAIN
 
 BUCKET: Final = 25 << 20  # bytes of a bucket of DistributedDataParallel
 FIRST_BUCKET: Final = 1 << 20  # bytes of its first bucket
