@@ -79,4 +79,4 @@ def test_tune_files_and_profiles_are_read_however_they_were_saved(
     file.write_text(json.dumps(layers), encoding="utf-16")
     words = ["plan", "--profile", str(file), "--workers", "2", "--gbps", "1", "--servers", "1"]
     assert cli.main([*words, "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["nbytes"] == 100_000_000
+    assert json.loads(capsys.readouterr().out)["inputs"]["training"]["parameters"] == 25_000_000

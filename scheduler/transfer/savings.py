@@ -34,7 +34,7 @@ class Savings:
 
     Attributes:
         ratio: The recent bytes on the link, divided by those of their payloads.
-        condense: Returns the body for a payload. The estimator replaces it.
+        condense: Returns the body for a payload. The tests' simulator replaces it.
         slice_bytes: The slice size of the plan.
         sums: A server's latest payloads and their bodies, by id and level.
         defers: Whether payload threads condense those bodies, when they are sent.

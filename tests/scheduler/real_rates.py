@@ -1,22 +1,21 @@
-"""Jobs at the rates and sizes of real machines, on the estimator's virtual time."""
+"""Jobs at the rates and sizes of real machines, on the simulator's virtual time."""
 
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from types import SimpleNamespace
 
-from gradsum.deploy.plan.costs import read_costs
 from gradsum.scheduler.changes.slice_controller import SliceController
-from gradsum.scheduler.estimator.cluster import Cluster
-from gradsum.scheduler.estimator.costs import Cost, ProcessCosts, Processors
-from gradsum.scheduler.estimator.job import build_job
 from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
-from gradsum.scheduler.estimator.profiles import Layer, Profile
 from gradsum.scheduler.estimator.rates import GOODPUT
-from gradsum.scheduler.estimator.run import simulate
 from gradsum.scheduler.transfer import link_rate
 from gradsum.scheduler.transfer.probe_meter import BUSY
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.scheduler.transfer.slice_size import START, choose_first_size
+from tests.scheduler.simulator.cluster import Cluster
+from tests.scheduler.simulator.costs import Cost, ProcessCosts, Processors, read_costs
+from tests.scheduler.simulator.job import build_job
+from tests.scheduler.simulator.profiles import Layer, Profile
+from tests.scheduler.simulator.run import simulate
 
 BUCKET = 25 << 20  # of DDP
 BUCKETS = 16
@@ -29,7 +28,7 @@ SETTLING = 240  # heartbeats, which exceed the slice controller's memory
 EPYC = ProcessCosts(protocol=Cost(25e-6, 0.17e-9), io=Cost(17.5e-6, 0.22e-9))
 CORES = {
     "fast": Processors(EPYC, EPYC, condensing=0.09e-9),
-    "slow": read_costs(encrypted=True),  # the planner's, from a Xeon with 2 GHz
+    "slow": read_costs(encrypted=True),  # the simulator's own
 }
 
 UNUSUAL = {"float32": Ratios(27.3 / 32, 27.3 / 32), "zeros": Ratios(0.01, 0.01)}

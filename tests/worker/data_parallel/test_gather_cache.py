@@ -6,7 +6,7 @@ from collections import deque
 import numpy as np
 import pytest
 
-from gradsum.deploy.plan import strategy_inputs
+from gradsum.deploy.plan import inputs as plan_inputs
 from gradsum.errors import ProtocolError
 from gradsum.proto import condensing, kernels
 from gradsum.worker.data_parallel.sharded import cache, pieces
@@ -252,7 +252,7 @@ def test_a_forked_child_holds_no_copy_of_an_entry():
 
 def test_the_planner_knows_the_default_budget():
     terms = Terms(b"a", "a", 8000, None, 1 << 30, condensing.EVERYTHING)
-    assert find_budget([terms]) == strategy_inputs.CACHE_FRACTION * 8000
+    assert find_budget([terms]) == plan_inputs.CACHE_FRACTION * 8000
 
 
 def test_ranks_agree_on_the_smallest_budget():
