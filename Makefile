@@ -12,7 +12,7 @@ KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 NATIVE := proto/kernels/_native.abi3.so
 
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
-FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py --ignore=tests/promises/v0_4_0
+FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py
 
 # tests/support/stages.py says which tests each target has.
 JOBS   := test-e2e test-faults test-frameworks test-nodes

@@ -61,6 +61,12 @@ def compute_loss(model, step):
     return nn.functional.mse_loss(model(inputs), targets)
 
 
+def compute_mean_loss(model, step):
+    """Return the loss of one process that has the batches of two ranks."""
+    batches = [make_batch(step, shard) for shard in range(2)]
+    return sum(nn.functional.mse_loss(model(inputs), targets) for inputs, targets in batches) / 2
+
+
 def train(model, optimizer, steps, loss=compute_loss):
     for step in steps:
         optimizer.zero_grad()

@@ -1,85 +1,137 @@
-"""Reads the metrics and HTTP routes of a running job.
+"""Reads the metrics, HTTP paths and JSON keys of the service, for interface.py.
 
 A real job is scraped because a metric silently disappears when the counter behind it is renamed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.promises.shapes import Shape
-from tests.support import PROCESS_LIMIT
+from gradsum.deploy.top import view
+from gradsum.proto.expert_counts import EXPERTS
+from gradsum.scheduler.monitoring.bottleneck import KINDS
+from gradsum.scheduler.monitoring.exposition import render
+from gradsum.scheduler.monitoring.metrics import families
+from gradsum.scheduler.monitoring.network_traffic import SHARD_COUNTERS, ShardTotals
+from tests.support import PROCESS_LIMIT, ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 
-PATHS = ("/", "/metrics", "/healthz", "/readyz", "/status.json", "/live.json")
+PATHS = ("/", "/metrics", "/healthz", "/readyz", "/status.json")
 WORKER = Path(__file__).with_name("monitored_worker.py")
+PAGE = ROOT / "docs/reference/monitoring.md"
+METRICS = set(re.findall(r"^\| `(gradsum_\w+)` \|", PAGE.read_text(), re.MULTILINE))
+
+RARE_STATUS = {
+    "members": [{"rank": 0, "state": "here", "info": dict.fromkeys(SHARD_COUNTERS, 1)}],
+    EXPERTS: {"layer": {"tokens": [1, 2], "dropped": 1}},
+    "shares": {
+        "machines": [
+            {"host": "a", "site": "east", "machine": "m", "share": 1.0, "rate": 1e6, "limit": ""}
+        ]
+    },
+    "slow_link": {"rate": 1e6, "groups": []},
+    "table_servers": [
+        {"address": "a:1", "tables": {"items": 1}, "memory": 2, "used": 1, "counters": {}}
+    ],
+}
+"""What the real job lacks: shards, experts, a slow link and a hosted table."""
 
 
-@contextmanager
-def monitored_job(folder: Path) -> Iterator[dict[str, str]]:
-    """Run two workers behind a relay, and yield the HTTP address of each daemon by role."""
+def read_monitoring(folder):
+    """Run two workers behind a relay, and return what the daemons serve."""
     http = ("--http", "127.0.0.1:0")
     settings = {"GRADSUM_HEARTBEAT": "0.2", "GRADSUM_LOCAL": "relay", "GRADSUM_TRANSPORT": "tcp"}
     with closing(Daemons(folder, **settings)) as daemons:
-        daemons.start(2, 0, 1, *http)
-        daemons.add_server(*http)
-        daemons.add_server("--relay", *http)
+        daemons.start(2, 0, 1, "--journal", "journal", *http)
+        server = daemons.add_server(*http)
+        daemons.add_server("--relay")
+        daemons.gradsum("table-server", "--coordinator", daemons.address)
+        until(lambda: _read_status(daemons)["table_servers"], START, "the table server is there")
         job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2"}
         for rank in "01":
             daemons.spawn([sys.executable, str(WORKER)], RANK=rank, **job)
-        addresses = {
-            role: re.findall("monitoring on http://([^/]+)/", process.out)[0]
-            for role, process in zip(("coordinator", "server", "relay"), daemons.all, strict=True)
+        metrics = _read_metrics(render(families(RARE_STATUS)).decode())
+
+        def has_all_metrics():
+            """Scrape again, since a rate appears only after several heartbeats of its member."""
+            metrics.update(_read_metrics(fetch(daemons.coordinator, "/metrics")[1]))
+            return metrics.keys() >= METRICS
+
+        until(has_all_metrics, PROCESS_LIMIT, lambda: f"a value of {METRICS - metrics.keys()}")
+        return {
+            "metrics": metrics,
+            "kinds of bottlenecks": dict.fromkeys(KINDS),
+            "paths of the coordinator": _read_paths(daemons.coordinator),
+            "paths of a server": _read_paths(server),
+            **_read_status_keys(_read_status(daemons)),
+            **_read_top_keys(),
         }
 
-        def trains() -> bool:
-            members = json.loads(_get(addresses["coordinator"], "/status.json")[2])["members"]
-            return len(members) == 2 and all(member["step"] >= 20 for member in members)
 
-        until(trains, PROCESS_LIMIT, "both workers have made 20 steps")
-        yield addresses
-
-
-def _get(address: str, path: str) -> tuple[int, str, str]:
+def fetch(daemon, path):
+    """Return the status code and the body of a daemon's answer."""
+    address = re.findall("monitoring on http://([^/]+)/", daemon.out)[0]
     with closing(HTTPConnection(address, timeout=START)) as connection:
         connection.request("GET", path)
         response = connection.getresponse()
-        return response.status, response.getheader("Content-Type", ""), response.read().decode()
+        return response.status, response.read().decode()
 
 
-def read_routes(addresses: dict[str, str]) -> dict[str, Shape]:
-    """Return the status, content type and top-level JSON fields of each route."""
+def _read_status(daemons):
+    return json.loads(fetch(daemons.coordinator, "/status.json")[1])
+
+
+def _read_paths(daemon):
+    return {path: None for path in PATHS if fetch(daemon, path)[0] == 200}
+
+
+def _read_metrics(text):
+    """Return each metric's type and labels. An added label also counts, as it breaks queries."""
     found = {}
-    for daemon, address in addresses.items():
-        for path in PATHS:
-            status, content_type, body = _get(address, path)
-            if status != 404:
-                fields = {"fields": sorted(json.loads(body))} if path.endswith(".json") else {}
-                found[f"{daemon} {path}"] = {"status": status, "type": content_type} | fields
+    for family in text_string_to_metric_families(text):
+        name = family.name + "_total" if family.type == "counter" else family.name
+        labels = {label for sample in family.samples for label in sample.labels}
+        if family.samples:
+            found[name] = " ".join([family.type, *sorted(labels)])
     return found
 
 
-def read_metrics(addresses: dict[str, str]) -> dict[str, Shape]:
-    """Return the type and labels of each metric, and the roles of the members that have it."""
-    found: dict[str, Shape] = {}
-    for daemon, address in addresses.items():
-        for family in text_string_to_metric_families(_get(address, "/metrics")[2]):
-            if family.name == "gradsum_awaited_rounds" and daemon != "coordinator":
-                continue  # present only while a sum is waiting
-            for sample in family.samples:
-                # One string, to be compared exactly: an added label breaks vector matching.
-                shape = {"type": family.type, "labels": ",".join(sorted(sample.labels))}
-                shape = found.setdefault(f"{daemon} {sample.name}", shape)
-                for label in ("role", "state"):
-                    if label in sample.labels:
-                        shape[label] = sorted({*shape.get(label, ()), sample.labels[label]})
-    return found
+def _read_status_keys(status):
+    parts = {
+        "": status,
+        " service": status["service"],
+        " service.journal": status["service"]["journal"],
+        " service.pool": status["service"]["pool"][0],
+        " shards": ShardTotals._fields,
+    }
+    for name in ("members", "servers", "relays", "table_servers"):
+        parts[f" {name}"] = status[name][0]
+    return {f"keys of gradsum status{path}": dict.fromkeys(keys) for path, keys in parts.items()}
+
+
+def _read_top_keys():
+    parts = {
+        "": view.View,
+        " bottleneck": view.BottleneckView,
+        " network": view.NetworkView,
+        " servers": view.ServerView,
+        " service": view.ServiceView,
+        " service.pool": view.PoolServerView,
+        " service.running": view.JobView,
+        " shards": view.ShardsView,
+        " shares": view.ShareView,
+        " slow_link": view.SlowLinkView,
+        " table_servers": view.TableServerView,
+        " waits": view.WaitView,
+        " workers": view.WorkerView,
+    }
+    return {
+        f"keys of gradsum top{path}": dict.fromkeys(kind.__annotations__)
+        for path, kind in parts.items()
+    }

@@ -4,8 +4,7 @@ A release records the results of programs.py once:
 
     PYTHONPATH=$PWD/src:$PWD python -m tests.promises.results > tests/promises/values/VERSION.json
 
-For an older tree, name its ``src`` first in PYTHONPATH. All programs of a call share two processes
-and one service, but each is a job of its own.
+All programs of a call share two processes and one service, but each is a job of its own.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from tests.promises.program_rank import encode
 from tests.support import PROCESS_LIMIT
 from tests.support.daemons import running
 from tests.support.polling import until
@@ -30,7 +30,9 @@ RTOL, ATOL = 1e-5, 2e-6
 """Allow for float32 kernels that round differently on other CPUs and in other versions of torch."""
 
 
-def run_programs(module: str, names: Iterable[str], folder: Path) -> dict[str, list[Any]]:
+def run_programs(
+    module: str, names: Iterable[str], folder: Path, **variables: str
+) -> dict[str, list[Any]]:
     """Call functions of a module on two ranks, and return each function's results by rank."""
     names = list(names)
     words = [sys.executable, str(RANK_SCRIPT), module, *names]
@@ -45,6 +47,7 @@ def run_programs(module: str, names: Iterable[str], folder: Path) -> dict[str, l
             "PYTHONPATH": os.pathsep.join(paths),
             "WORLD_SIZE": "2",
             "LOCAL_WORLD_SIZE": "2",
+            **variables,
         }
         ranks = [daemons.spawn(words, RANK=r, LOCAL_RANK=r, **job) for r in "01"]
 
@@ -71,6 +74,12 @@ def list_differences(old: Any, new: Any, where: str) -> Iterator[str]:
             yield f"{where}: was {old}, is {new}"
     elif type(old) is not type(new) or old != new:
         yield f"{where}: was {old!r}, is {new!r}"
+
+
+def assert_close(expected: Any, found: Any) -> None:
+    """Compare results of ``run_programs`` with values of this process, which may be tensors."""
+    differences = list(list_differences(encode(expected), found, "result"))
+    assert not differences, "\n".join(differences)
 
 
 def format_results(results: dict[str, list[Any]]) -> str:

@@ -1,4 +1,4 @@
-"""Programs written for an earlier release compute what they did. Only a wrong result may change."""
+"""Programs that follow the manual of a release compute what they did with that release."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ RELEASES = {
     file.stem: json.loads(file.read_text())
     for file in sorted(Path(__file__).parent.glob("values/*.json"))
 }
-# A refusal may become a success. Reading another stage's weight gives zeros and a warning.
-RELEASES["67665eda"]["pipeline_weights_of_other_stages"] = [[None] * 4] * 2
 CASES = [(release, name) for release, recorded in RELEASES.items() for name in recorded]
 
 
