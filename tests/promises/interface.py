@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 import gradsum
 from gradsum import config
 from gradsum.cli import exit_codes
-from gradsum.cli.arguments import command_parsers
+from gradsum.cli.arguments import _parsers
 from gradsum.settings.configfile import CONFIG_VARIABLE
 from gradsum.settings.runs import NAME_VARIABLE
 from gradsum.settings.table import options
@@ -137,7 +137,7 @@ def _format_default(default):
 
 def read_commands():
     """Return the commands, their flags with defaults and choices, and the exit codes."""
-    parsers = command_parsers()
+    _, parsers = _parsers(lambda name: True)
     found = {"commands": dict.fromkeys(parsers)}
     for command, parser in parsers.items():
         flags = found[f"flags of gradsum {command}"] = {}
