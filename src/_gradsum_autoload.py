@@ -37,6 +37,8 @@ _TOLD: Final = "told-of-unused-service"
 _UNUSED_STEPS: Final = 3  # optimizer steps after which a worker should have joined
 _IMPORT_COLLECTIONS: Final = 300  # of the middle generation; torch's imports cause about 70
 _C10D: Final = "torch.distributed.distributed_c10d"
+_OVERRIDDEN: Final = {"_new_process_group_helper": "create_group", "rendezvous": "rendezvous"}
+"""The functions that ``--override-backend`` patches, and their methods of ``BackendOverride``."""
 
 _has_joined = False  # also known if the marker has been removed
 
@@ -106,35 +108,16 @@ def _patch_master_address() -> None:
     module.rendezvous = wrapper
 
 
-def _describe_missing(name: str, feature: str) -> str:
-    return (
-        f"{feature} needs {_C10D}.{name}, which torch {sys.modules['torch'].__version__} does not "
-        "have; upgrade gradsum, or install a release of torch that it supports"
-    )
-
-
-def _override_backends(dist: Any) -> None:
-    """Apply the patches of ``--override-backend``, or make ``init_process_group`` refuse it."""
-    module: Any = import_module(_C10D)
-    helper, original = "_new_process_group_helper", dist.init_process_group
-
-    @functools.wraps(original)
-    def refuse(*args: Any, **kwargs: Any) -> Any:
-        if not _is_overriding():
-            return original(*args, **kwargs)
-        message = _describe_missing(helper, "--override-backend")
-        raise import_module("gradsum.errors").UsageError(message)
-
-    if hasattr(module, helper):
-        _patch(helper, "create_group")
-    else:
-        dist.init_process_group = module.init_process_group = refuse
-        import_module("torch.distributed.device_mesh").__dict__["init_process_group"] = refuse
-    if hasattr(module, "rendezvous"):
-        _patch("rendezvous", "rendezvous")
-    else:
-        message = _describe_missing("rendezvous", "the check for late workers")
-        import_module("logging").getLogger("gradsum").warning(message)
+def _require_overridden_names() -> None:
+    """Raise UsageError if torch lacks a function that ``--override-backend`` patches."""
+    module = sys.modules.get(_C10D)
+    for name in _OVERRIDDEN:
+        if module is not None and not hasattr(module, name):
+            version = sys.modules["torch"].__version__
+            raise import_module("gradsum.errors").UsageError(
+                f"--override-backend needs {_C10D}.{name}, which torch {version} does not have",
+                hint="upgrade gradsum, or install a release of torch that it supports",
+            )
 
 
 def _leave_marker(name: str) -> None:
@@ -238,7 +221,12 @@ def start() -> None:
 
 
 def register() -> None:
-    """Register the gradsum backend with torch.distributed, if that is available. Never raises."""
+    """Register the gradsum backend with torch.distributed, if that is available.
+
+    It raises only if this release of torch cannot obey ``--override-backend``.
+    """
+    if _is_overriding():
+        _require_overridden_names()
     try:
         dist = import_module("torch.distributed")
         if not dist.is_available() or hasattr(dist.Backend, "GRADSUM"):
@@ -252,7 +240,8 @@ def register() -> None:
         if NODE_VARIABLE in os.environ:
             atexit.register(_record_start)
         if _is_overriding():
-            _override_backends(dist)
+            for name, method in _OVERRIDDEN.items():
+                _patch(name, method)
             return
         if os.environ.get("GRADSUM_LAUNCHER") and not os.environ.get("MASTER_ADDR"):
             _patch_master_address()

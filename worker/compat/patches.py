@@ -1,29 +1,29 @@
 """Every function of another library that gradsum replaces. The manual shows this table.
 
 A feature supplies the behavior, as in ``patches.DDP_FORWARD.install(around)``. Patches are never
-removed, and call the original for models and optimizers that do not use the feature.
+removed, and call the original for models and optimizers that do not use the feature. If a release
+of the library lacks a target, the feature is refused.
 """
 
 from __future__ import annotations
 
 from enum import Enum
 
-from gradsum.worker.compat import uses
-from gradsum.worker.compat.patching import Need, Patch, triggered  # noqa: TID251
+from gradsum.worker.compat.patching import Patch  # noqa: TID251
 
 
 class On(Enum):
-    """What installs a patch."""
+    """What installs a patch, as the manual and the error for a missing target name it."""
 
     IMPORT = "`import torch`"
     OVERRIDE = "`import torch` with `--override-backend`"
     NCCL = "a group with NCCL under `--override-backend`, or from `init_node_group()`"
     ORDER = "a group that replaces NCCL"
-    RUN = "`gradsum run`, in the launcher's process only"
+    RUN = "the launcher's process of `gradsum run`"
     INIT = "`init()`, or `import gradsum.torch`"
-    RESUME = "`state_dict()` of an optimizer or `State`, if the program has imported the package"
+    RESUME = "an optimizer or `State` in a program that has imported `torch.distributed.checkpoint`"
     STATE = "state that gradsum keeps in an optimizer's state dict, or a split model"
-    STEPS = "a wrapped optimizer, or another feature that follows steps"
+    STEPS = "a wrapped optimizer or another feature that follows steps"
     WRAP = "`DistributedOptimizer`"
     GROUPS = "`import torch` with `--override-backend`, or `cross_barrier` with `--nonblocking`"
     DRIFT = "`attach()`, or the backend's first group"
@@ -69,12 +69,14 @@ GROUP_DEFAULT_DEVICE = Patch(
     On.NCCL,
     "the added Gloo backend would make checkpoints load meta tensors onto the CPU",
     since="2.4",
+    dispensable="loading meta tensors onto the GPU of an NCCL group",
 )
 
 SYNCHRONIZE = Patch(
     "torch._C:_cuda_synchronize|_accelerator_synchronizeDevice",
     On.ORDER,
     "must wait for sums too, also if `synchronize` was imported by name or is compiled",
+    since="2.6",  # earlier builds without CUDA have neither
 )
 
 TORCHRUN_RENDEZVOUS = Patch(
@@ -122,6 +124,7 @@ DDP_BEGIN_STEP = Patch(
     f"{_DDP}._check_sync_bufs_pre_fwd",
     On.DRIFT,
     f"begins a step of the drift check, and tells the backend of the buckets; {_NO_HOOK}",
+    dispensable="the drift check of DDP",
 )
 MODULE_LOAD = Patch(
     f"{_MODULE}.load_state_dict", On.LOCAL_STEPS, f"loaded weights are not a delta; {_NO_HOOK}"
@@ -241,93 +244,3 @@ MODULE_TRAIN = Patch(
 BLOCK_FORWARD = Patch(
     f"{_MODULE}.forward", On.CACHE, "only on frozen blocks, during a pass: returns cached outputs"
 )
-
-# -- what a release without a target costs ---------------------------------------------------------
-
-# These refuse the feature itself.
-Need("LocalSGD, DiLoCo or slack", is_essential=True).add_patches(MODULE_LOAD)
-Need("gradsum run", is_essential=True).add_patches(TORCHRUN_RENDEZVOUS)
-Need("a hosted table", is_essential=True).add_patches(ZERO_GRAD)
-Need("Pipeline", is_essential=True).add_patches(BLOCK_CALL, STAGE_CONVERT, SCHEDULER_INIT)
-Need("Pipeline with GradScaler", is_essential=True).add_patches(STAGE_UNSCALE)
-Need("AutoFreeze", is_essential=True).add_patches(MODULE_TRAIN)
-Need("FeatureCache", is_essential=True).add_patches(BLOCK_FORWARD)
-
-# These refuse the calls that combine it with a part of the library.
-_SCALING = "torch.amp:GradScaler.scale|unscale_|step"
-Need("GradScaler with gradsum", _SCALING, uses.scales_loss).add_patches(
-    SCALER_SCALE, SCALER_UNSCALE, SCALER_STEP, SCALER_UPDATE
-)
-Need("GradScaler with DistributedOptimizer", _SCALING, uses.scales_loss).add_patches(SCALER_READ)
-Need("GradScaler with a split model", _SCALING, uses.scales_loss).add_patches(SCALER_AGREE)
-
-_ENTRY = "gradsum's optimizer state in torch.distributed.checkpoint"
-Need(_ENTRY, f"{_OPTIMIZER}.state_dict", uses.saves_entry).add_patches(DCP_GET_OPTIMIZER)
-Need(_ENTRY, f"{_OPTIMIZER}.load_state_dict", uses.loads_entry).add_patches(DCP_LOAD_OPTIMIZER)
-Need(_ENTRY, f"{_DCP}:FileSystemReader.set_up_storage_reader", uses.reads_entry).add_patches(
-    DCP_PLAN_LOAD
-)
-Need(
-    "torch.distributed.checkpoint beside a split model",
-    f"{_DCP}:FileSystemWriter.set_up_storage_writer",
-    lambda _: On.SPLIT in triggered,
-).add_patches(DCP_PLAN_SAVE)
-
-_DDP_CALL = "torch.nn.parallel:DistributedDataParallel.__call__"
-Need("DDP with AutoFreeze", _DDP_CALL).add_patches(DDP_FORWARD)
-Need("DDP with a split model", f"{_DDP_CALL}|__init__").add_patches(
-    DDP_INIT, DDP_BEFORE_FORWARD, DDP_AFTER_FORWARD
-)
-Need("FSDP beside a split model", f"{_MODULE}.named_parameters", uses.shards_with_fsdp).add_patches(
-    *FSDP_INITS
-)
-Need(
-    "AveragedModel of a split model", "torch.optim.swa_utils:AveragedModel.__init__|forward"
-).add_patches(UPDATE_AVERAGE)
-Need(
-    "Lightning's checkpoint of a split model",
-    "lightning.pytorch:Trainer.save_checkpoint pytorch_lightning:Trainer.save_checkpoint",
-).add_patches(LIGHTNING_SAVE)
-Need(
-    "Fabric's checkpoint of a split model",
-    "lightning.fabric:Fabric.save lightning_fabric:Fabric.save",
-).add_patches(FABRIC_SAVE)
-Need(
-    "Trainer with a split model or a hosted table", "transformers:Trainer.train|save_model"
-).add_patches(
-    *(TRAINER_SAVE_MODEL, TRAINER_SAVE_CHECKPOINT, TRAINER_SAVE_OPTIMIZER),
-    *(TRAINER_LOAD_MODEL, TRAINER_LOAD_BEST_MODEL, TRAINER_LOAD_OPTIMIZER),
-)
-Need(
-    "save_pretrained beside a split model or a hosted table",
-    "transformers:PreTrainedModel.save_pretrained",
-).add_patches(SAVE_PRETRAINED)
-_GENERATING = "generation with sharded experts"
-Need(_GENERATING, "transformers:GenerationMixin.generate").add_patches(GENERATE)
-Need(_GENERATING, "transformers:GenerationMixin.generate_batch").add_patches(GENERATE_BATCH)
-Need("sync_ref_model with sharded experts", "trl:SyncRefModelCallback.on_step_end").add_patches(
-    SYNC_REFERENCE
-)
-_ADAPTING = "LoRA with sharded experts"
-Need(_ADAPTING, "transformers:PreTrainedModel.load_adapter").add_patches(LOAD_ADAPTER)
-Need(
-    _ADAPTING,
-    f"{_MODULE}.named_modules|load_state_dict peft.tuners:LoraModel.forward",
-    lambda call: call.func.__name__ == "forward" or uses.adapts_with_peft(call),
-).add_patches(
-    INJECT_ADAPTER, UNLOAD_ADAPTERS, LORA_CREATE, LORA_DELTA, LORA_FACTORS, MISMATCHED_KEYS
-)
-Need("cross_barrier with nonblocking", is_essential=True).add_patches(CREATE_GROUP)  # it waits
-
-# These warn: only a check is lost, or a public function that programs cannot call either.
-Need("the drift check of DDP").add_patches(DDP_BEGIN_STEP)
-Need("the check of Trainer's balance loss").add_patches(TRAINER_LOSS)
-Need("the check for clipping by one rank's gradients").add_patches(GROUP_GRADIENTS)
-Need("the check of a split model's optimizer").add_patches(ADD_PARAM_GROUP)
-Need("the check for split tensors in safetensors").add_patches(SAFETENSORS_SAVE)
-Need("clipping of split or sparse gradients through torch").add_patches(CLIP_GRAD_NORM)
-Need("gradsum's entry in optimizer state dicts").add_patches(OPTIMIZER_SAVE, OPTIMIZER_LOAD)
-Need("the check for split tensors in torch.save").add_patches(TORCH_SAVE)
-Need("loading a stage's file before Pipeline").add_patches(STAGE_LOAD)
-Need("loading meta tensors onto the GPU of an NCCL group").add_patches(GROUP_DEFAULT_DEVICE)
-Need("the wait for sums in torch.cuda.synchronize()").add_patches(SYNCHRONIZE)

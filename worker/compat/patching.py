@@ -10,37 +10,13 @@ from enum import Enum
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from gradsum.worker.compat.dynamo import untraced, untraced_frame
+from gradsum.worker.compat.dynamo import untraced_frame
 from gradsum.worker.compat.import_hooks import call_after_import, call_if_absent, call_on_import  # noqa: TID251
 from gradsum.worker.compat.library_versions import is_older
 from gradsum.worker.compat.missing import describe_missing_name, warn_of_missing_name
 
 _lock = threading.Lock()
 _watched: set[Patch] = set()
-needs: dict[Patch, Need] = {}
-triggered: set[Enum] = set()
-"""The triggers that have installed a patch."""
-
-
-class Need(NamedTuple):
-    """What is lost if a release lacks the target of a patch. By default, that logs one warning.
-
-    Attributes:
-        feature: What needs the patch, as messages name it.
-        refused: Public methods that then raise UsageError, written like ``Patch.targets``, except
-            that ``a|b`` stands for both. If a class has none of them, the warning is logged.
-        applies: Whether a call of such a method needs the patch.
-        is_essential: Whether installing the patch raises UsageError instead.
-    """
-
-    feature: str
-    refused: str = ""
-    applies: Callable[[functools.partial[Any]], bool] = lambda _: True
-    is_essential: bool = False
-
-    def add_patches(self, *patches: Patch) -> None:
-        """Record that the feature needs these patches."""
-        needs.update(dict.fromkeys(patches, self))
 
 
 class Patch(NamedTuple):
@@ -53,6 +29,8 @@ class Patch(NamedTuple):
         reason: What the patch is for, in the words of the manual.
         since: The first release that is known to have the target. Earlier ones do not need it.
         before: The first release that no longer has or needs it.
+        dispensable: What is lost without the target, if that cannot change a result. It is then
+            disabled with a warning. By default, a missing target refuses the trigger.
     """
 
     targets: str
@@ -60,6 +38,7 @@ class Patch(NamedTuple):
     reason: str
     since: str = ""
     before: str = ""
+    dispensable: str = ""
 
     @property
     def name(self) -> str:
@@ -68,28 +47,23 @@ class Patch(NamedTuple):
         names = path.rpartition(".")[2]
         return _find_attribute(import_module(module), path)[1] if "|" in names else names
 
-    @property
-    def need(self) -> Need:
-        """What is lost without the target."""
-        return needs.get(self) or Need(f"a patch for {self.trigger.value} ({self.reason})")
-
     def require_name(self) -> str:
         """Return ``name``, or raise UsageError if a target is missing from the imported modules."""
         for target in self.targets.split():
             module, _, path = target.partition(":")
             if not (name := _find_attribute(sys.modules.get(module), path)[1]):
-                raise describe_missing_name(*_split_target(target), self.need.feature)
+                raise describe_missing_name(*_split_target(target), self.trigger.value)
         return name
 
     def install(self, around: Callable[..., Any]) -> None:
         """Make calls of the targets run ``around(original, *args, **kwargs)``. Idempotent.
 
-        A module that has not been imported is patched when it is. A missing target is handled as
-        ``need`` says, and never fails that import.
+        A module that has not been imported is patched when it is.
+
+        Raises:
+            UsageError: If the library lacks a target. If that shows only in a module that is
+                imported later, the import raises it.
         """
-        if self.need.is_essential:
-            self.require_name()
-        triggered.add(self.trigger)
         self._watch_modules()
         for target in self.targets.split():
             module, _, path = target.partition(":")
@@ -113,10 +87,11 @@ class Patch(NamedTuple):
         call_on_import(self.targets.partition(":")[0], install, lambda _: install())
 
     def _watch_modules(self) -> None:
-        if self not in _watched:
-            _watched.add(self)
-            for target in self.targets.split():
-                call_if_absent(target.partition(":")[0], functools.partial(self._give_up, target))
+        if self in _watched:
+            return
+        for target in self.targets.split():
+            call_if_absent(target.partition(":")[0], functools.partial(self._give_up, target))
+        _watched.add(self)  # last, so that a second attempt is refused as well
 
     def _resolve(self, target: str, around: Callable[..., Any], module: Any) -> None:
         owner, name = _find_attribute(module, target.partition(":")[2])
@@ -132,42 +107,13 @@ class Patch(NamedTuple):
 
     def _report_missing(self, target: str) -> None:
         library, name = _split_target(target)
+        if not hasattr(sys.modules[library], "__path__"):  # a script's file of the same name
+            return
         if is_older(library, self.since) or (self.before and not is_older(library, self.before)):
             return
-        if not self.need.refused:
-            warn_of_missing_name(library, name, self.need.feature)
-        for methods in self.need.refused.split():
-            if _split_target(methods)[0] in (library, "torch"):
-                refuse = functools.partial(_refuse_calls, self.need, target, methods)
-                call_after_import(methods.partition(":")[0], (self, methods), refuse)
-
-
-def _refuse_calls(need: Need, target: str, methods: str, _: object) -> None:
-    """Make ``methods`` raise UsageError for the calls that need the missing ``target``."""
-
-    @untraced
-    def check(call: functools.partial[Any]) -> None:
-        if need.applies(call):
-            raise describe_missing_name(*_split_target(target), need.feature)
-
-    def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        check(functools.partial(original, *args, **kwargs))
-        return original(*args, **kwargs)
-
-    module, _, path = methods.partition(":")
-    # Asking a lazy module of Hugging Face for the class could start a circular import.
-    homes = vars(sys.modules[module]).get("_class_to_module", {})
-    if home := homes.get(path.partition(".")[0]):
-        refuse = functools.partial(_refuse_calls, need, target, f"{module}.{home}:{path}")
-        call_after_import(f"{module}.{home}", (target, methods), refuse)
-        return
-    owner, found = _find_attribute(sys.modules[module], path)
-    if not found:
-        warn_of_missing_name(*_split_target(target), need.feature)
-        return
-    for name in path.rpartition(".")[2].split("|"):
-        if hasattr(owner, name):
-            _wrap(owner, name, need.feature, around)
+        if not self.dispensable:
+            raise describe_missing_name(library, name, self.trigger.value)
+        warn_of_missing_name(library, name, self.dispensable)
 
 
 def _wrap(owner: Any, name: str, purpose: str, around: Callable[..., Any]) -> None:

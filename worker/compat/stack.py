@@ -200,11 +200,6 @@ def read_all_variables(package: str) -> Iterator[Any]:
             yield from list(frame.f_locals.values())
 
 
-def is_called_from(package: str) -> bool:
-    """Return whether this thread is running a function of ``package``."""
-    return any(frame.f_globals.get("__name__", "").startswith(package) for frame in _walk())
-
-
 def find_argument(variable: Variable) -> Any:
     """Return an argument of the function that has called the backend, or None for other callers."""
     return next(read_variables(variable, depth=_DEPTH + 1), None)

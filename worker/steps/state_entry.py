@@ -211,6 +211,8 @@ def observe_state_dicts(optimizer: Optimizer | None = None) -> None:
 
     The class of ``optimizer`` is patched as well, since it may override them without ``super()``.
     """
+    if optimizer is not None:
+        prepare_dcp_loading()  # a refusal at the first checkpoint would lose work
     methods: dict[Any, Callable[..., Any]]
     methods = {patches.OPTIMIZER_SAVE: _state_dict, patches.OPTIMIZER_LOAD: _load_state_dict}
     for patch, around in methods.items():

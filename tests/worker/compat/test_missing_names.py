@@ -2,13 +2,14 @@
 
 import subprocess
 import sys
+from functools import partial
 from importlib import import_module
 
 import pytest
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat import import_hooks, missing, patching, stack
+from gradsum.worker.compat import import_hooks, missing, patches, patching, stack
 from tests.worker.compat.targets import TARGETS
 
 
@@ -41,8 +42,7 @@ def write_release(root, targets, absent):
 def library(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
     monkeypatch.setattr(import_hooks, "_callbacks", {})
-    for name, value in {"_watched": set(), "triggered": set(), "needs": {**patching.needs}}.items():
-        monkeypatch.setattr(patching, name, value)
+    monkeypatch.setattr(patching, "_watched", set())
     missing.warn_of_missing_name.cache_clear()
     yield tmp_path
     for name in [name for name in sys.modules if name.partition(".")[0] == "future"]:
@@ -57,42 +57,55 @@ def list_removals():
         yield from (pytest.param(target, patch, absent, id=absent) for absent in removals)
 
 
-@pytest.mark.parametrize("target, patch, absent", list(list_removals()))
-def test_each_name_class_and_module_of_the_table_may_vanish(library, caplog, target, patch, absent):
-    need = patch.need
-    need = need._replace(refused=need.refused and "future:Public.use", applies=lambda _: True)
-    need.add_patches(patch := patch._replace(targets=target, before=""))
-    write_release(library, [target, "future:Public.use|other"], absent)
+def import_target(target, absent):
+    """Import as much of a target's module as exists."""
     module = target.partition(":")[0]
-    with (library / "future" / "__init__.py").open("r+") as file:  # before it defines Public
-        text = file.read()
-        file.seek(0)
-        file.write(f"import {module.rpartition('.')[0] if absent[-1] == ':' else module}\n{text}")
-    if not need.is_essential:
-        patch.install(print)
-    public = import_module("future").Public()
-    assert public.other() == 7
-    if need.is_essential or need.refused:
-        with pytest.raises(UsageError) as raised:
-            patch.install(print) if need.is_essential else public.use()
+    import_module(module.rpartition(".")[0] if absent.endswith(":") else module)
+
+
+@pytest.mark.parametrize("is_imported", [True, False], ids=["at setup", "at import"])
+@pytest.mark.parametrize("target, patch, absent", list(list_removals()))
+def test_each_name_class_and_module_of_the_table_may_vanish(
+    library, caplog, target, patch, absent, is_imported
+):
+    patch = patch._replace(targets=target, before="")
+    write_release(library, [target], absent)
+    steps = [partial(patch.install, print), partial(import_target, target, absent)]
+    first, second = reversed(steps) if is_imported else steps
+    first()
+    if patch.dispensable:
+        second()
+        second()
+        (message,) = caplog.messages
+    else:
+        for _ in range(2):  # a program that catches the error gets no further the next time
+            with pytest.raises(UsageError) as raised:
+                second()
         message = str(raised.value)
         assert not caplog.messages
-    else:
-        patch.install(print)
-        (message,) = caplog.messages
-    for part in (need.feature, module, "future 99.1", "upgrade gradsum"):
+    feature = patch.dispensable or patch.trigger.value
+    for part in (feature, target.partition(":")[0], "future 99.1", "upgrade gradsum"):
         assert part in message
 
 
-def test_a_class_that_has_moved_behind_a_lazy_module_refuses_once_it_is_imported(library):
-    write_release(library, ["future.new:Trainer.train"], "")
-    import_module("future")._class_to_module = {"Trainer": "new"}
-    patch = TARGETS[0][1]._replace(targets="future.old:Trainer.save")
-    patching.Need("saving", "future:Trainer.train").add_patches(patch)
-    patch.when_imported(print)
-    assert "future.new" not in sys.modules
-    with pytest.raises(UsageError, match=r"saving needs future\.old"):
-        import_module("future.new").Trainer().train()
+def test_only_patches_that_change_no_result_are_dispensable():
+    dispensable = {patch for _, patch in TARGETS if patch.dispensable}
+    assert dispensable == {patches.DDP_BEGIN_STEP, patches.GROUP_DEFAULT_DEVICE}
+
+
+def test_a_package_that_imports_the_module_itself_is_refused_with_its_version(library):
+    write_release(library, ["future.inner:Trainer.save"], "future.inner:Trainer.save")
+    (library / "future" / "__init__.py").write_text("import future.inner\n__version__ = '99.1'\n")
+    patches.TRAINER_SAVE_MODEL._replace(targets="future.inner:Trainer.save").install(print)
+    for _ in range(2):
+        with pytest.raises(UsageError, match=r"Trainer\.save, which future 99\.1 does not have"):
+            import_module("future")
+
+
+def test_a_script_with_the_name_of_a_library_is_not_refused(library):
+    (library / "future.py").write_text("value = 7\n")
+    patches.LIGHTNING_SAVE._replace(targets="future.inner:Trainer.save").install(print)
+    assert import_module("future").value == 7
 
 
 @pytest.mark.parametrize("change", [{"name": "x"}, {"function": "x"}, {"module": "torch.x"}])
@@ -110,14 +123,8 @@ def test_a_missing_attribute_of_an_instance_is_reported():
 PROGRAM = """
 import os, pytest, torch, _gradsum_autoload
 from torch.distributed.checkpoint import state_dict as dcp, filesystem
-for name in ("_get_optim_state_dict", "_load_optim_state_dict"):  # rename them
-    vars(dcp)["new" + name] = vars(dcp).pop(name)
-    for call in (dcp.get_optimizer_state_dict, dcp.set_optimizer_state_dict):
-        names = tuple("new" + n if n == name else n for n in call.__code__.co_names)
-        call.__code__ = call.__code__.replace(co_names=names)
 model = torch.nn.Linear(1, 1, bias=False)
-torch.nn.init.ones_(model.weight)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.25, momentum=0.5)
+optimizer = torch.optim.SGD(model.parameters())
 del torch.amp.GradScaler._unscale_grads_, torch._C._swap_tensor_impl, torch._neg_view
 del torch.nn.modules.batchnorm._NormBase, filesystem._StorageInfo
 del torch.distributed.distributed_c10d._new_process_group_helper
@@ -130,29 +137,27 @@ def refused(text):
     return pytest.raises(UsageError, match=text + ".*which torch 2")
 
 gradsum.init(world_size=1)
-optimizer = gradsum.DistributedOptimizer(optimizer, model.named_parameters())
-torch.amp.GradScaler("cpu", enabled=False).scale(model(torch.ones(1))).backward()
+with refused("DistributedOptimizer` needs .*_unscale_grads_"):
+    gradsum.DistributedOptimizer(optimizer, model.named_parameters())
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.ones_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.25, momentum=0.5)
+model(torch.ones(1)).backward()
+model.weight.grad = gradsum.push_pull(model.weight.grad, name="grad")
 optimizer.step()
 assert model.weight.item() == 0.75
-with refused("GradScaler with DistributedOptimizer"):
-    torch.amp.GradScaler("cpu").scale(torch.ones(1))
 with refused("_swap_tensor_impl"):
     tensors.swap_contents()
 
-optimizer.zero_grad()  # or torch 2.4 does not create the state
-plain = torch.optim.SGD(model.parameters(), lr=0.25, momentum=0.5)
-dcp.set_optimizer_state_dict(model, plain, state := dcp.get_optimizer_state_dict(model, plain))
-with refused("_load_optim_state_dict"):
-    dcp.set_optimizer_state_dict(model, plain, state | {"gradsum": {}})
-model = torch.nn.Linear(1, 1)
-plain = torch.optim.SGD(model.parameters())
-with gradsum.LocalSGD(model, plain, 2), refused("_get_optim_state_dict"):
-    dcp.get_optimizer_state_dict(model, plain)
+del dcp._load_optim_state_dict
+with refused("_load_optim_state_dict"), gradsum.LocalSGD(model, optimizer, 2):
+    pass
+with refused("_load_optim_state_dict"):  # with which a load begins
+    optimizer.state_dict()
 
 os.environ["GRADSUM_OVERRIDE_BACKEND"] = "1"
-_gradsum_autoload._override_backends(torch.distributed)
 with refused("--override-backend"):
-    torch.distributed.init_process_group("gloo")
+    _gradsum_autoload.register()
 """
 
 

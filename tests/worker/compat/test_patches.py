@@ -7,6 +7,7 @@ from importlib import import_module
 import pytest
 import torch
 
+from gradsum.errors import UsageError
 from gradsum.worker.compat import patches, stack
 from tests.support import PROCESS_LIMIT
 from tests.worker.compat import targets
@@ -117,13 +118,13 @@ def test_a_renamed_target_is_found_by_whichever_name_exists():
     assert patch.name == "unscale_"
 
 
-def test_only_a_target_of_other_releases_may_be_missing_in_silence(caplog):
+def test_only_a_target_of_other_releases_may_be_missing(caplog):
     patch = patches.Patch("torch:moved_away", patches.On.SPLIT, "a test")
     patch._replace(before="2.0").install(print)
     patch._replace(since="99.0").install(print)
     assert not caplog.messages
-    patch._replace(since="2.0").install(print)
-    assert "needs torch.moved_away" in caplog.text
+    with pytest.raises(UsageError, match=r"a split model needs torch\.moved_away"):
+        patch._replace(since="2.0").install(print)
     assert not hasattr(torch, "moved_away")
 
 

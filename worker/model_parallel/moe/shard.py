@@ -93,6 +93,12 @@ def shard_model(
     size = world.size // replicas
     start = world.index // size * size
     group = world if replicas == 1 else exchange.group(world.ranks[start : start + size])
+    # These may refuse, so they precede any change of the model.
+    if world.size > 1:
+        patch_generate()
+    if group.size > 1:
+        patch_peft()
+        patches.SYNC_REFERENCE.install(_shard_reference)
     kinds = {type(experts) for experts in layers.values()}
     machines = Machines(hosts[start : start + size], group.index)
     advice = Advice(machines) if world.index == 0 else None
@@ -109,10 +115,6 @@ def shard_model(
     _finish_sharding(model)
     if world.size > 1:
         use_global_balance_loss(model, experts.sharding)
-        patch_generate()
-    if group.size > 1:
-        patch_peft()
-        patches.SYNC_REFERENCE.install(_shard_reference)
 
 
 def _asks_for_two_hops(model: nn.Module, name: str) -> bool:

@@ -34,9 +34,9 @@ def mark_split(client: Client) -> None:
     # A single rank needs this too, to resume from a checkpoint of several.
     patches.TRAINER_SAVE_MODEL.when_imported(_patch_trainer)
     if client.session.size > 1 and not client.split:
+        _patch_torch()  # first, since it may refuse
         client.features.enabled.add(SPLIT)
         add_split_client(client)
-        _patch_torch()
 
 
 def mark_if_split(client: Client, optimizer: object) -> None:
