@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Final
@@ -31,6 +31,9 @@ SECONDS: Final = 0.12  # of a probe
 SHARED_SECONDS: Final = 0.4  # of several between two machines, which must mostly overlap
 MAX_FLOWS: Final = 8  # pairs of a worker and a server that probe between two machines
 TOP: Final = ""  # the name of the survey between sites
+
+Path = tuple[str, str]
+"""The machines of a probe's workers and of its servers."""
 
 
 @dataclass(slots=True)
@@ -66,6 +69,7 @@ class LinkProbes:
     Attributes:
         surveys: By the ID of a named site, and ``TOP``.
         pairs: The highest rate between a worker's and a server's machine, on quiet links.
+        undisturbed: How many of those probes have run alone, with neither end busy.
         checked: The latest rate of each server's machine beside the job's traffic.
         deadline: When the running round times out, or -inf if there is none.
         job_timeout: The shortest timeout of the job's ranks, in seconds.
@@ -73,7 +77,8 @@ class LinkProbes:
 
     def __init__(self, members: Membership, outbox: Outbox) -> None:
         self.surveys: defaultdict[str, Survey] = defaultdict(Survey, {TOP: Survey()})
-        self.pairs: dict[tuple[str, str], float] = {}
+        self.pairs: dict[Path, float] = {}
+        self.undisturbed: Counter[Path] = Counter()
         self.checked: dict[str, float] = {}
         self.deadline = -math.inf
         self.job_timeout = math.inf
@@ -90,12 +95,7 @@ class LinkProbes:
     def update_places(self) -> None:
         """Tell the surveys which machines the job has now. It ends any running rounds."""
         self._rounds, self._round, self._flows, self.deadline = iter(()), [], {}, -math.inf
-        self._hosts.clear()
-        most_workers = 1
-        for host in list_hosts(self._members):
-            self._hosts[host.site].append(host)
-            most_workers = max(most_workers, len(host.workers))
-        self._connections = min(WORKER_FLOWS * most_workers, MAX_CONNECTIONS)
+        self._set_hosts(list_hosts(self._members))
         groups = {TOP: list(self._hosts)}
         for site, hosts in list(self._hosts.items()):
             if len(hosts) > 2:  # one pair cannot tell which end is slow
@@ -107,6 +107,29 @@ class LinkProbes:
             homes = [name for name in names if any(host.workers for host in self._hosts[name])]
             echoes = [name for name in names if any(host.servers for host in self._hosts[name])]
             self.surveys[site].set_places(homes, echoes)
+
+    def _set_hosts(self, hosts: Iterable[Host]) -> None:
+        self._hosts.clear()
+        most_workers = 1
+        for host in hosts:
+            self._hosts[host.site].append(host)
+            most_workers = max(most_workers, len(host.workers))
+        self._connections = min(WORKER_FLOWS * most_workers, MAX_CONNECTIONS)
+
+    def fit_timeout(self, timeout: float) -> None:
+        """Set ``job_timeout`` to ``timeout``, or to that of a rank's script if it is shorter."""
+        timeouts = (worker.report.timeout for worker in self._members.workers.values())
+        self.job_timeout = min([timeout, *filter(None, timeouts)])
+
+    def forget_pairs(self) -> None:
+        """Discard the rates between machines, since links have changed."""
+        self.pairs.clear()
+        self.undisturbed.clear()
+
+    def begin_round(self, samples: list[Sample], hosts: Iterable[Host]) -> None:
+        """Prepare to run one round among these hosts, apart from any survey."""
+        self._set_hosts(hosts)
+        self._rounds = iter([(samples,)])
 
     def begin(self, procedure: Callable[[Survey], Rounds]) -> None:
         """Prepare to run a procedure within all sites at once, and then between them."""
@@ -146,6 +169,8 @@ class LinkProbes:
             ends = worker.machine, server.machine
             if is_quiet:
                 self.pairs[ends] = max(sample.rate, self.pairs.get(ends, 0.0))
+                if len(self._round) == 1 and not sample.is_busy:
+                    self.undisturbed[ends] += 1
             else:
                 self.checked[server.machine] = sample.rate
         text = f"{worker.hello.host} to {server.hello.host}: {sample.rate:.3g} B/s"

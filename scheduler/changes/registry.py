@@ -23,7 +23,7 @@ from gradsum.scheduler.changes.name_groups import NameGroups
 from gradsum.scheduler.members.durable_state import Named
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.plan.running_values import validate_running_value
-from gradsum.scheduler.plan.table import MAX_TIMED, Table, TensorSpec, parse_spec
+from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 
 PAGE_BYTES: Final = 512 << 10  # bytes of one table message, half the limit of control messages
 PAGE_SPECS: Final = 2000  # entries of one table message
@@ -96,7 +96,6 @@ class Registry:
         self._relay_room = relay_room
         self._plan = plan
         self._bypasses_relays = bypasses_relays
-        self._timed = 0  # tensors that only time the links
         self._pools: dict[str, int] = {}  # reserved bytes
         self._claims: dict[str, dict[int, TensorSpec]] = {}
         self._disputed: set[str] = set()
@@ -129,12 +128,10 @@ class Registry:
             self._pools[name] = self._pools.get(name, 0) + added
         for spec in fresh:
             self.table.append(spec)
-            if spec.is_timed:
-                self._timed += 1
 
     def _added_bytes(self, fresh: Sequence[TensorSpec], pool: tuple[str, int]) -> int:
         """Return the bytes that a request adds to the size of the job."""
-        sizes = [spec.held for spec in fresh if not spec.is_timed]
+        sizes = [spec.held for spec in fresh]
         name, reserved = pool
         if not name:
             return sum(sizes)
@@ -276,8 +273,7 @@ class Registry:
         added = self._added_bytes(fresh, pool)
         if not fresh and not added:
             return
-        timed = self._timed + len([spec for spec in fresh if spec.is_timed])
-        count = len(self.table) + len(fresh) - min(timed, MAX_TIMED)
+        count = len(self.table) + len(fresh)
         if count > self._max_tensors:
             raise ProtocolError(
                 f"too many tensors: the job needs {count}, the limit is {self._max_tensors}",

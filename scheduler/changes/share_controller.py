@@ -44,16 +44,19 @@ class ShareController:
 
     Attributes:
         is_due: Whether a fence is needed, to measure links or to change shares.
+        is_suspended: Whether other probes are running, so that no survey or check may begin.
+        probes: Those of the surveys and checks.
     """
 
     def __init__(self, members: Membership, outbox: Outbox, *, probe_links: bool = True) -> None:
         self.is_due = False
+        self.is_suspended = False
         self._members = members
         self._outbox = outbox
         self._probe_links = probe_links
-        self._probes = LinkProbes(members, outbox)
-        self._surveys = self._probes.surveys.values()
-        self._known = Knowledge(self._probes.surveys, {})
+        self.probes = LinkProbes(members, outbox)
+        self._surveys = self.probes.surveys.values()
+        self._known = Knowledge(self.probes.surveys, {})
         self._traffic = TrafficMeter()
         self._pause: int | None = None  # at which a survey is running
         self._is_checking = self._has_result = False
@@ -82,15 +85,19 @@ class ShareController:
 
     def report(self, plan: PlanMessage) -> LinkReport:
         """Return the machines' rates, and their shares in ``plan``."""
-        return explain_shares(plan, self._members, self._known, self._probes.pairs)
+        return explain_shares(plan, self._members, self._known, self.probes.pairs)
 
     def record(self, member: Member, message: Probed) -> None:
         """Take the result of a worker's probe."""
-        self._has_result |= self._probes.record(member, message)
+        self._has_result |= self.probes.record(member, message)
 
     def is_measuring(self, now: float) -> bool:
-        """Return whether a survey is running, which other probes would disturb."""
-        return self._pause is not None and now < self._probes.deadline
+        """Return whether probes are running on quiet links, which other probes would disturb."""
+        return self.is_suspended or (self._pause is not None and self.is_probing(now))
+
+    def is_probing(self, now: float) -> bool:
+        """Return whether a round of a survey or of a check is running."""
+        return now < self.probes.deadline
 
     def measure(self, pause: int, now: float, timeout: float = math.inf) -> bool:
         """Probe the links that need it, and return whether the ranks must go on waiting for that.
@@ -98,21 +105,22 @@ class ShareController:
         ``pause`` is the number of the fence at which they wait, or ``START``. They raise an
         error after ``timeout`` seconds, or after that of their script.
         """
-        if pause != self._pause or now > self._probes.deadline + SURVEY_TIMEOUT:
+        if pause != self._pause or now > self.probes.deadline + SURVEY_TIMEOUT:
             self.is_due = self._is_checking = False
             if not self._needs_survey():
                 return False
+            if self.is_suspended:
+                return True
             self._pause, self._began_at = pause, now
-            self._probes.begin(Survey.measure)
-        timeouts = (worker.report.timeout for worker in self._members.workers.values())
-        self._probes.job_timeout = min([timeout, *filter(None, timeouts)])
-        limit, elapsed = PAUSE_PART * self._probes.job_timeout, now - self._began_at
-        self._probes.deadline = min(self._probes.deadline, self._began_at + limit)
+            self.probes.begin(Survey.measure)
+        self.probes.fit_timeout(timeout)
+        limit, elapsed = PAUSE_PART * self.probes.job_timeout, now - self._began_at
+        self.probes.deadline = min(self.probes.deadline, self._began_at + limit)
         may_send = elapsed < min(SURVEY_TIMEOUT, limit / 2)
-        if self._probes.advance(now, is_quiet=True, may_send=may_send):
+        if self.probes.advance(now, is_quiet=True, may_send=may_send):
             return True
         if self._needs_survey() and may_send:  # machines have come or gone meanwhile
-            self._probes.begin(Survey.measure)
+            self.probes.begin(Survey.measure)
             return self.measure(pause, now, timeout)
         self._pause = None
         self._repaid_at += 2 * elapsed / BUDGET  # so that the next pause is paid in advance
@@ -133,7 +141,7 @@ class ShareController:
         """
         if self._is_checking:
             self._continue_check(now)
-        if self._is_checking or now < self._look_at:
+        if self._is_checking or self.is_suspended or now < self._look_at:
             return
         self._look_at = now + 1
         if any(member.closed is not None for member in self._members.everyone()):
@@ -171,7 +179,7 @@ class ShareController:
     def _needs_survey(self) -> bool:
         """End any running probes, and return whether a machine has yet to be measured."""
         if self._probe_links:
-            self._probes.update_places()
+            self.probes.update_places()
         return any(survey.due for survey in self._surveys)
 
     def _model(self, known: Knowledge, servers: Sequence[Member]) -> ShareModel:
@@ -244,16 +252,16 @@ class ShareController:
             return
         if names:
             self._began_at, self._check_at = now, now + min(now - self._changed_at, CHECK_INTERVAL)
-            self._probes.begin(lambda survey: survey.check(names, suspects))
+            self.probes.begin(lambda survey: survey.check(names, suspects))
             self._continue_check(now)
 
     def _continue_check(self, now: float) -> None:
         if self._has_result:  # the job keeps about half of a link that is being probed
             self._repaid_at += (now - self._began_at) / 2 / BUDGET
             self._began_at, self._has_result = now, False
-        self._is_checking = self._probes.advance(now, is_quiet=False)
+        self._is_checking = self.probes.advance(now, is_quiet=False)
         if any(survey.due for survey in self._surveys):
-            self._probes.pairs.clear()
+            self.probes.forget_pairs()
             for survey in self._surveys:
                 survey.restart()
             self._is_checking, self.is_due = False, True
@@ -276,7 +284,7 @@ class ShareController:
         """Rate a machine by its work while its processor is the limit."""
         periods, rated = self._traffic.periods, self._known.processors
         for machine, rate in rated.items():
-            echoed = self._probes.checked.pop(machine, 0.0) / SLOW_PROCESSOR  # if it sums nothing
+            echoed = self.probes.checked.pop(machine, 0.0) / SLOW_PROCESSOR  # if it sums nothing
             if min(it.processors.get(machine, echoed) for it in periods) > SLOW_PROCESSOR * rate:
                 self._known, self.is_due = self._known._replace(processors={}), True
                 return
@@ -284,5 +292,5 @@ class ShareController:
         rates = {name: median(period.processors[name] for period in periods) for name in slow}
         if any(rate < SLOWER * rated.get(name, math.inf) for name, rate in rates.items()):
             known = self._known._replace(server_rate=periods[-1].server_rate)
-            self._probes.checked.clear()
+            self.probes.checked.clear()
             self._adopt(known._replace(processors={**rated, **rates}), servers)

@@ -60,9 +60,7 @@ def explain_shares(
     usual = max((survey.usual for survey in known.surveys.values()), default=0.0)
     rated = [PairRate(*ends, rate, rate < SIMILAR * usual) for ends, rate in pairs.items()]
     rated.sort(key=lambda pair: pair.rate)
-    places = {name for survey in known.surveys.values() for name in survey.doubtful}
-    doubtful = frozenset(host.machine for host in hosts if {host.machine, host.site} & places)
-    return LinkReport(tuple(machines), tuple(rated), usual, doubtful)
+    return LinkReport(tuple(machines), tuple(rated), usual)
 
 
 def _find_limit(host: Host, known: Knowledge) -> tuple[str, float, str]:

@@ -520,6 +520,8 @@ class CoordinatorCore:
 
     def _on_probed(self, member: Member, message: Probed) -> None:
         self._phases.shares.record(member, message)
+        if self.job is not None:
+            self.job.record_probe(member, message)
         self.left_out.record_probe(message)
 
     def _on_replan(self, sender: bytes, peer: bytes, message: Replan) -> None:

@@ -18,6 +18,7 @@ from gradsum.proto.control import (
     Fingerprints,
     Gather,
     Joined,
+    Probed,
     Register,
     Registered,
     Waiting,
@@ -28,6 +29,7 @@ from gradsum.scheduler.changes.hook_reports import HookReports
 from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.changes.share_controller import ShareController
+from gradsum.scheduler.changes.slowest_link import SlowestLink
 from gradsum.scheduler.coordinator.drift import DriftDetector
 from gradsum.scheduler.coordinator.receipts import Receipts
 from gradsum.scheduler.members import reopening, survey_query
@@ -64,7 +66,10 @@ class RunningJob:
             lambda: self.plans.proposal or self.plans.current,
             lambda fresh: self.plans.route.bypasses_relays(self.plans.current, fresh),
         )
-        self.gathers = Gathers()
+        self.gathers = Gathers(self._fill_in)
+        self._shares = shares
+        self._slowest_link: SlowestLink | None = None  # while ranks wait for its rate
+        self._rate: survey_query.SurveyRate | None = None  # while they are given it
         self._stranded_saves = StrandedSaves(members, self.gathers, config.heartbeat)
         self.joins = Joins()
         self.hook_reports = HookReports(self.registry.table)
@@ -181,11 +186,37 @@ class RunningJob:
             self._outbox.log("warning", text)
             for rank in ranks:
                 self._outbox.worker(rank, Waiting(text))
+        self._answer_rate(now)
         error = self.plans.overdue(now)
         if error is not None:
             self.fail(error)
         if self.failure is None and self.plans.advance(now):
             self._recheck_pending()
+
+    def record_probe(self, member: Member, message: Probed) -> None:
+        """Take the result of a probe, if it has run for ``compression="auto"``."""
+        if self._slowest_link is not None:
+            self._slowest_link.record(member, message)
+
+    def _fill_in(self, tag: str, values: dict[int, bytes]) -> dict[int, bytes] | None:
+        """Keep the ranks that have asked for the rate of their links waiting until it is known."""
+        if tag != survey_query.TAG:
+            return values
+        if self._rate is not None:
+            return survey_query.fill_in(values, self._rate)
+        if self._slowest_link is None:
+            timeout = self._config.stall_timeout
+            self._slowest_link = SlowestLink(self._members, self._outbox, self._shares, timeout)
+        return None
+
+    def _answer_rate(self, now: float) -> None:
+        if self._slowest_link is None:
+            return
+        self._rate = self._slowest_link.advance(self.plans.current, now)
+        if self._rate is not None:
+            self._recheck_pending()
+            self._slowest_link = None
+            self._rate = None
 
     def departed(self, rank: int) -> None:
         """Fail the operations that are waiting for ``rank``, which has left a non-elastic job."""
@@ -260,7 +291,6 @@ class RunningJob:
             if message.tag in (RECEIPT, FINDING) and self.registry.table.running:
                 self.receipts.receive(member, message)
             return
-        message = survey_query.fill_in(message, self.plans.report_links)
         key = message.tag, message.turn
         reopens = message.tag == reopening.REOPEN and key not in self.gathers.answers
         for rank, reply in self.gathers.add(member.rank, message, self._members.active, self.left):

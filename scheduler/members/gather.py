@@ -2,6 +2,7 @@
 
 - A gather is identified by (tag, turn). It is complete when every rank that has not exhausted its
   data (E7) has sent its value.
+- The coordinator may replace the values with its own answer, and keep the ranks waiting for that.
 - If a rank leaves without sending, the gather fails for all ranks that wait.
 - The last result of a tag is kept, since any rank may have missed it. A rank that sends turn t+1
   has received turn t.
@@ -10,7 +11,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Container, Mapping, Set
+from collections.abc import Callable, Container, Mapping, Set
 from typing import Final
 
 from gradsum.errors import GradsumError, PeerLost, ProtocolError
@@ -23,6 +24,9 @@ MAX_RESULTS: Final = 64  # results kept over all tags; each is at most one contr
 MAX_ERROR: Final = 8192  # maximum characters per field of an error
 
 Replies = list[tuple[int, Gathered | Failed]]
+
+FillIn = Callable[[str, dict[int, bytes]], dict[int, bytes] | None]
+"""Takes the tag and values of a complete gather, and returns its result, or None for "not yet"."""
 
 
 def failed(req: int, error: GradsumError) -> Failed:
@@ -48,7 +52,8 @@ def ranks_left_error(left: Set[int], doing: str) -> PeerLost:
 class Gathers:
     """The pending and recent all-gathers of a job. Replies are returned as (rank, message)."""
 
-    def __init__(self) -> None:
+    def __init__(self, fill_in: FillIn = lambda tag, values: values) -> None:
+        self._fill_in = fill_in
         self._open: dict[tuple[str, int], dict[int, Gather]] = {}
         self._due: dict[tuple[str, int], float] = {}  # when the next stall warning is due
         self._done: dict[str, int] = {}
@@ -104,8 +109,9 @@ class Gathers:
         return found
 
     def waiting(self, needed: Set[int]) -> dict[str, list[int]]:
-        """Return the missing ranks of each pending gather, by tag."""
-        return {tag: sorted(needed - sent.keys()) for (tag, _), sent in self._open.items()}
+        """Return the missing ranks of each gather that lacks some, by tag."""
+        missing = {tag: needed - sent.keys() for (tag, _), sent in self._open.items()}
+        return {tag: sorted(ranks) for tag, ranks in missing.items() if ranks}
 
     def list_open(self, tags: Container[str]) -> dict[tuple[str, int], set[int]]:
         """Return the ranks that wait in each pending gather with one of ``tags``."""
@@ -123,9 +129,11 @@ class Gathers:
             return [(rank, failed(gather.req, lost)) for rank, gather in sent.items()]
         if not sent.keys() >= needed:
             return []
+        values = self._fill_in(key[0], {rank: each.value for rank, each in sorted(sent.items())})
+        if values is None:
+            return []
         del self._open[key]
         self._done[key[0]] = key[1]
-        values = {rank: gather.value for rank, gather in sorted(sent.items())}
         if sum(map(len, values.values())) + 16 * len(values) > MAX_CONTROL - 1024:
             total = sum(map(len, values.values()))
             error = ProtocolError(

@@ -21,11 +21,6 @@ from gradsum.scheduler.plan.policy import STATE, Policy, validate_policy
 KEY_STRIDE: Final = 1 << 24
 """Keys that differ by a multiple of this name stripes of the same tensor (L5)."""
 
-TIMED_PREFIX: Final = 'compression="auto", which all ranks need'
-"""Begins the names of the tensors with which gradsum times the links. Stall warnings show it."""
-MAX_TIMED_BYTES: Final = 64 << 20  # of one of them
-MAX_TIMED: Final = 256  # of them, beyond which they count toward max_tensors
-
 
 class TensorSpec(NamedTuple):
     """The description of a tensor that a rank registers.
@@ -61,14 +56,6 @@ class TensorSpec(NamedTuple):
         """
         block = numbers_of(self.wire)
         return self.nbytes if block == 1 else 4 * block * -(-self.elements // block)
-
-    @property
-    def is_timed(self) -> bool:
-        """Whether gradsum sums it only to time the links, so that it uses up no limit of the job.
-
-        These tensors are summed one at a time, and never again.
-        """
-        return self.name.startswith(TIMED_PREFIX) and self.held <= MAX_TIMED_BYTES
 
     def describe(self) -> str:
         """Return the dtype, shape and policy as a short string for error messages."""

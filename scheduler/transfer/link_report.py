@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from gradsum.scheduler.transfer.link_rate import FAST, NO_SURVEY, SurveyRate
-
 LINK: Final = "link"
 PROCESSOR: Final = "processor"
 
@@ -53,17 +51,15 @@ class LinkReport(NamedTuple):
     """All machines, and the pairs that were probed, each with the slowest first.
 
     ``usual_rate`` is that of the fast machines in bytes/s, or 0 if nothing was measured.
-    ``doubtful`` has the IDs of the machines whose rate, or whose site's, may be understated.
     """
 
     machines: tuple[MachineShare, ...] = ()
     pairs: tuple[PairRate, ...] = ()
     usual_rate: float = 0.0
-    doubtful: frozenset[str] = frozenset()
 
     def find_slowest_rate(self) -> float:
         """Return the bytes/s of the slowest link in use, or 0 if one of them is not measured."""
-        used = self._list_used()
+        used = [machine for machine in self.machines if machine.share or not machine.is_spare]
         names = {machine.machine for machine in used}
         rates = [machine.rate for machine in used]
         rates += [machine.site_rate for machine in used if machine.site_rate]
@@ -72,25 +68,6 @@ class LinkReport(NamedTuple):
             if pair.rate < crowded and {pair.sender, pair.server} <= names:
                 rates.append(pair.rate)
         return min(rates, default=0.0)
-
-    def find_survey_rate(self) -> SurveyRate:
-        """Return the rate of the slowest link in use, preferring one that is certainly slow."""
-        used = self._list_used()
-        if len(used) < 2:
-            return NO_SURVEY
-        certain = []
-        for machine in used:
-            if machine.limit != PROCESSOR and machine.machine not in self.doubtful:
-                certain += [rate for rate in (machine.rate, machine.site_rate) if 0 < rate < FAST]
-        if certain:
-            return SurveyRate(min(certain), is_certain=True)
-        has_sites = len({machine.site for machine in used}) > 1
-        if has_sites and any(machine.site and not machine.site_rate for machine in used):
-            return NO_SURVEY
-        return SurveyRate(self.find_slowest_rate())
-
-    def _list_used(self) -> list[MachineShare]:
-        return [machine for machine in self.machines if machine.share or not machine.is_spare]
 
     def describe(self) -> dict[str, Any]:
         """Return the report as the status has it."""

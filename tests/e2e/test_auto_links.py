@@ -23,9 +23,23 @@ def choose(folder, job, is_probed):
     return note
 
 
-@pytest.mark.parametrize("is_probed", [True, False])
-def test_fast_links_are_not_compressed(tmp_path, is_probed):
-    assert choose(tmp_path, Job(10_000), is_probed).startswith("none, because")
+@pytest.mark.parametrize(
+    ("job", "is_probed"),
+    [
+        (Job(10_000), True),
+        (Job(10_000), False),
+        (Job(10_000, "ab", "x"), False),
+        (Job(10_000, "ab", "ab", is_launched=True), True),
+    ],
+    ids=["survey", "no survey", "separate server", "launch"],
+)
+def test_fast_links_are_not_compressed(tmp_path, job, is_probed):
+    assert choose(tmp_path, job, is_probed).startswith("none, because")
+
+
+def test_one_machine_is_not_compressed(tmp_path):
+    note = choose(tmp_path, Job(100, "aa", "a", is_launched=True), is_probed=True)
+    assert note == "none, because all gradients stay within one machine"
 
 
 @pytest.mark.parametrize(
@@ -33,10 +47,13 @@ def test_fast_links_are_not_compressed(tmp_path, is_probed):
     [
         (Job(100), True),
         (Job(100), False),
+        (Job(100, "ab", "ab", is_launched=True), True),
+        (Job(100, "aabb", "ab", is_launched=True), False),
+        (Job(100, "ab", "x", options=("--jobs", 2)), True),
         (Job(100, "aabb", "x", relays="ab"), False),
         (Job(100, relays="abcd", sites=SITES), False),
     ],
-    ids=["survey", "sums", "relays", "sites"],
+    ids=["survey", "no survey", "launch", "launch without survey", "jobs", "relays", "sites"],
 )
 def test_slow_links_are_compressed_and_their_rate_is_logged(tmp_path, job, is_probed):
     note = choose(tmp_path, job, is_probed)

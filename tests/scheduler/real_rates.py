@@ -1,19 +1,16 @@
 """Jobs at the rates and sizes of real machines, on the simulator's virtual time."""
 
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import cache
 from types import SimpleNamespace
 
 from gradsum.scheduler.changes.slice_controller import SliceController
 from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
 from gradsum.scheduler.estimator.rates import GOODPUT
-from gradsum.scheduler.transfer import link_rate
-from gradsum.scheduler.transfer.probe_meter import BUSY
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.scheduler.transfer.slice_size import START, choose_first_size
+from gradsum.scheduler.transfer.slice_size import choose_first_size
 from tests.scheduler.simulator.cluster import Cluster
 from tests.scheduler.simulator.costs import Cost, ProcessCosts, Processors, read_costs
-from tests.scheduler.simulator.job import build_job
 from tests.scheduler.simulator.profiles import Layer, Profile
 from tests.scheduler.simulator.run import simulate
 
@@ -167,30 +164,3 @@ def measure_losses(case):
         "window": find_best(time_window, 4 * case.machines, case.machines, 512),
     }
     return {rule: time_slices(size) / seconds for rule, seconds in best.items()}
-
-
-@cache
-def time_sum(case, slice_bytes, nbytes):
-    """Time one sum of integers, as ``compression="auto"`` does. Relays sum a machine's ranks."""
-    cluster = replace(case.cluster, sums_first=False, encoding=Encoding(condense=False))
-    profile = Profile("sum", (Layer("sum", (nbytes // 4,), 0, 0),))
-    sizes = {"barrier": True, "slice_bytes": slice_bytes, "pack_bytes": 0}
-    found = simulate(profile, cluster, warmup=1, steps=1, **sizes)
-    weights = (1 / case.machines,) * case.machines
-    job = build_job(
-        profile, SCHEDULES["gradsum"], frame_bytes=slice_bytes, weights=weights, **sizes
-    )
-    slices = [(str(each.server), each.length) for each in job.units[0].slices]
-    senders = {str(machine): 1 for machine in range(case.machines)}
-    load = link_rate.count_load(senders, slices, case.machines)
-    return link_rate.Timing(found.seconds, load, found.busy > BUSY * found.seconds)
-
-
-def chooses_int8(case, probed):
-    """Return whether ``auto`` compresses, if probes have reached ``probed`` bytes/s, or none ran.
-
-    A rate below the link's comes from a busy processor.
-    """
-    size = choose_first_size(probed, case.machines) if probed else START
-    survey = link_rate.SurveyRate(probed, is_certain=probed == case.rate)
-    return link_rate.judge_links(partial(time_sum, case, size), survey).is_slow

@@ -9,17 +9,8 @@ from itertools import product
 import pytest
 
 from gradsum.proto.condensing import ZERO_ROWS
-from gradsum.scheduler.transfer import link_rate
 from gradsum.scheduler.transfer.links import Links
-from tests.scheduler.real_rates import (
-    CORES,
-    Case,
-    chooses_int8,
-    measure_losses,
-    run_steps,
-    settle_slices,
-    time_sum,
-)
+from tests.scheduler.real_rates import CORES, Case, measure_losses, run_steps, settle_slices
 
 MOST_LOSS = 1.12  # of a rule, against its best fixed setting
 MOST_BYTES = 1.03  # on the links, against a job that condenses every payload
@@ -40,13 +31,6 @@ QUICK_JOBS = (
     Case(100, 8, 8, "bf16", "fast", "zeros"),
     Case(100, 16, 8, "amp", "fast", "float32"),
 )
-QUICK_LINKS = (
-    Case(0.2, 4, 1, "fp32", "slow"),
-    Case(1, 2, 8, "fp32", "fast"),
-    Case(2.5, 4, 1, "fp32", "fast"),
-    Case(10, 4, 1, "fp32", "fast"),
-    Case(25, 8, 8, "fp32", "slow"),
-)
 
 
 def list_jobs():
@@ -54,11 +38,6 @@ def list_jobs():
         case = Case(*shape)
         yield case
         yield replace(case, unusual=UNUSUAL[case.precision])
-
-
-def list_links():
-    for *shape, cores in product((0.2, 1, 2.5, *GBITS), MACHINES, SENDERS, CORES):
-        yield Case(*shape, "fp32", cores)
 
 
 def mark_long(cases, quick):
@@ -73,7 +52,6 @@ def mark_long(cases, quick):
 def _forget_runs():
     yield
     run_steps.cache_clear()
-    time_sum.cache_clear()
 
 
 def check_bytes(case):
@@ -81,12 +59,6 @@ def check_bytes(case):
     assert found == pytest.approx(case.ratios, rel=MOST_BYTES - 1), (
         "senders have stopped condensing"
     )
-
-
-def check_auto(case):
-    is_slow = case.gbit < 2
-    for probed in case.rate, min(case.rate / 2, 1e8), 0.0:
-        assert chooses_int8(case, probed) == is_slow, f"auto is wrong after a probe of {probed} B/s"
 
 
 @pytest.mark.parametrize("case", list(mark_long(list_jobs(), QUICK_JOBS)))
@@ -104,11 +76,6 @@ def test_condensing_speeds_up_autocast_on_every_link(gbit, cores):
     plain = replace(case, condense=False)
     seconds = [run_steps(each, settle_slices(each)).seconds for each in (case, plain)]
     assert seconds[0] < 0.95 * seconds[1]
-
-
-@pytest.mark.parametrize("case", list(mark_long(list_links(), QUICK_LINKS)))
-def test_auto_compresses_only_below_2_gbit(case):
-    check_auto(case)
 
 
 @pytest.mark.parametrize("case", QUICK_JOBS[:2], ids=str)
@@ -134,17 +101,3 @@ def test_a_planted_rule_that_stops_condensing_by_the_rate_is_found(case, monkeyp
     monkeypatch.setattr(Links, "_condense_frame", condense_frame)
     with pytest.raises(AssertionError, match="stopped condensing"):
         check_bytes(case)
-
-
-@pytest.mark.parametrize("case", QUICK_LINKS[3:], ids=str)
-def test_a_planted_rule_that_rates_links_by_one_slice_is_found(case, monkeypatch):
-    """It takes the time of a sum of 1 MiB for that of 1 MiB on a link."""
-
-    def judge_links(time_sum, survey):
-        seconds = time_sum(1 << 20).seconds - time_sum(64 << 10).seconds
-        rate = ((1 << 20) - (64 << 10)) / seconds
-        return link_rate.Verdict(rate < 250e6, rate, "")
-
-    monkeypatch.setattr(link_rate, "judge_links", judge_links)
-    with pytest.raises(AssertionError, match="auto is wrong"):
-        check_auto(case)

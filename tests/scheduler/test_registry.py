@@ -12,8 +12,7 @@ from gradsum.proto.control import Hello
 from gradsum.proto.limits import MAX_CONTROL
 from gradsum.scheduler.changes.registry import Accepted, Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.table import MAX_TIMED, TIMED_PREFIX, Table, TensorSpec
-from gradsum.scheduler.transfer.link_rate import SIZES
+from gradsum.scheduler.plan.table import Table, TensorSpec
 
 from .driver import spec
 
@@ -258,16 +257,6 @@ def test_a_relay_needs_room_for_two_copies_of_all_tensors() -> None:
     error = rejected(registry.register(0, "", [spec("b", 1)])).error
     assert "needs 152, the limit is 150" in error.message
     assert "GRADSUM_LOCAL=off" in (error.hint or "")
-
-
-def test_the_sums_that_time_the_links_leave_the_whole_limits_to_the_job() -> None:
-    registry = Registry(1, 100)
-    for nbytes in SIZES:
-        accepted(registry.register(0, "", [spec(f"{TIMED_PREFIX}, {nbytes}", nbytes // 4)]))
-    accepted(registry.register(0, "", [spec("a", 25)]))
-    assert registry.nbytes == 100
-    rejected(registry.register(0, "", [spec(TIMED_PREFIX, max(SIZES) // 4 + 1)]))
-    rejected(registry.register(0, "", [spec(f"{TIMED_PREFIX} {n}") for n in range(MAX_TIMED)]))
 
 
 def test_a_limit_that_was_set_is_what_counts() -> None:

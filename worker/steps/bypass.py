@@ -17,7 +17,6 @@ import torch.distributed as dist
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from gradsum.scheduler.plan.table import TIMED_PREFIX
 from gradsum.strict import fail_if_strict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_sharded_by_torch
@@ -162,7 +161,7 @@ class BypassCheck:
 
     def _count_served(self) -> int:
         """Return the bytes so far that may have been the watched gradients."""
-        return self._client.count_bytes(MAX_SCALAR, (*self._prefixes, TIMED_PREFIX))
+        return self._client.count_bytes(MAX_SCALAR, tuple(self._prefixes))
 
     def _find_cause(self, steps: int, is_last: bool) -> str | None:
         for check in self._list_checks():  # its first pass may have followed a local warm-up

@@ -14,8 +14,8 @@ import gradsum.torch
 from gradsum.deploy.commands.status import describe
 from gradsum.errors import ConfigError, GradsumError, MismatchError, UsageError
 from gradsum.proto.codings.names import parse
-from gradsum.scheduler.transfer.link_rate import Timing
-from gradsum.worker.calls.timed_sums import TimedSums
+from gradsum.scheduler.members.survey_query import SurveyRate
+from gradsum.worker.calls import auto_compression
 from gradsum.worker.tensors.saved_state import unpack_entry
 from tests.e2e.scenarios.backend import group
 from tests.e2e.scenarios.grouped import machines
@@ -216,17 +216,11 @@ def zeros_do_not_travel(stage: Stage) -> None:
 def auto_compresses_slow_links_only(stage: Stage) -> None:
     with stage.listening(logging.INFO):
         gradsum.push_pull(torch.ones(8192), name="here", compression="auto")
-    assert "memory of one machine" in stage.notices[-1], stage.notices
+    assert "within one machine" in stage.notices[-1], stage.notices
     stage.again(transport="tcp")
-    time_sum = TimedSums.time_sum
-
-    def time_slowly(sums: TimedSums, nbytes: int) -> Timing:
-        timing = time_sum(sums, nbytes)
-        return Timing(timing.seconds + nbytes / 1e4, timing.load)
-
     with pytest.MonkeyPatch.context() as patch, stage.listening(logging.INFO):
-        # A link of 10 kB/s, beside which the noise of a busy machine is nothing.
-        patch.setattr(TimedSums, "time_sum", time_slowly)
+        # test_auto_links.py has real links.
+        patch.setattr(auto_compression, "SurveyRate", lambda *_: SurveyRate(1e4, is_slow=True))
         linear("auto", 1, stage)
     assert "compression auto: int8, because the slowest link carries" in stage.notices[-1]
     until(
@@ -234,7 +228,7 @@ def auto_compresses_slow_links_only(stage: Stage) -> None:
         what="the status says so",
     )
     core = stage.session.io_thread.core
-    assert {spec.wire for spec in core.table.since(0)} == {"float32", "int32", "int8/256"}
+    assert {spec.wire for spec in core.table.since(0)} == {"float32", "int8/256"}
 
 
 @scenario()

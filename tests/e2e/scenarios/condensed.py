@@ -6,8 +6,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-import gradsum
-import gradsum.torch  # torch 2.4 does not load the backend by itself
+import gradsum.torch  # noqa: F401  (torch 2.4 does not load the backend by itself)
 from tests.e2e.stage import Stage, equal, scenario
 from tests.support.process_groups import process_group
 
@@ -58,15 +57,3 @@ def condensing_changes_no_bit_of_stock_ddp(stage: Stage) -> None:
         equal(plain, [1.0, 1.0], precision)
         assert pushed < most and pulled < 0.9, (precision, pushed, pulled)
         stage.same(weights)
-
-
-@scenario()
-def the_probe_of_auto_compression_does_not_shrink(stage: Stage) -> None:
-    """Otherwise a slow link would seem faster than it is."""
-    stage.again(transport="tcp")
-    gradsum.push_pull(torch.ones(8), name="small", compression="auto")
-    counters = stage.counters()
-    for name in ("pushed", "pulled"):
-        assert counters[name] == counters[f"{name}_plain"] > 3 << 20, counters
-    gradsum.push_pull(torch.ones(1 << 18), name="floats")
-    assert stage.counters()["pulled"] - counters["pulled"] < 0.3 * (1 << 20)

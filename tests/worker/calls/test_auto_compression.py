@@ -1,42 +1,41 @@
-"""``compression="auto"`` on slow links, one of whose handshakes ends late."""
+"""What ``compression="auto"`` makes of the coordinator's answer."""
 
-import itertools
 from unittest.mock import Mock
 
 import pytest
 
-from gradsum.errors import StallTimeout
-from gradsum.scheduler.transfer.link_rate import UNKNOWN, Verdict
+from gradsum.scheduler.members.survey_query import NO_LINKS, NO_RATE, SurveyRate
 from gradsum.worker.calls import auto_compression
 from gradsum.worker.tensors.compression import Compression
 
 
-def choose(monkeypatch, transports, timeout):
-    monkeypatch.setattr(auto_compression, "_connect", lambda client: None)
-    monkeypatch.setattr(auto_compression, "_judge", lambda *_: Verdict(True, 1e4, "it is slow"))
-    session = Mock(alone=False, elastic=False, gather=lambda tag, value: {0: value})
-    session.settings.stall_timeout = timeout
-    session.transports.side_effect = ({0: "shm", 1: how} for how in transports)
-    return auto_compression._choose(Mock(session=session))[0]
+def choose(answers, rank=0):
+    session = Mock(alone=False, elastic=False, rank=rank)
+    session.settings.stall_timeout = 60
+    session.gather_async.return_value = lambda limit: answers
+    compressor, why = auto_compression._choose(Mock(session=session))
+    return f"{compressor.name}, because {why}"
 
 
-@pytest.mark.parametrize(("transport", "choice"), [("shm", "none"), ("tcp", "int8")])
-def test_the_choice_waits_for_every_handshake(monkeypatch, transport, choice):
-    assert choose(monkeypatch, ["pending", "pending", transport], 60).name == choice
-
-
-def test_a_handshake_that_never_ends_is_named(monkeypatch):
-    with pytest.raises(StallTimeout, match="no handshake with server 1 after"):
-        choose(monkeypatch, itertools.repeat("pending"), 0.001)
-
-
-def test_a_choice_that_busy_processors_prevent_is_a_warning(monkeypatch):
-    monkeypatch.setattr(auto_compression, "TimedSums", Mock())
-    monkeypatch.setattr(auto_compression, "judge_links", lambda *_: UNKNOWN)
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (SurveyRate(12.5e6, True), "int8, because the slowest link carries 12.5 MB/s"),
+        (SurveyRate(1e9), "none, because links are faster than a core compresses"),
+        (NO_LINKS, "none, because all gradients stay within one machine"),
+    ],
+)
+def test_only_a_slow_link_is_compressed(monkeypatch, answer, expected):
     monkeypatch.setattr(auto_compression, "_log", log := Mock())
-    for rank in 0, 1:
-        session = Mock(rank=rank, gather=lambda tag, value: {0: value})
-        assert not auto_compression._judge(Mock(session=session), {0: "a", 1: "b"}).is_slow
+    assert choose({0: list(answer), 1: list(answer)}) == expected
+    assert log.mock_calls == []
+
+
+@pytest.mark.parametrize("answer", [NO_RATE, SurveyRate(12.5e6)], ids=["none", "uncertain"])
+def test_without_a_certain_rate_one_rank_warns(monkeypatch, answer):
+    monkeypatch.setattr(auto_compression, "_log", log := Mock())
+    for rank in 1, 2:  # rank 0 has called join()
+        assert choose({1: list(answer), 2: list(answer)}, rank).startswith("none, because")
     assert log.warning.call_count == 1
     assert 'pass compression="int8"' in log.warning.call_args.args[0]
 
