@@ -216,9 +216,6 @@ class Session(Protocol):
         Raise UsageError if this rank trains alone, or has not been admitted yet.
         """
 
-    def read_busy_time(self) -> float:
-        """Return the seconds so far in which the I/O thread has run or waited for a core."""
-
     def buffer(self, nbytes: int) -> memoryview:
         """Allocate memory for tensors to push, shared with servers on this host if possible."""
 

@@ -109,9 +109,6 @@ class LocalSession:
     def read_plan(self) -> tuple[PlanMessage, Table]:
         raise UsageError("a process that trains alone has no plan", hint="use gradsum launch")
 
-    def read_busy_time(self) -> float:
-        return 0.0
-
     def buffer(self, nbytes: int) -> memoryview:
         return memoryview(bytearray(nbytes))
 

@@ -34,7 +34,6 @@ from gradsum.scheduler.plan.table import NAME_HINT, Table, TensorSpec, name_erro
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
-from gradsum.system.busy_time import read_thread_busy_time
 from gradsum.tracing.trace import Trace
 from gradsum.worker.features.local_remedies import SAME_WORKERS, advise_local
 from gradsum.worker.features.site_limits import require_site_support
@@ -760,16 +759,6 @@ class Session:
         if plan is None or core is None:
             raise UsageError("this rank has no plan yet", hint="call gradsum.init() first")
         return plan, core.table
-
-    def read_busy_time(self) -> float:
-        seconds = []
-
-        def read(_: Any) -> bool:
-            seconds.append(read_thread_busy_time())
-            return True
-
-        self.wait_until(read, self.settings.stall_timeout, "the I/O thread")
-        return seconds[0]
 
     def _require_admitted(self, what: str) -> None:
         if self.job.outside:
