@@ -15,7 +15,7 @@ from gradsum.proto.transport.keys import Keys, generate
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump
 from gradsum.scheduler.tuning.tuner import Setting
-from gradsum.system.textfile import decode
+from gradsum.system.textfile import read
 
 TEXT = "# für München\nlease = 11\njob = 'a'\n"
 
@@ -39,6 +39,7 @@ def test_settings_are_read_however_they_were_saved(data: bytes, tmp_path: Path) 
     ("data", "said"),
     [
         ("lease = 11\n# für München\n".encode("latin-1"), "line 2 is not UTF-8 text"),
+        (codecs.BOM_UTF8 + b"#\n#\n\xfc", "line 3 is not UTF-8 text"),
         ("lease = 11\n".encode("utf-16-le"), "without a BOM"),
         (codecs.BOM_UTF16_LE + b"a\0b", "line 1 is not UTF-16-LE text"),
     ],
@@ -53,8 +54,9 @@ def test_what_is_no_text_is_refused_with_its_line_and_the_remedy(
     assert "save it as UTF-8" in str(caught.value)
 
 
-def test_lines_are_ended_alike() -> None:
-    assert decode(b"a\r\nb\rc\n") == "a\nb\nc\n"
+def test_lines_are_ended_alike(tmp_path: Path) -> None:
+    (tmp_path / "text").write_bytes(b"a\r\nb\rc\n")
+    assert read(tmp_path / "text") == "a\nb\nc\n"
 
 
 def test_keys_that_went_through_an_editor_are_the_same_keys(tmp_path: Path) -> None:

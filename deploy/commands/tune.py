@@ -16,7 +16,6 @@ from gradsum.errors import ConfigError, UsageError
 from gradsum.ranges import format_bytes
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
 from gradsum.settings.table import Settings
-from gradsum.system import textfile
 
 
 def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> int:
@@ -41,7 +40,7 @@ def show(path: Path, *, as_json: bool) -> int:
     """Print the contents of a ``tune_file`` and return 0. Raises ConfigError for a file that cannot
     be used."""
     try:
-        records = parse(textfile.read(path))
+        records = parse(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}", hint="see --file") from None
     except ValueError as error:

@@ -10,7 +10,6 @@ import logging
 from pathlib import Path
 
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
-from gradsum.system import textfile
 from gradsum.system.durability import replace_file
 
 _LOG = logging.getLogger("gradsum.coordinator")
@@ -23,7 +22,7 @@ class TuneFile:
         self._path = path
         self.records: dict[str, TuneRecord] = {}
         try:
-            self.records = parse(textfile.read(path))
+            self.records = parse(path.read_bytes())
         except FileNotFoundError:
             _LOG.info("tune_file %s does not exist yet and will be created", path)
         except (OSError, ValueError) as error:

@@ -44,7 +44,7 @@ def dump(records: Mapping[str, TuneRecord]) -> str:
     return json.dumps({"version": VERSION, "jobs": jobs}, indent=2) + "\n"
 
 
-def parse(text: str) -> dict[str, TuneRecord]:
+def parse(text: str | bytes) -> dict[str, TuneRecord]:
     """Parse the contents of a tune_file. Raise ValueError if they are invalid."""
     try:
         whole = json.loads(text)
