@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import logging
 import math
 import os
@@ -21,11 +20,12 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+import uvloop
 import zmq
 
 from gradsum.errors import ConfigError, ProtocolError
@@ -197,7 +197,7 @@ def run(
         )
         for other in other_hosts:
             daemon.listen_also(other, insecure=settings.insecure)
-        return _run_loop(lambda: daemon.serve(port_file, outlives_job))
+        return uvloop.run(daemon.serve(port_file, outlives_job))
 
 
 def _create_service(
@@ -230,17 +230,6 @@ def _create_service(
         shares,
     )
     return ServiceCore(terms, name, maker.begin, maker.resume(now))
-
-
-def _run_loop(serve: Callable[[], Coroutine[Any, Any, int]]) -> int:
-    """Run the coroutine on uvloop if it is installed."""
-    factory: Callable[[], asyncio.AbstractEventLoop] | None = None
-    try:
-        factory = importlib.import_module("uvloop").new_event_loop
-    except ImportError:
-        _LOG.info("uvloop is not installed; using asyncio's own loop")
-    with asyncio.Runner(loop_factory=factory) as runner:
-        return runner.run(serve())
 
 
 class CoordinatorDaemon:
