@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import subprocess
 from pathlib import Path
@@ -9,14 +10,42 @@ from pathlib import Path
 import pytest
 
 from gradsum.cli import entry_point as cli
-from gradsum.cli.arguments import _COMMANDS
+from gradsum.cli.arguments import _COMMANDS, create_parsers
+from gradsum.cli.exit_codes import MEANINGS
 
-TRY = """
-source "$1"; shift
+BASH = """
+source <(cat "$1"); shift
 COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))
-_gradsum
+[[ $(complete -p gradsum) =~ -F\\ ([^ ]+) ]] && "${BASH_REMATCH[1]}"
 printf '%s\\n' "${COMPREPLY[@]}"
 """
+
+# zsh completes only in its line editor, so this types a line and a tab into a terminal.
+ZSH = """
+zmodload zsh/zpty
+zpty shell zsh -f -i
+zpty -w shell "autoload -U compinit; $1"
+zpty -w shell 'gradsum() { print -r -- "<${(j:|:)@}>" > completed }'
+zpty -w shell "$2"$'\\t'
+zpty -w shell exit
+while zpty -r shell line; do :; done
+cat completed
+"""
+
+COMPLETED = [
+    ("la", "launch"),
+    ("launch --transp", "--transport"),
+    ("launch --transport s", "shm"),
+    ("launch --standalone tr", "train me.py"),
+    ("launch -- python tr", "train me.py"),
+    ("run --nproc-per-node 2 tr", "train me.py"),
+    ("launch --keys k", "keys"),
+    ("launch --config tr", "train me.py"),
+    ("trace m", "merge"),
+    ("trace merge k", "keys"),
+    ("completion z", "zsh"),
+]
+"""The words after ``gradsum``, and the only completion of the last one."""
 
 
 def printed(capsys: pytest.CaptureFixture[str], *words: str) -> str:
@@ -32,33 +61,63 @@ def said(words: list[str], folder: Path) -> str:
     return done.stdout
 
 
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (tmp_path / "folder/keys").mkdir(parents=True)
+    (tmp_path / "folder/train me.py").touch()
+    return tmp_path / "folder"
+
+
+def save_script(shell: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> Path:
+    if not shutil.which(shell):
+        pytest.skip(f"{shell} is not installed")
+    script = folder.parent / "_gradsum"
+    script.write_text(printed(capsys, "completion", shell))
+    return script
+
+
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [
-        (["la"], ["launch"]),
-        (["launch", "--tran"], ["--transport"]),
-        (["launch", "--transport", ""], ["auto", "tcp", "shm"]),
-        (["launch", "--transport", "=", "s"], ["shm"]),
-        (["launch", "--standalone", "tr"], ["train me.py"]),
-        (["launch", "--", "tr"], ["train me.py"]),
-        (["launch", "--keys", ""], ["keys"]),
-        (["launch", "--grace", ""], [""]),
-        (["trace", ""], ["merge"]),
-        (["trace", "merge", ""], ["keys"]),
-        (["completion", ""], ["bash", "zsh", "fish"]),
-        (["nonsense", ""], [""]),
+        *((typed, [word]) for typed, word in COMPLETED),
+        ("launch --transport ", ["auto", "tcp", "shm"]),
+        ("launch --keys ", ["keys"]),
+        ("launch --grace ", [""]),
+        ("trace merge ", ["keys"]),
+        ("completion ", ["bash", "zsh", "fish"]),
+        ("nonsense ", list(_COMMANDS)),
     ],
 )
 def test_bash_completes(
-    typed: list[str], offered: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    typed: str, offered: list[str], folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    script = tmp_path / "script"
-    script.write_text(printed(capsys, "completion", "bash"))
-    folder = tmp_path / "folder"
-    (folder / "keys").mkdir(parents=True)
-    (folder / "train me.py").touch()
-    words = ["bash", "--norc", "-c", TRY, "bash", str(script), "gradsum", *typed]
+    script = save_script("bash", folder, capsys)
+    words = ["bash", "--norc", "-c", BASH, "bash", str(script), "gradsum", *typed.split(" ")]
     assert said(words, folder).removesuffix("\n").split("\n") == offered
+
+
+@pytest.mark.parametrize(("typed", "word"), COMPLETED)
+@pytest.mark.parametrize(
+    "setup",
+    ["compinit -u -D; source <(cat ../_gradsum)", "fpath+=($PWD:h); compinit -u -D"],
+    ids=["sourced", "in fpath"],
+)
+def test_zsh_completes(
+    setup: str, typed: str, word: str, folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save_script("zsh", folder, capsys)
+    line = said(["zsh", "-f", "-c", ZSH, "zsh", setup, f"gradsum {typed}"], folder)
+    assert line.strip("<>/\n").split("|") == [*typed.split()[:-1], word]
+
+
+@pytest.mark.parametrize(("typed", "word"), COMPLETED)
+def test_fish_completes(
+    typed: str, word: str, folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script = save_script("fish", folder, capsys)
+    ask = f"cat {script} | source; complete -C 'gradsum {typed}'"
+    lines = said(["fish", "--no-config", "-c", ask], folder).splitlines()
+    assert [line.split("\t")[0].rstrip("/") for line in lines] == [word]
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
@@ -73,27 +132,20 @@ def test_scripts_have_every_command_and_no_errors(
         assert said([shell, "-n", str(script)], tmp_path) == ""
 
 
-def test_fish_completes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    if not shutil.which("fish"):
-        pytest.skip("fish is not installed")
-    script = tmp_path / "script"
-    script.write_text(printed(capsys, "completion", "fish"))
-    ask = f"source {script}; complete -C 'gradsum launch --transport '"
-    assert [line.split("\t")[0] for line in said(["fish", "-c", ask], tmp_path).splitlines()] == [
-        "auto",
-        "shm",
-        "tcp",
-    ]
-
-
-def test_the_manual_has_every_command_and_no_errors(
+def test_the_manual_has_every_command_flag_and_exit_code(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = tmp_path / "gradsum.1"
     page.write_text(printed(capsys, "man"))
-    text = page.read_text()
-    assert all(f".SS gradsum {command}\n" in text for command in _COMMANDS)
-    assert r"\fB\-\-slice\-bytes\fR \fISIZE\fR" in text
+    sections = page.read_text().replace("\\-", "-").split(".SS \\fBgradsum ")[1:]
+    parsers = create_parsers()[1]
+    assert [section.partition("\\fR")[0] for section in sections] == list(parsers)
+    for section, parser in zip(sections, parsers.values(), strict=True):
+        shown = [action for action in parser._actions if action.help != argparse.SUPPRESS]
+        flags = {flag for action in shown for flag in action.option_strings} - {"-h", "--help"}
+        assert [flag for flag in flags if f"\\fB{flag}\\fR" not in section] == []
+    assert "Example: two machines with eight GPUs each." in sections[0]
     if shutil.which("groff"):
-        shown = said(["groff", "-man", "-ww", "-Tascii", "-P-c", str(page)], tmp_path)
-        assert "the coordinator cannot be reached" in shown
+        words = ["groff", "-man", "-ww", "-rLL=300n", "-Tascii", "-P-cbou", str(page)]
+        text = " ".join(said(words, tmp_path).split())
+        assert all(f"{code} {meaning}" in text for code, meaning in MEANINGS.items())
