@@ -48,6 +48,19 @@ from gradsum.worker.network.flows import choose_connections, count_nccl_sockets
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 STYLE = {OK: "green", WARN: "yellow", FAIL: "red"}
+_PACKAGES = (
+    "gradsum",
+    "torch",
+    "pyzmq",
+    "numpy",
+    "msgpack",
+    "uvloop",
+    "psutil",
+    "cryptography",
+    "webencodings",
+    "shtab",
+    "argparse-manpage",
+)
 _MIB = 1 << 20
 _WANTED_FILES = 1024  # open files; a daemon needs two for each worker
 _WANTED_MEMORY = 512 * _MIB  # bytes; a server holds one copy of the tensors that it sums
@@ -125,19 +138,16 @@ def _shown(value: Any) -> str:
 
 def _python(context: CheckContext) -> Iterator[Finding]:
     version = ".".join(map(str, sys.version_info[:3]))
-    good = sys.version_info >= (3, 11)
-    text, hint = f"{version} ({sys.executable})", "use Python 3.11 or newer"
-    yield Finding("python", OK if good else FAIL, text, hint)
+    yield Finding("python", OK, f"{version} ({sys.executable})")
 
 
 def _packages(context: CheckContext) -> Iterator[Finding]:
     """Report the installed package versions without importing the packages."""
-    for name in ("gradsum", "torch", "pyzmq", "numpy", "msgpack", "uvloop", "psutil"):
+    for name in _PACKAGES:
         try:
             yield Finding(name, OK, importlib.metadata.version(name))
         except importlib.metadata.PackageNotFoundError:
-            # Servers run without torch, and asyncio replaces uvloop.
-            level = WARN if name in ("torch", "uvloop") else FAIL
+            level = WARN if name == "torch" else FAIL  # servers run without it
             yield Finding(name, level, "not installed", f"pip install {name}")
     yield Finding("libzmq", OK, zmq.zmq_version())
 

@@ -137,7 +137,7 @@ def test_a_missing_package_is_a_failure_unless_it_is_optional(
 
     monkeypatch.setattr(importlib.metadata, "version", missing)
     levels = {f.name: f.level for f in doctor._packages(look())}
-    assert (levels["torch"], levels["uvloop"], levels["numpy"]) == (WARN, WARN, FAIL)
+    assert (levels["torch"], levels["uvloop"], levels["numpy"]) == (WARN, FAIL, FAIL)
 
 
 def test_an_unreachable_coordinator_fails_the_run(

@@ -25,6 +25,7 @@ NEEDED = (
     "msgpack",
     "uvloop",
     "psutil",
+    "webencodings",
     "numpy",
     "pytest",
     "pytest_timeout",

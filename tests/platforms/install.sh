@@ -22,7 +22,7 @@ create free-threaded python-freethreading pip
 create aarch64 --platform linux-aarch64 "python=${versions[0]}"
 
 pip=(-m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt)
-server=(pyzmq numpy uvloop msgpack psutil cryptography)
+server=(pyzmq numpy uvloop msgpack psutil cryptography webencodings shtab argparse-manpage)
 for version in "${versions[@]}"; do
     "$folder/$version/bin/python" "${pip[@]}" "${server[@]}" aeg
 done

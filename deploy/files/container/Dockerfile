@@ -14,7 +14,7 @@ FROM docker.io/library/python:3.13-slim AS base
 COPY --from=build /source/constraints.txt /wheels/
 COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil cryptography \
-      "aeg; platform_machine == 'x86_64'" \
+      webencodings shtab argparse-manpage "aeg; platform_machine == 'x86_64'" \
  && pip install --no-cache-dir --no-deps /wheels/*.whl
 # pip reports success even if the C kernels did not compile.
 RUN python -c "import importlib.util as u; assert u.find_spec('gradsum.proto.kernels._native')"
