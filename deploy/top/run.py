@@ -235,16 +235,15 @@ def _live(poll: Poll, address: str, interval: float) -> None:
             keys = screen.wait(1.0)
 
 
-class _PollThread(threading.Thread):
+class _PollThread:
     """Polls the coordinator in the background, so that the keyboard stays responsive."""
 
     def __init__(self, poll: Poll, interval: float, tell: Callable[[], None]) -> None:
-        super().__init__(name="gradsum-top", daemon=True)
         self._question = poll
         self._interval = interval
         self._tell = tell
         self._found: queue.SimpleQueue[Mapping[str, Any] | Exception] = queue.SimpleQueue()
-        self.start()
+        threading.Thread(target=self._run, name="gradsum-top", daemon=True).start()
 
     def take(self) -> list[Mapping[str, Any] | GradsumError]:
         """Return the replies and gradsum errors since the last call. Re-raise any other
@@ -257,7 +256,7 @@ class _PollThread(threading.Thread):
             found.append(answer)
         return found
 
-    def run(self) -> None:
+    def _run(self) -> None:
         while True:
             time.sleep(self._interval)
             try:

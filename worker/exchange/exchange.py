@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Collection, Iterable, Iterator
 
-from gradsum.errors import GradsumError, UsageError
+from gradsum.errors import GradsumError, ProtocolError, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange.backends import Backends
 from gradsum.worker.exchange.group import Group
@@ -75,6 +75,15 @@ class Exchange(Resource):
         return self._links
 
     def _watch(self, peers: Peers, backends: Backends) -> None:
+        """Run the monitor. If it fails, fail the job, since other ranks wait for its answers."""
+        try:
+            self._serve(peers, backends)
+        except Exception as error:
+            self._session.fail(ProtocolError(f"gradsum's exchange thread has failed: {error!r}"))
+            backends.abort()
+            raise
+
+    def _serve(self, peers: Peers, backends: Backends) -> None:
         """Serve the port and answer other ranks, and interrupt collectives if the job fails."""
         has_failed = False
         while not self._closed.is_set():

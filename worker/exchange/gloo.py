@@ -124,7 +124,7 @@ def connect_in_background(create: Callable[[], Any], check: Callable[[], None]) 
     def run() -> None:
         try:
             created.set_result(create())
-        except Exception as error:
+        except BaseException as error:  # also the SystemExit of a job that has ended
             created.set_exception(error)
 
     threading.Thread(target=run, name="gradsum-connect", daemon=True).start()

@@ -59,15 +59,20 @@ PAUSE_THRESHOLD: Final = 1.5
 EARLY_STEPS: Final = (8, 4, 2)
 """Steps that are reported without waiting for a heartbeat, so that slices fit the links soon."""
 
+START_CHECK_INTERVAL: Final = 0.1
+"""Seconds between checks that a starting thread is still alive."""
+
+_BUG_HINT: Final = "report this as a bug, with the traceback above and the output of gradsum doctor"
+
 Condition = Callable[[Core], bool]
 
 log = logging.getLogger("gradsum.worker")
 
 
-class IOThread(threading.Thread):
+class IOThread:
     """The worker's network event loop.
 
-    It is a daemon thread, so a script can exit without calling ``shutdown()``.
+    It runs on a daemon thread, so a script can exit without calling ``shutdown()``.
     """
 
     def __init__(
@@ -80,7 +85,8 @@ class IOThread(threading.Thread):
         timeline: Timeline | None,
     ) -> None:
         """Prepare the thread, which connects to the coordinator at ``addresses`` when started."""
-        super().__init__(name=IO_THREAD, daemon=True)
+        self._thread = threading.Thread(target=self._run, name=IO_THREAD, daemon=True)
+        self._is_running = threading.Event()
         self.recorder = recorder = Recorder("worker", settings.flight)
         self._settings = settings
         self._job = job
@@ -141,6 +147,22 @@ class IOThread(threading.Thread):
 
     # -- for other threads --------------------------------------------------------------------
 
+    def start(self) -> None:
+        """Start the thread. Raise ProtocolError if it dies before it can report errors itself."""
+        self._thread.start()
+        while not self._is_running.wait(START_CHECK_INTERVAL):
+            if not (self._thread.is_alive() or self._is_running.is_set()):
+                self._close()
+                raise ProtocolError("gradsum's I/O thread has died at its start", hint=_BUG_HINT)
+
+    def is_alive(self) -> bool:
+        """Return whether the thread has started and not yet exited."""
+        return self._thread.is_alive()
+
+    def join(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for the thread to exit, after ``stop``."""
+        self._thread.join(timeout)
+
     def post(self, work: Op | Callable[[float], None]) -> None:
         """Queue a tensor operation or a callback ``work(now)`` for the I/O thread, and wake it."""
         self._inbox.append(work)
@@ -194,8 +216,9 @@ class IOThread(threading.Thread):
 
     # -- the loop -----------------------------------------------------------------------------
 
-    def run(self) -> None:
+    def _run(self) -> None:
         try:
+            self._is_running.set()
             self.completions.start()
             self._client = CoordinatorClient(
                 self._coordinator_protocol,
@@ -214,15 +237,18 @@ class IOThread(threading.Thread):
                 self._poller.flush()
                 self.server_io.report_outcomes()
         except GradsumError as error:
-            self._watchdog.fail(error)
-            self._coordinator_protocol.outbox.append(Abort(error.message))
-        except Exception as error:  # other threads wait for this one, so they must be told
+            self._fail_job(error)
+        except BaseException as error:  # other threads wait for this one, so they must be told
             log.exception("the I/O thread has failed")
-            failure = ProtocolError(f"gradsum's I/O thread has failed: {error!r}")
-            self._watchdog.fail(failure)
-            self._coordinator_protocol.outbox.append(Abort(failure.message))
+            text = f"gradsum's I/O thread has failed: {error!r}"
+            self._fail_job(ProtocolError(text, hint=_BUG_HINT))
         finally:
             self._close()
+
+    def _fail_job(self, error: GradsumError) -> None:
+        """Wake all waiting threads with ``error``, and tell the coordinator."""
+        self._watchdog.fail(error)
+        self._coordinator_protocol.outbox.append(Abort(error.message))
 
     def _discount_pause(self, seconds: float) -> None:
         """Extend peer timeouts by the time for which this thread was blocked.

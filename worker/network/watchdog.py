@@ -124,8 +124,11 @@ class Watchdog:
 
     def fail(self, error: GradsumError) -> None:
         """Fail the job on this process, and dump recent protocol events on the first failure."""
-        if self._job.failure is None:
-            self.write(error.message, time.monotonic())
+        try:
+            if self._job.failure is None:
+                self.write(error.message, time.monotonic())
+        except Exception:  # the record reads the state that has just failed
+            log.exception("the flight record could not be written")
         self._job.fail(error)
 
     def write(self, reason: str, now: float) -> None:

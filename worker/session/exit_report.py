@@ -14,7 +14,6 @@ import os
 import sys
 import threading
 import traceback
-import weakref
 from collections.abc import Iterator
 from contextlib import redirect_stderr
 from types import TracebackType
@@ -27,6 +26,7 @@ from gradsum.settings import exit_record
 from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, RecordWriter
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
+from gradsum.worker.interfaces import IO_THREAD
 
 # The coordinator's protocol has no kinds for these errors.
 _YIELDED: Final = "the coordinator was stopped by --failover"  # also in a refusal
@@ -45,19 +45,14 @@ class ExitReport:
         self._written: ExitRecord | None = None
         self._lock = threading.RLock()  # a signal handler may raise an error
         self._previous_hook = sys.excepthook
-        self._network_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         self._classes: dict[Reason, str] = {}  # of all errors so far
         self._given = ExitRecord()
         self._uncaught: ExitRecord | None = None
         self._has_seen_loss = False  # on any thread, since the last step
         self._is_leaving = self._is_closed = False
 
-    def begin(self, network_thread: threading.Thread | None = None) -> None:
-        """Start the record for a new attempt to join, if a launcher has asked for one.
-
-        Args:
-            network_thread: The thread whose errors reach the script only as copies.
-        """
+    def begin(self) -> None:
+        """Start the record for a new attempt to join, if a launcher has asked for one."""
         if exit_record.VARIABLE not in os.environ:
             return
         if self._pid is None:
@@ -67,8 +62,6 @@ class ExitReport:
         if self._pid != os.getpid():
             self._lock, self._writer = threading.RLock(), RecordWriter(os.environ)
             self._pid, self._written = os.getpid(), None
-        if network_thread is not None:
-            self._network_threads.add(network_thread)
         self._is_closed = False
         self._given, self._has_seen_loss = ExitRecord(), False
         self._write()
@@ -95,7 +88,7 @@ class ExitReport:
         if reason is not None:
             self._classes[reason] = type(error).__name__
             self._has_seen_loss |= reason in JOB_LOSSES
-        if threading.current_thread() not in self._network_threads:
+        if threading.current_thread().name != IO_THREAD:  # the script gets copies of its errors
             earlier = self._given.reasons
             if reason is not None and reason not in earlier:
                 self._given = _describe(error, {*earlier, reason})

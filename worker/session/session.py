@@ -133,7 +133,7 @@ class Session:
         self.io_thread = IOThread(
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
         )
-        exit_report.begin(self.io_thread)
+        exit_report.begin()
         self.notes = self.job.notes
         self.keeps_sparse = False
         self.drain = Drain(self.job, self.gather, settings)

@@ -19,6 +19,8 @@ from gradsum.proto.plans import Fence
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.batching import NO_BATCH
+from gradsum.worker.network.io_thread import IOThread
+from gradsum.worker.network.watchdog import Watchdog
 from gradsum.worker.session.session import Session
 from tests.support.polling import until
 
@@ -60,6 +62,28 @@ def test_an_error_inside_the_core_settles_the_operation_that_met_it(unanswered) 
         session.submit(0, 2, memoryview(bytes(8)), None)
     session.io_thread.join(5.0)
     assert not session.io_thread.is_alive()
+
+
+def join_for_long(address: str) -> None:
+    """Join a job with limits that are longer than a test may take."""
+    values = {"coordinator": address, "connect_timeout": "3600", "start_timeout": "3600"}
+    Session.open(load(values, {}, None))
+
+
+def test_init_fails_at_once_if_the_thread_dies_at_its_start(unanswered, monkeypatch) -> None:
+    monkeypatch.setattr(IOThread, "_run", lambda self: None)
+    with pytest.raises(ProtocolError, match="I/O thread has died at its start"):
+        join_for_long(unanswered)
+
+
+@pytest.mark.parametrize("kind", [ZeroDivisionError, SystemExit])
+def test_init_fails_at_once_if_the_thread_and_its_record_fail(
+    kind, unanswered, monkeypatch
+) -> None:
+    monkeypatch.setattr(IOThread, "_turn", Mock(side_effect=kind("planted")))
+    monkeypatch.setattr(Watchdog, "write", Mock(side_effect=KeyError("the state is broken")))
+    with pytest.raises(ProtocolError, match=f"{kind.__name__}.'planted'"):
+        join_for_long(unanswered)
 
 
 def test_e6_a_late_rank_leaves_cleanly_before_its_admission(unanswered) -> None:

@@ -85,9 +85,13 @@ class PythonWork(dist.Work):
         result: torch.futures.Future[Any] = torch.futures.Future()
 
         def succeed(copies: list[Ready]) -> None:
-            for copy in copies:  # this future makes no stream wait for them
-                copy.wait()
-            result.set_result(_SUCCESS)
+            outcome = _COMM_ERROR
+            try:
+                for copy in copies:  # this future makes no stream wait for them
+                    copy.wait()
+                outcome = _SUCCESS
+            finally:
+                result.set_result(outcome)
 
         def resolve(done: torch.futures.Future[Any]) -> None:
             try:
