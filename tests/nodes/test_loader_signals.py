@@ -1,31 +1,117 @@
-"""Loader processes that are spawned outlive the machine's SIGTERM, but not their parent."""
+"""Loader processes outlive the machine's SIGTERM, but not their parent."""
 
 import subprocess
 import sys
 
+import psutil
 import pytest
 
+from tests.support.polling import until
 from tests.support.processes import LIMIT
 
+# A fork of the tests' server would not be the main module that spawned processes import.
+pytestmark = pytest.mark.fresh
+
 SCRIPT = """
-import sys, psutil, torch, gradsum
-gradsum.init()
-sampler = gradsum.ElasticSampler(data := range(40), shuffle=False)
-loader = torch.utils.data.DataLoader(
-    data, sampler=sampler, num_workers=1, multiprocessing_context=sys.argv[1]
-)
-batches = gradsum.State(sampler=sampler).batches(loader)
-next(batches)
-for child in psutil.Process().children(recursive=True) if sys.argv[1] == "spawn" else ():
-    child.terminate()
-print(sum(next(batches).item() for _ in range(20)), loader.worker_init_fn)
+import multiprocessing, os, signal, subprocess, sys, time
+import psutil, torch, gradsum
+from gradsum.worker.session.loader_signals import shield_loaders
+from torch.utils.data import DataLoader
+
+class Numbers:
+    def __len__(self):
+        return 40
+
+    def __getitem__(self, index):
+        program = subprocess.Popen(["sleep", "3600"])
+        program.terminate()
+        assert program.wait(60) == -signal.SIGTERM
+        return index
+
+def stop_own_process():
+    process = multiprocessing.Process(target=time.sleep, args=(3600,), daemon=True)
+    process.start()
+    process.terminate()
+    process.join(60)
+    assert process.exitcode == -signal.SIGTERM
+
+def signal_descendants():
+    children = [str(child.pid) for child in psutil.Process().children(recursive=True)]
+    subprocess.run(["sh", "-c", 'kill -TERM "$@"', "sh", *children])
+
+def survive():
+    stop_own_process()  # which starts the script's fork server before the job
+    gradsum.init()
+    sampler = gradsum.ElasticSampler(range(40), shuffle=False)
+    loader = DataLoader(range(40), sampler=sampler, num_workers=1)
+    batches = gradsum.State(sampler=sampler).batches(loader)
+    next(batches)
+    validation = iter(DataLoader(Numbers(), num_workers=1))
+    stop_own_process()
+    signal_descendants()  # the second loader's process is still starting
+    print("sums", sum(next(batches).item() for _ in range(20)), sum(validation).item())
+
+def drain():
+    gradsum.init()
+    sampler = gradsum.ElasticSampler(range(10_000), shuffle=False)
+    loader = DataLoader(range(10_000), sampler=sampler, num_workers=2)
+    try:
+        for batch in gradsum.State(sampler=sampler).batches(loader):
+            gradsum.push_pull(batch.float(), name="x")
+            if batch.item() == 3:
+                signal_descendants()
+                os.kill(os.getpid(), signal.SIGTERM)
+    except SystemExit as error:
+        print("drained with", error.code)
+        raise
+
+def die():
+    shield_loaders()
+    batches = iter(DataLoader(range(40), num_workers=1))
+    next(batches)
+    print(*(child.pid for child in psutil.Process().children(recursive=True)), flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method(sys.argv[2])
+    globals()[sys.argv[1]]()
 """
 
+METHODS = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_the_loop_gets_its_batches_and_the_script_exits(method, tmp_path):
-    launch = "-m gradsum launch --standalone --min-workers 1 --".split()
-    words = [sys.executable, *launch, sys.executable, "-c", SCRIPT, method]
-    ran = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
-    assert (ran.returncode, ran.stdout.split()[-2:]) == (0, ["210", "None"]), ran.stderr
-    assert ("fork server dies" in ran.stderr) == (method == "forkserver")
+
+def launch(folder, *arguments):
+    (folder / "train.py").write_text(SCRIPT)
+    options = "-m gradsum launch --standalone --min-workers 1 --".split()
+    words = [sys.executable, *options, sys.executable, "train.py", *arguments]
+    return subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=3 * LIMIT)
+
+
+@METHODS
+def test_all_loaders_get_their_batches_and_other_processes_still_end(method, tmp_path):
+    ran = launch(tmp_path, "survive", method)
+    assert (ran.returncode, ran.stdout.split()[-3:]) == (0, ["sums", "210", "780"]), ran.stderr
+
+
+@METHODS
+def test_a_worker_drains_when_its_loaders_get_the_signal_too(method, tmp_path):
+    ran = launch(tmp_path, "drain", method)
+    assert (ran.returncode, ran.stdout.split()[-3:]) == (0, ["drained", "with", "0"]), ran.stderr
+    assert "DataLoader" not in ran.stderr
+
+
+def test_the_fork_server_and_its_loaders_end_with_a_killed_worker(tmp_path):
+    """The worker has no launcher, which would kill them."""
+    (tmp_path / "train.py").write_text(SCRIPT)
+    words = [sys.executable, "train.py", "die", "forkserver"]
+    with subprocess.Popen(words, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as worker:
+        pids = [int(pid) for pid in worker.stdout.readline().split()]
+    assert len(pids) == 3, "the resource tracker, the server and the loader"
+    until(lambda: not any(map(is_running, pids)), LIMIT, "the loader's processes have exited")
+
+
+def is_running(pid):
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
