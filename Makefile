@@ -36,7 +36,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # On a busy machine, a page of the manual can take longer than pyproject.toml allows a test.
 test test-jobs test-e2e: export PYTEST_TIMEOUT ?= 1800
 
-.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-deploy test-compile test-platforms test-asan test-rates coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-python test-deploy test-compile test-platforms test-asan test-rates coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -62,6 +62,7 @@ help:
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with torch 2.4.0, 2.15.0 and $(NEWEST), and DeepSpeed: 18 GB of disk"
 	@echo "make test-latest  the front ends and emulated GPUs with the newest release of torch, whichever that is: 6 GB of disk"
+	@echo "make test-python  installation and real jobs on the newest Python that has torch; needs micromamba and 6 GB of disk; VERSION= chooses another, ARGS= tests"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
 	@echo "make test-rates the adaptive rules at the rates and sizes of real machines, on virtual time"
 	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
@@ -162,6 +163,14 @@ test-latest: | $(BIN)/python
 	version=$(LATEST); test -n "$$version" || { echo "pip found no release of torch"; exit 1; }; \
 	  $(MAKE) -k test-torch-$$version test-cuda-long-$$version
 
+# What differs between Pythons: threads, start methods, argparse, bytecode, frames and pickles.
+BY_PYTHON := tests/platforms/test_jobs.py tests/platforms/test_subclasses.py tests/nodes/test_loader_signals.py \
+  tests/test_cli.py tests/deploy/test_completion.py tests/deploy/test_preload.py tests/samples \
+  $(addprefix tests/worker/,compat freezing network session)
+test-python:
+	tests/platforms/install_newest.sh .venv-python $(VERSION)
+	.venv-python/bin/python -m pytest -q $(or $(ARGS),$(BY_PYTHON))
+
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
 	$(BIN)/python -m pytest -q -m deploy tests/deploy_real
@@ -222,7 +231,7 @@ wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
 clean:
-	rm -rf $(VENV) $(PAPER) .venv-torch-* .venv-cuda-* .venv-deploy .venv-platforms build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
+	rm -rf $(VENV) $(PAPER) .venv-torch-* .venv-cuda-* .venv-deploy .venv-platforms .venv-python build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -66,7 +66,7 @@ jobs:
           ip netns delete probe
 
       - name: Install micromamba
-        if: inputs.target == 'test-deploy' || inputs.target == 'test-platforms'
+        if: contains(fromJSON('["test-deploy", "test-platforms", "test-python"]'), inputs.target)
         run: |
           curl -fsSL --retry 3 https://micro.mamba.pm/api/micromamba/linux-64/latest |
             tar -xj -C /usr/local bin/micromamba

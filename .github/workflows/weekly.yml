@@ -29,6 +29,7 @@ jobs:
             args: --ignore=tests/e2e --ignore=tests/nodes --ignore=tests/combinations
           - { target: test-torch, minutes: 180 }
           - { target: test-latest, minutes: 240 }
+          - { target: test-python, minutes: 90 }
           - { target: test-asan, minutes: 60 }
           - { target: test-rates, minutes: 60 }
           # These two need 16 GB of memory, which standard runners have only in public repositories.
