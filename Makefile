@@ -165,7 +165,7 @@ test-latest: | $(BIN)/python
 
 # What differs between Pythons: threads, start methods, argparse, bytecode, frames and pickles.
 BY_PYTHON := tests/platforms/test_jobs.py tests/platforms/test_subclasses.py tests/nodes/test_loader_signals.py \
-  tests/test_cli.py tests/deploy/test_completion.py tests/deploy/test_preload.py tests/samples \
+  tests/test_cli.py tests/deploy/test_completion.py tests/deploy/test_leftovers.py tests/deploy/test_preload.py tests/samples \
   $(addprefix tests/worker/,compat freezing network session)
 test-python:
 	tests/platforms/install_newest.sh .venv-python $(VERSION)

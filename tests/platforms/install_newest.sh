@@ -9,7 +9,7 @@ folder=$PWD/$1
 pip=("$folder/bin/python" -m pip install -qq --disable-pip-version-check --no-compile)
 create() {
     rm -rf "$folder"
-    micromamba create -q -y --no-pyc -c conda-forge -p "$folder" "$1" python-gil pip >/dev/null
+    micromamba create -q -y --no-pyc -c conda-forge -p "$folder" "$1" pip >/dev/null
     version=$("$folder/bin/python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 }
 
