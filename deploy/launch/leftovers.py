@@ -20,7 +20,8 @@ MAX_COMMAND: Final = 200  # characters of a command line
 
 _RLIMIT_LOCKS: Final = 10  # Linux has not enforced it since 2.4
 _HELPERS: Final = re.compile(
-    r"-c 'from multiprocessing\.(resource_tracker|forkserver) import main|^\S*/torch_shm_manager"
+    r"-c '(import sys; )?from multiprocessing\.(resource_tracker|forkserver) import main"
+    r"|^\S*/torch_shm_manager"
 )
 """The command lines of library processes that exit by themselves just after their script."""
 

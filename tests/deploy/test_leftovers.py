@@ -27,8 +27,9 @@ def test_a_command_line_stays_one_line_of_text(monkeypatch):
 
 
 SCRIPT = """
-import multiprocessing.resource_tracker, os, subprocess
-multiprocessing.resource_tracker.ensure_running()
+import multiprocessing.forkserver, os, subprocess
+multiprocessing.forkserver.set_forkserver_preload([])
+multiprocessing.forkserver.ensure_running()  # and the resource tracker
 quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 own = {name: value for name, value in os.environ.items() if name != "GRADSUM_NODE"}
 print(subprocess.Popen(["sleep", "601"], **quiet).pid)

@@ -25,7 +25,8 @@ fi"""
 def create_script(shell: str) -> str:
     """Return the completion script for a shell."""
     parser, commands = create_parsers()
-    for command in commands.values():
+    for command in (parser, *commands.values()):
+        vars(command)["color"] = False  # since Python 3.15, help texts can have escape sequences
         for action in command._actions:
             _mark_values(action)
     return shtab.complete(parser, shell, preamble=_ZSH_SOURCE if shell == "zsh" else "")
