@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 from collections.abc import Collection, Iterable, Iterator
@@ -79,9 +80,9 @@ class Exchange(Resource):
         try:
             self._serve(peers, backends)
         except Exception as error:
+            logging.getLogger("gradsum.worker").exception("the exchange thread has failed")
             self._session.fail(ProtocolError(f"gradsum's exchange thread has failed: {error!r}"))
             backends.abort()
-            raise
 
     def _serve(self, peers: Peers, backends: Backends) -> None:
         """Serve the port and answer other ranks, and interrupt collectives if the job fails."""

@@ -1,6 +1,7 @@
 """The exchange, with ranks as threads."""
 
 import threading
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -8,12 +9,13 @@ import torch
 import torch.distributed as dist
 
 from gradsum.config import load
-from gradsum.errors import MismatchError, PeerLost, StallTimeout, UsageError
+from gradsum.errors import MismatchError, PeerLost, ProtocolError, StallTimeout, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange import group as groups
 from gradsum.worker.exchange import nccl, open_exchange, peers
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors import accelerators
+from tests.support.polling import until
 from tests.worker.exchange.checks import LAYER, check_collectives, check_sends, run
 from tests.worker.naive import LIMIT, NaiveCluster
 
@@ -65,6 +67,19 @@ def test_nccl_needs_a_gpu_for_each_rank(monkeypatch, gpus):
 
     run(3, work, stall_timeout=50)
     assert sorted(closed) == ([0, 1, 2] if gpus == "abc" else [])
+
+
+def test_the_death_of_the_monitor_fails_the_job(monkeypatch):
+    cluster = NaiveCluster(2)
+
+    def work(client):
+        open_exchange(client)
+        client.session.barrier()
+        monkeypatch.setattr(peers.Peers, "poll", Mock(side_effect=KeyError("planted")))
+        until(lambda: cluster.failure, LIMIT, "the job has failed")
+
+    with pytest.raises(ProtocolError, match="exchange thread has failed: KeyError"):
+        cluster.run(work)
 
 
 def test_both_ranks_send_before_they_receive():
