@@ -152,7 +152,7 @@ sys.path.insert(0, "vendor")
     second = restart(launcher, wait_for_start(launcher, 0))
     status, _, err = finish(stubs, launcher)
     assert status == 0 and second["importer"] == second["pid"]
-    assert re.search(r"left a thread '\S+', a child process, an open file '\S+library.py';", err)
+    assert re.search(r"left a thread '[^']+', a child process, an open file '\S+library.py';", err)
     assert "--preload has put vendor first on sys.path" in err
 
 

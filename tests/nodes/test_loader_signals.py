@@ -28,9 +28,16 @@ class Numbers:
         assert program.wait(60) == -signal.SIGTERM
         return index
 
+def idle(started):
+    started.set()
+    while True:
+        time.sleep(0.1)
+
 def stop_own_process():
-    process = multiprocessing.Process(target=time.sleep, args=(3600,), daemon=True)
+    started = multiprocessing.Event()  # Python drops a handled signal that comes during a fork
+    process = multiprocessing.Process(target=idle, args=(started,), daemon=True)
     process.start()
+    assert started.wait(120)
     process.terminate()
     process.join(60)
     assert process.exitcode == -signal.SIGTERM
