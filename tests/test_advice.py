@@ -7,7 +7,7 @@ import re
 import pytest
 
 from gradsum import advice
-from gradsum.cli.arguments import command_parsers
+from gradsum.cli.arguments import create_parsers
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.log import TextFormatter
 from gradsum.settings.node_files import FAILOVER_VARIABLE
@@ -58,7 +58,7 @@ def test_a_conflict_names_the_command_that_was_typed(under_run):
 
 
 def test_only_settings_without_an_option_are_given_as_variables():
-    flags = command_parsers()["run"]._option_string_actions
+    flags = create_parsers()[1]["run"]._option_string_actions
     assert set(advice.SETTINGS) <= {option.name for option in options()}
     assert not [name for name in advice.SETTINGS if f"--{name.replace('_', '-')}" in flags]
 

@@ -3,10 +3,8 @@
 import subprocess
 import sys
 
-import psutil
 import pytest
 
-from tests.support.polling import until
 from tests.support.processes import LIMIT
 
 # A fork of the tests' server would not be the main module that spawned processes import.
@@ -15,7 +13,6 @@ pytestmark = pytest.mark.fresh
 SCRIPT = """
 import multiprocessing, os, signal, subprocess, sys, time
 import psutil, torch, gradsum
-from gradsum.worker.session.loader_signals import shield_loaders
 from torch.utils.data import DataLoader
 
 class Numbers:
@@ -53,7 +50,8 @@ def survive():
     loader = DataLoader(range(40), sampler=sampler, num_workers=1)
     batches = gradsum.State(sampler=sampler).batches(loader)
     next(batches)
-    validation = iter(DataLoader(Numbers(), num_workers=1))
+    assert (loader.worker_init_fn, loader.multiprocessing_context) == (None, None)
+    validation = iter(DataLoader(Numbers(), num_workers=1, multiprocessing_context="fork"))
     stop_own_process()
     signal_descendants()  # the second loader's process is still starting
     print("sums", sum(next(batches).item() for _ in range(20)), sum(validation).item())
@@ -72,13 +70,6 @@ def drain():
         print("drained with", error.code)
         raise
 
-def die():
-    shield_loaders()
-    batches = iter(DataLoader(range(40), num_workers=1))
-    next(batches)
-    print(*(child.pid for child in psutil.Process().children(recursive=True)), flush=True)
-    os.kill(os.getpid(), signal.SIGKILL)
-
 if __name__ == "__main__":
     multiprocessing.set_start_method(sys.argv[2])
     globals()[sys.argv[1]]()
@@ -95,7 +86,7 @@ def launch(folder, *arguments):
 
 
 @METHODS
-def test_all_loaders_get_their_batches_and_other_processes_still_end(method, tmp_path):
+def test_the_loaders_get_their_batches_and_other_processes_still_end(method, tmp_path):
     ran = launch(tmp_path, "survive", method)
     assert (ran.returncode, ran.stdout.split()[-3:]) == (0, ["sums", "210", "780"]), ran.stderr
 
@@ -105,20 +96,3 @@ def test_a_worker_drains_when_its_loaders_get_the_signal_too(method, tmp_path):
     ran = launch(tmp_path, "drain", method)
     assert (ran.returncode, ran.stdout.split()[-3:]) == (0, ["drained", "with", "0"]), ran.stderr
     assert "DataLoader" not in ran.stderr
-
-
-def test_the_fork_server_and_its_loaders_end_with_a_killed_worker(tmp_path):
-    """The worker has no launcher, which would kill them."""
-    (tmp_path / "train.py").write_text(SCRIPT)
-    words = [sys.executable, "train.py", "die", "forkserver"]
-    with subprocess.Popen(words, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as worker:
-        pids = [int(pid) for pid in worker.stdout.readline().split()]
-    assert len(pids) == 3, "the resource tracker, the server and the loader"
-    until(lambda: not any(map(is_running, pids)), LIMIT, "the loader's processes have exited")
-
-
-def is_running(pid):
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False

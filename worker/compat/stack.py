@@ -254,9 +254,27 @@ def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
     """Return whether two loops of its function enclose the innermost call outside some packages."""
     for frame in _walk():
         if frame.f_globals.get("__name__", "").partition(".")[0] not in skipped:
-            jumps = (it for it in dis.get_instructions(frame.f_code) if "BACKWARD" in it.opname)
-            return len({it.argval for it in jumps if it.argval <= frame.f_lasti < it.offset}) > 1
+            return len(_find_loop_starts(frame)) > 1
     return False
+
+
+def _find_loop_starts(frame: FrameType) -> set[int]:
+    """Return the offsets before the frame's position to which it can jump without an exception.
+
+    Since Python 3.12, the handlers of ``try`` and ``with`` follow a function's end and jump back.
+    """
+    exits = "JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE"
+    steps = list(dis.get_instructions(frame.f_code))
+    # The position may be in the cache that follows its instruction.
+    current = max(step.offset for step in steps if step.offset <= frame.f_lasti)
+    targets: set[int] = set()
+    is_reached = False
+    for step in steps:
+        if is_reached or step.offset == current or step.offset in targets:
+            if step.opcode in dis.hasjrel:
+                targets.add(step.argval)
+            is_reached = not step.opname.startswith(exits)
+    return {target for target in targets if target <= current}
 
 
 def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:

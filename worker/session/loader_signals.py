@@ -1,15 +1,13 @@
 """Keeps DataLoader processes alive when all processes of a machine receive SIGTERM.
 
 torch lets such a process die, and then raises in the training loop, which still needs batches to
-drain. So the signal is blocked from the start on, and only the parent's ends the process. A
+drain. So the signal is blocked from the fork on, and only the parent's ends the process. A
 ``worker_init_fn`` would leave a gap, and loaders restart exactly when other nodes are preempted.
-
-With the start method ``forkserver``, the server must survive too. Its children inherit its blocked
-signal, so loaders get a server of their own, and the script's other processes are not affected.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import multiprocessing
@@ -18,81 +16,114 @@ import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from multiprocessing.process import BaseProcess
+from multiprocessing import resource_tracker
 from typing import Any, Final
 
-from gradsum.worker.compat import patches
-from gradsum.worker.compat.fork_server import get_own_fork_server
 from gradsum.worker.compat.stack import calling_module
 
 _TERM: Final = [signal.SIGTERM]
-_PARENT_CHECK_INTERVAL: Final = 1.0  # seconds
 
 
-def shield_loaders() -> None:
-    """Make the loader processes that start from now on obey only their parent's SIGTERM."""
-    patches.PROCESS_START.install(_start_process)
-    patches.FORK_SERVER_CONNECT.install(_connect_to_fork_server)
+class _Shield:
+    """The handlers for ``os.register_at_fork``."""
+
+    def __init__(self) -> None:
+        self._forking: set[int] = set()  # threads that are starting a loader's process
+        self._is_loader = False
+
+    def block(self) -> None:
+        caller = calling_module((__name__, "multiprocessing"))
+        if caller.startswith(("torch.utils.data.", "torchdata.")):
+            if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, _TERM):
+                self._forking.add(threading.get_ident())
+
+    def resume_parent(self) -> None:
+        if threading.get_ident() in self._forking:
+            self._forking.remove(threading.get_ident())
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+
+    def resume_child(self) -> None:
+        was_loader, self._is_loader = self._is_loader, threading.get_ident() in self._forking
+        self._forking.clear()
+        if was_loader:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+        elif self._is_loader:
+            threading.Thread(target=_obey_parent, name="gradsum-loader", daemon=True).start()
+            _unblock_in_subprocesses()
 
 
-def _is_called_by_loader() -> bool:
-    caller = calling_module(("gradsum.", "multiprocessing"))
-    return caller.startswith(("torch.utils.data.", "torchdata."))
-
-
-@contextlib.contextmanager
-def _change_mask(how: int) -> Iterator[None]:
-    """Block or unblock SIGTERM for this thread, and so for the processes that it starts."""
-    mask = signal.pthread_sigmask(how, _TERM)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _start_process(start: Callable[[BaseProcess], None], process: Any) -> None:
-    if not _is_called_by_loader():
-        start(process)
-        return
-    process.run = _run_loader
-    # Starting the resource tracker would unblock the signal, but the loader's queues have done so.
-    with _change_mask(signal.SIG_BLOCK):
-        start(process)
-
-
-def _connect_to_fork_server(connect: Callable[[Any], Any], descriptors: Any) -> Any:
-    if _is_called_by_loader():
-        return get_own_fork_server(os.getpid()).connect_to_new_process(descriptors)
-    return connect(descriptors)
-
-
-def _run_loader() -> None:
-    """Run a loader's process, in which SIGTERM is blocked."""
-    parent = multiprocessing.parent_process()
-    threading.Thread(target=_obey, args=(parent,), name="gradsum-loader", daemon=True).start()
-    _unblock_in_children()
-    process = multiprocessing.current_process()
-    type(process).run(process)
-
-
-def _obey(parent: BaseProcess) -> None:
-    """Exit on the parent's SIGTERM, or at its death, which torch misses behind a fork server."""
-    while parent.is_alive():
-        received = signal.sigtimedwait(_TERM, _PARENT_CHECK_INTERVAL)
-        if received is not None and received.si_pid == parent.pid:
-            break
+def _obey_parent() -> None:
+    while signal.sigwaitinfo(_TERM).si_pid != os.getppid():
+        pass
     os._exit(0)  # as torch's handler does
 
 
-def _unblock_in_children() -> None:
-    """Keep ``terminate()`` working for a dataset's processes, which would inherit the mask."""
-    os.register_at_fork(after_in_child=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM))
+def _unblock_in_subprocesses() -> None:
+    """Keep ``terminate()`` working for a dataset's programs, which would inherit the mask."""
     popen: Any = subprocess.Popen
     start = popen.__init__
 
     @functools.wraps(start)
     def start_unblocked(*args: Any, **kwargs: Any) -> None:
-        with _change_mask(signal.SIG_UNBLOCK):
+        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+        try:
             start(*args, **kwargs)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     popen.__init__ = start_unblocked
+
+
+@functools.cache
+def shield_loaders() -> None:
+    """Make the loader processes that are forked from now on obey only their parent's SIGTERM."""
+    if hasattr(signal, "sigwaitinfo"):
+        shield = _Shield()
+        os.register_at_fork(
+            before=shield.block,
+            after_in_parent=shield.resume_parent,
+            after_in_child=shield.resume_child,
+        )
+
+
+@functools.cache
+def _share_exit_flag() -> Any:
+    """Return a shared flag that is set just before multiprocessing terminates its children."""
+    flag = multiprocessing.RawValue("b", 0)
+    atexit.register(setattr, flag, "value", 1)
+    return flag
+
+
+def _await_parent(flag: Any, init: Callable[[int], object] | None, worker: int) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0) if flag.value else None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+    if init is not None:
+        init(worker)
+
+
+@contextlib.contextmanager
+def shield_spawned(loader: Any) -> Iterator[None]:
+    """Make the processes that ``loader`` starts without a fork ignore SIGTERM until this one exits.
+
+    They are spawned even if the start method is ``forkserver``, which is the default from Python
+    3.14 on. That server would die with the signal. It cannot be shielded, because the script's
+    other processes would inherit its blocked signal.
+    """
+    if not getattr(loader, "num_workers", 0):
+        yield
+        return
+    context = loader.multiprocessing_context
+    if (context or multiprocessing).get_start_method() == "fork":
+        yield
+        return
+    init = loader.worker_init_fn
+    loader.multiprocessing_context = "spawn"
+    loader.worker_init_fn = functools.partial(_await_parent, _share_exit_flag(), init)
+    resource_tracker.ensure_running()  # which unblocks the signal
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _TERM)
+    try:
+        yield
+    finally:
+        loader.multiprocessing_context = context
+        loader.worker_init_fn = init
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
