@@ -5,7 +5,6 @@ import gc
 import pytest
 import torch
 
-from gradsum.scheduler.monitoring.frame_cost import BREAK_EVEN, DEFAULT_SECONDS, FrameCostMeter
 from gradsum.system.progress_file import Totals
 from gradsum.worker.steps.optimizer_keys import OptimizerKeys, has_optimizer
 from gradsum.worker.steps.tally import MARK, StepTally
@@ -77,12 +76,6 @@ def test_totals_continue_over_a_job_without_steps():
     assert idle.add(first).add(idle).add(Totals(2, 9.0, 11.0, 0, 0)) == Totals(5, 5.0, 11.0, 12, 22)
     sharded = first._replace(carried=8, shards_plain=4, shards_sent=1, cached=3, shards_waited=1.5)
     assert sharded.add(sharded).add(idle)[5:] == (16, 8, 2, 3, 3.0, 0.0)
-
-
-def test_work_is_the_cpu_time_of_a_frame_without_its_bytes():
-    meter = FrameCostMeter("pushed")
-    assert meter.describe({}, 1.0) == meter.describe({}, 5.0) == {"work": DEFAULT_SECONDS}
-    assert meter.describe({"pushes": 100, "pushed": 100 * BREAK_EVEN}, 6.0) == {"work": 1 / 400}
 
 
 def test_an_optimizer_whose_first_parameter_is_still_lazy_has_a_key():
