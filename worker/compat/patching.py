@@ -107,8 +107,9 @@ class Patch(NamedTuple):
 
     def _report_missing(self, target: str) -> None:
         library, name = _split_target(target)
-        if not hasattr(sys.modules[library], "__path__"):  # a script's file of the same name
-            return
+        module = sys.modules[library]
+        if not (hasattr(module, "__path__") and hasattr(module, "__version__")):
+            return  # a script's own file or package of the same name
         if is_older(library, self.since) or (self.before and not is_older(library, self.before)):
             return
         if not self.dispensable:

@@ -102,8 +102,10 @@ def test_a_package_that_imports_the_module_itself_is_refused_with_its_version(li
             import_module("future")
 
 
-def test_a_script_with_the_name_of_a_library_is_not_refused(library):
-    (library / "future.py").write_text("value = 7\n")
+@pytest.mark.parametrize("file", ["future.py", "future/__init__.py"])
+def test_a_script_with_the_name_of_a_library_is_not_refused(library, file):
+    (library / file).parent.mkdir(exist_ok=True)
+    (library / file).write_text("value = 7\n")
     patches.LIGHTNING_SAVE._replace(targets="future.inner:Trainer.save").install(print)
     assert import_module("future").value == 7
 

@@ -69,7 +69,7 @@ KINDS = {
     "set": (lambda n: {n, "a"}, "x"),
     "deque": (lambda n: deque([n]), "x"),
     "tuple": (lambda n: (1, [n]), "x[1]"),
-    "tensor": (lambda n: torch.full((300, 300), n, dtype=torch.int16).T, "x"),
+    "tensor": (lambda n: torch.full((300, 300), n, dtype=torch.bfloat16).T, "x"),
     "scalar tensor": (torch.tensor, "x"),
     "array": (lambda n: np.full(3, n), "x"),
 }
@@ -100,8 +100,6 @@ def build_ordinary(client):
         "best": copy.deepcopy(model.state_dict()),
         "weights": torch.randn(3),
         "center": torch.randn(3),
-        "noise": torch.randn(2, 2),
-        "projections": {"first": np.random.rand(3)},
         "scale": torch.randn(1, requires_grad=True),
         "stats": {"seen": 0, "loss": float("inf"), "rate": 0.5, "name": None},
         "history": [],
@@ -141,6 +139,18 @@ def test_an_ordinary_script_starts_resumes_and_rolls_back_in_silence(run, save, 
         return state.stats["seen"], state.patience, state.reader.offset
 
     assert run(work) == [(6, -1, 6)] * 2
+    assert not caplog.messages
+
+
+def test_the_start_hands_out_random_constants_in_silence(run, caplog):
+    def work(client, rank):
+        parts = {"noise": torch.randn(2, 2), "projections": {"first": np.random.rand(3)}}
+        state = State(client, parts)
+        list(state.steps(2))
+        return state.noise.tolist(), state.projections["first"].tolist()
+
+    first, second = run(work)
+    assert first == second
     assert not caplog.messages
 
 
