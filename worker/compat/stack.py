@@ -259,22 +259,32 @@ def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
 
 
 def _find_loop_starts(frame: FrameType) -> set[int]:
-    """Return the offsets before the frame's position to which it can jump without an exception.
+    """Return the targets of the jumps that lead back over the frame's position.
 
-    Since Python 3.12, the handlers of ``try`` and ``with`` follow a function's end and jump back.
+    Only jumps that it can reach without an exception count. Since Python 3.12, the handlers of
+    ``try`` and ``with`` follow a function's end and jump back.
     """
     exits = "JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE"
     steps = list(dis.get_instructions(frame.f_code))
+    indices = {step.offset: index for index, step in enumerate(steps)}
     # The position may be in the cache that follows its instruction.
-    current = max(step.offset for step in steps if step.offset <= frame.f_lasti)
-    targets: set[int] = set()
-    is_reached = False
-    for step in steps:
-        if is_reached or step.offset == current or step.offset in targets:
-            if step.opcode in dis.hasjrel:
-                targets.add(step.argval)
-            is_reached = not step.opname.startswith(exits)
-    return {target for target in targets if target <= current}
+    current = max(offset for offset in indices if offset <= frame.f_lasti)
+    pending = [indices[current]]
+    reached: set[int] = set()
+    starts: set[int] = set()
+    while pending:
+        index = pending.pop()
+        if index in reached or index == len(steps):
+            continue
+        reached.add(index)
+        step = steps[index]
+        if step.opcode in dis.hasjrel:
+            pending.append(indices[step.argval])
+            if step.argval <= current < step.offset:
+                starts.add(step.argval)
+        if not step.opname.startswith(exits):
+            pending.append(index + 1)
+    return starts
 
 
 def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:
