@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import sys
 import threading
@@ -88,6 +89,19 @@ def _no_output_in_the_tree() -> Iterator[None]:
     new = set(os.listdir(ROOT)).difference(before, ("build", "dist", "__pycache__"))
     left = sorted(name for name in new if not name.startswith("."))
     assert not left, f"this test, or one that ran beside it, wrote {left} into {ROOT}"
+
+
+@pytest.fixture(autouse=True)
+def _same_logger() -> Iterator[None]:
+    """A test that sets up gradsum's log must not hide the records of later ones from caplog."""
+    logger = logging.getLogger("gradsum")
+    handlers = list(logger.handlers)
+    level = logger.level
+    propagates = logger.propagate
+    yield
+    logger.handlers[:] = handlers
+    logger.setLevel(level)
+    logger.propagate = propagates
 
 
 @pytest.fixture(autouse=True)

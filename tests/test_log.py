@@ -4,20 +4,11 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Iterator
 
 import pytest
 
 from gradsum import log
 from gradsum.errors import UsageError
-
-
-@pytest.fixture(autouse=True)
-def _restore() -> Iterator[None]:
-    logger = logging.getLogger(log.ROOT)
-    before = (list(logger.handlers), logger.level, logger.propagate)
-    yield
-    logger.handlers[:], logger.level, logger.propagate = before
 
 
 def test_text_line_has_prefix_level_and_name(capsys: pytest.CaptureFixture[str]) -> None:

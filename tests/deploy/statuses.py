@@ -40,6 +40,8 @@ def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
         "info": {"bytes_in": members[0]["step"] * MIB if members else 0, "load": 0.5},
     }
     return {
+        "release": "1.0",
+        "worker_release": "1.0",
         "job": "digits",
         "state": "running",
         "workers": len(members),

@@ -43,7 +43,9 @@ def make_status(links, site="", **more):
 
 
 def list_words(reply):
-    return [" ".join(line.split()) for line in join_printable(describe(reply)).splitlines()]
+    lines = join_printable(describe(reply | {"release": "1.0"})).splitlines()
+    words = [" ".join(line.split()) for line in lines]
+    return words[: words.index("role release who") - 1]
 
 
 def test_status_says_why_a_machine_has_its_share():

@@ -84,7 +84,7 @@ def test_unusable_counters_are_ignored(value):
 def test_status_metrics_and_top(detailed):
     *_, before, last = Job(detailed=detailed).statuses
     assert last["shards"] == TOTALS
-    shown = "\n".join(describe(last))
+    shown = "\n".join(describe(last | {"release": "1.0"}))
     assert "64 MiB took 16 MiB on the network (25%); the gather caches hold 6 MiB" in shown
     assert "6.0 s for shards, of which the host worked on them for 2.0 s" in shown
     found, labels = scrape(last), ("job_name=job", "role=worker", "number=1")

@@ -38,12 +38,12 @@ from tests.support.processes import LIMIT, Process, Processes
 
 
 def test_status_lists_table_servers_and_their_tables() -> None:
-    idle = CoreDriver(2, 1).core.status()
+    idle = CoreDriver(2, 1).core.status() | {"release": "1.0", "worker_release": "1.0"}
     plain = list(describe(idle))
     assert list(describe(idle | {"table_servers": []})) == plain
     servers = entries(report(0), report(1, tables={"ann/items": 2 * MIB, "bo/\x1b[2J\n": 5}))
     lines = join_printable(describe(idle | {"table_servers": servers})).splitlines()
-    assert lines[len(plain) :] == [
+    assert lines[len(plain) - 3 : -4] == [  # the releases come last
         "",
         "table server    host  pid  tables  memory           rows fetched  rows updated  heard s",
         "127.0.0.1:7710  cpu0  40   1       1 MiB of 64 MiB  100           50            0.5",

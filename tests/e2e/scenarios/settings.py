@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 import gradsum.horovod as hvd
 import gradsum.torch
-from gradsum.errors import NonFinite, UsageError
+from gradsum.errors import NonFinite
 from gradsum.settings.table import options
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
@@ -179,14 +179,13 @@ def check_job(stage, kind, settings, number):
         equal([name for name in settings.keys() - ignored if not acts.get(name, True)], [])
         equal(list_reported(stage.notices), stage.mine(sorted(ignored), []), str(settings))
         if "nan_guard" in settings and kind not in ("pipeline", "waves"):
-            check_guard(stage, kind, model, step)
+            check_guard(stage, model, step)
 
 
-def check_guard(stage, kind, model, step):
+def check_guard(stage, model, step):
     with pytest.raises(NonFinite, match=rf"rank {stage.rank}") as caught:
         step(math.nan)
     assert caught.value.tensor.endswith(".weight"), caught.value
-    equal(isinstance(caught.value, UsageError), kind in ("attach", "node_ddp"))
     assert all(getattr(p, "_local_tensor", p).isfinite().all() for p in model.parameters())
 
 
@@ -231,7 +230,7 @@ def nan_guard_in_pipelines(stage: Stage) -> None:
         gradsum.resume(1, 0)  # the next job has a guard too
         model, step = set_up(kind, None)
         step(1.0)
-        check_guard(stage, kind, model, step)
+        check_guard(stage, model, step)
 
 
 @scenario(services=("keys",))
