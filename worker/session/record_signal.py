@@ -26,6 +26,8 @@ WRITE_DELAY: Final = 0.05
 """Seconds to wait for faulthandler to finish writing to the pipe."""
 
 _DEFAULT: Final = bytes(8)  # a struct sigaction begins with the handler
+_sigaction: Final = ctypes.CDLL(None).sigaction  # each CDLL is a reference cycle
+_Action: Final = ctypes.c_char * 256  # larger than struct sigaction on any platform
 
 
 class RecordSignal:
@@ -81,6 +83,6 @@ def _action() -> bytes:
 
 def _replace(action: bytes | None) -> bytes:
     """Install ``action`` for SIGUSR1, unless it is None, and return the previous sigaction."""
-    former = ctypes.create_string_buffer(256)  # larger than struct sigaction on any platform
-    ctypes.CDLL(None).sigaction(int(signal.SIGUSR1), action, former)
+    former = _Action()
+    _sigaction(int(signal.SIGUSR1), action, former)
     return former.raw

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import psutil
 
 _libc: Final = ctypes.CDLL(None)
+_TcpInfo: Final = ctypes.c_char * 512  # a type that nothing holds is cyclic garbage
 
 _TICKS: Final = os.sysconf("SC_CLK_TCK")  # in a second
 _PAGE: Final = os.sysconf("SC_PAGE_SIZE")
@@ -118,9 +119,10 @@ def read_sending_seconds(descriptor: int) -> float:
 
 
 def _read_tcp_info(descriptor: int, fields: struct.Struct) -> tuple[int, ...]:
-    info, size = ctypes.create_string_buffer(fields.size), ctypes.c_uint(fields.size)
+    info = _TcpInfo()
+    size = ctypes.c_uint(fields.size)
     _libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
-    return fields.unpack(info.raw)
+    return fields.unpack_from(info.raw)
 
 
 def read_machine_bytes() -> int:

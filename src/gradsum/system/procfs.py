@@ -13,6 +13,7 @@ from typing import Final
 _libc: Final = ctypes.PyDLL(None)
 _libc.read.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t)
 _libc.read.restype = ctypes.c_ssize_t
+_Line: Final = ctypes.c_char * 512  # a type that nothing holds is cyclic garbage
 
 
 def read_numbers(path: os.PathLike[str] | str) -> list[int]:
@@ -20,7 +21,7 @@ def read_numbers(path: os.PathLike[str] | str) -> list[int]:
     descriptor = _libc.open(os.fsencode(path), os.O_RDONLY | os.O_CLOEXEC)
     if descriptor < 0:
         return []
-    buffer = ctypes.create_string_buffer(512)
+    buffer = _Line()
     nbytes = _libc.read(descriptor, buffer, len(buffer))
     _libc.close(descriptor)
     line = buffer.raw[: max(nbytes, 0)].partition(b"\n")[0]

@@ -68,6 +68,25 @@ assert after == before
 """)
 
 
+def test_the_periodic_checks_leave_no_cyclic_garbage() -> None:
+    """Many trainers turn the collector off."""
+    run_program("""
+import gc, socket
+from gradsum.system import process_work, procfs
+one.install(heard.put)
+connection = socket.socket()
+gc.disable()
+gc.collect()
+kill()
+assert heard.get(timeout=120) == "SIGUSR1"
+assert record_signal._action() != bytes(8)
+assert procfs.read_numbers("/proc/self/statm")
+assert process_work._read_tcp_info(connection.fileno(), process_work._TCP_TIMES) == (0, 0)
+assert gc.collect() == 0
+connection.close()
+""")
+
+
 def test_a_script_that_takes_sigusr1_later_has_it_until_it_gives_it_back() -> None:
     """As a trainer does for as long as it runs, with what ``signal.getsignal`` has told it."""
     run_program("""
