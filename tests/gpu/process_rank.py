@@ -79,7 +79,8 @@ def default_device(device: torch.device) -> dict[str, Any]:
     total = gradsum.push_pull(lists, average=False, name="list")
     assert [each.tolist() for each in total] == [[5.0] * n for n in (1, 2, 3)]
     assert gradsum.broadcast_object({"lr": rank}, 1) == {"lr": 1}
-    assert sorted(ElasticSampler(range(5))) == [0, 1, 2, 3, 4]
+    order = torch.randperm(6, generator=torch.Generator().manual_seed(0), device="cpu").tolist()
+    assert list(ElasticSampler(range(6))) == order[rank::2]
     return {"weights": found}
 
 

@@ -74,7 +74,6 @@ def test_three_two_one_and_three_nodes_train_like_one_process(tmp_path, mode, si
     assert [launcher.err.count(WARNING) for launcher in job.launchers[:4]] == [0, 1, 1, 0]
     after, before = format_ranges(range(size, 3 * size)), format_ranges(range(3 * size))
     assert f"training continues on rank {after} (was {before})" in job.launchers[1].err
-    assert not any("len(loader) and" in launcher.err for launcher in job.launchers)
 
 
 @pytest.mark.long

@@ -107,14 +107,14 @@ def test_a_loop_that_depends_on_the_ranks_is_refused(warnings, mistake):
     assert not state.optimizer.is_inside_no_sync()
 
 
-def test_a_length_that_is_not_the_steps_of_an_epoch_is_reported(warnings):
+def test_the_length_is_the_steps_of_a_whole_epoch(warnings):
     state, loader = build()
-    assert len(loader) == len(list(state.batches(loader))) == 7
+    assert len(loader) == 7
+    assert [len(loader) for _ in state.batches(loader)] == [7] * 7
+    assert len(loader) == 7
+    state.epoch += 1
+    assert [len(loader) for _ in state.batches(loader, global_batch=10)] == [2] * 2
     assert not warnings
-    assert len(loader) == 0
-    assert "only what is left" in warnings.pop()
-    list(state.batches(loader, global_batch=10))
-    assert "was 7 when the program read it, but an epoch has 2 steps" in warnings.pop()
 
 
 def test_the_length_before_the_loop_is_that_of_one_rank(monkeypatch, caplog):

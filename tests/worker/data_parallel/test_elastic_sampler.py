@@ -19,7 +19,9 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.interfaces import JobRanks
+from gradsum.worker.session.global_session import default
 from gradsum.worker.session.local_session import LocalSession
+from tests.worker.naive import NaiveCluster
 
 AHEAD = 3  # batches that a loader has drawn before they are trained
 
@@ -94,7 +96,7 @@ def test_each_sample_is_used_once_per_epoch_while_ranks_join_and_leave(
             crowd.divide(ranks)
             crowd.train(steps)
         crowd.train(samples)
-        assert not any(map(len, crowd.samplers))
+        assert not any(sampler.count_remaining() for sampler in crowd.samplers)
         counts = [crowd.trained[index] for index in range(samples)]
         over = sum(counts) - samples * (epoch + 1)
         assert 0 <= over < 6
@@ -130,6 +132,32 @@ def test_without_changes_ranks_have_the_samples_of_torchs_distributed_sampler() 
             torchs.set_epoch(epoch)
             assert list(mine) == list(torchs)
             assert len(mine) == len(torchs)
+
+
+@pytest.mark.parametrize("is_elastic", [False, True])
+def test_a_plain_loop_divides_as_distributed_sampler(
+    is_elastic: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    samplers = [ElasticSampler(range(12), seed=9) for _ in range(3)]  # before init()
+    for rank, client in enumerate(NaiveCluster(3).run(lambda client: client)):
+        monkeypatch.setattr(client.session, "elastic", is_elastic)
+        monkeypatch.setattr(default, "client", client)
+        mine = samplers[rank]
+        torchs = DistributedSampler[int](Numbers(12), num_replicas=3, rank=rank, seed=9)
+        for epoch in range(3):
+            mine.set_epoch(epoch)
+            torchs.set_epoch(epoch)
+            assert len(mine) == 4
+            assert list(mine) == list(torchs)
+
+
+def test_before_init_the_launchers_ranks_divide(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(default, "client", None)
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    sampler = ElasticSampler(range(5), shuffle=False)
+    assert len(sampler) == 3
+    assert list(sampler) == [1, 3, 0]
 
 
 def test_an_earlier_epoch_restarts_and_the_current_one_continues() -> None:
@@ -207,6 +235,15 @@ def test_prefetched_batches_are_reloaded_when_ranks_change(workers: int) -> None
         (0, 5, [36, 39]),
         (1, 6, [2, 5, 8, 11]),
     ]
+
+
+def test_a_sampler_outside_the_state_follows_the_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    session = Changing({0: 2, 1: 3})
+    monkeypatch.setattr(default, "client", Client(session))
+    sampler = ElasticSampler(range(6), shuffle=False)
+    assert (list(sampler), len(sampler)) == ([0, 2, 4], 3)
+    session.pass_fence_point()
+    assert (list(sampler), len(sampler)) == ([0, 3], 2)
 
 
 def test_a_loader_whose_sampler_is_not_in_the_state_is_refused() -> None:

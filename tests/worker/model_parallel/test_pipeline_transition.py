@@ -15,6 +15,7 @@ from gradsum.worker.model_parallel.pipeline.microbatch_search import MicrobatchS
 from gradsum.worker.model_parallel.pipeline.partition import Costs, Device, Weight
 from gradsum.worker.model_parallel.pipeline.plan import Request, build_plan
 from gradsum.worker.model_parallel.pipeline.replanning import ADAPTABLE, Replanner, discount_frozen
+from gradsum.worker.session.global_session import default
 from tests.worker.model_parallel.transition_runs import (
     DATA,
     FROZEN,
@@ -120,6 +121,17 @@ def test_replicas_get_all_state_and_each_sample_once(options):
     (seen, *first), (others, *second) = run_ranks(2, work)
     assert sorted(itertools.chain(*seen, *others)) == list(range(25))
     assert_same(first, second, 0)
+
+
+def test_the_stages_of_a_pipeline_get_the_same_samples_in_a_plain_loop(monkeypatch):
+    def work(client):
+        return client, make_pipe(client).replica
+
+    for client, replica in run_ranks(4, work):
+        monkeypatch.setattr(default, "client", client)
+        sampler = ElasticSampler(range(8), shuffle=False)
+        assert len(sampler) == 4
+        assert list(sampler) == list(range(replica, 8, 2))
 
 
 def test_duplicate_data_is_refused():

@@ -61,16 +61,17 @@ class EpochBatches:
 
     def _advance(self) -> None:
         if self._pending and self._sampler.state_dict() == self._position:
-            self._sampler.divide(0, 1)
             self._sampler.advance(self._pending)
             self._position = self._sampler.state_dict()
         self._pending = 0
 
     def _load(self, replica: int, replicas: int) -> Iterator[tuple[int, Any]]:
         """Yield the size of each remaining global batch, and this pipeline's part of it."""
-        self._sampler.divide(0, 1)
         size = self._batch_size * (self._replicas or replicas)
-        batches = list(BatchSampler(self._sampler, size, self._drop_last))
+        self._sampler.set_layout(self._batch_size, size, self._drop_last)
+        batches = list(self._sampler.read_steps(size))
+        if self._drop_last:
+            batches = [indices for indices in batches if len(indices) == size]
         # An empty part cannot be collated, so load one sample for it and remove that again.
         parts = [indices[replica::replicas] or indices[:1] for indices in batches]
         loader = copy_loader(self._loader, parts)
