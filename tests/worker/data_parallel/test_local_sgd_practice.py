@@ -423,15 +423,16 @@ def test_parameters_that_are_never_averaged_are_refused(steps, by_hand):
             train_with_both(run, steps, step)
             assert steps == 1, "a round reports it, not only the end of the block"
 
-    NaiveCluster(2, drift="error").run(work)
+    NaiveCluster(2).run(work)
 
 
 @pytest.mark.parametrize("is_diloco", [False, True])
-def test_a_head_of_each_rank_is_kept_with_one_warning(is_diloco, caplog):
+def test_a_head_of_each_rank_is_kept_outside_of_the_model(is_diloco, caplog):
     def work(client):
         model = nn.ParameterDict({"body": torch.zeros(()), "head": torch.zeros(())})
         body, head, outer = (torch.optim.SGD([model[n]], 1.0) for n in ("body", "head", "body"))
-        with LocalSteps(client, model, body, 2, outer=outer if is_diloco else None):
+        shared = nn.ParameterDict({"body": model.body})
+        with LocalSteps(client, shared, body, 2, outer=outer if is_diloco else None):
             for _ in range(6):
                 model.zero_grad()
                 (-(model.body + model.head) * (1 + client.session.rank)).backward()
@@ -440,7 +441,7 @@ def test_a_head_of_each_rank_is_kept_with_one_warning(is_diloco, caplog):
         return model.body.item(), model.head.item()
 
     assert NaiveCluster(2).run(work) == [(9, 6), (9, 12)]
-    assert [caplog.text.count(f"rank {rank} trains 1 parameters") for rank in (0, 1)] == [1, 1]
+    assert not caplog.messages
 
 
 def test_one_block_for_each_optimizer_equals_one_optimizer():

@@ -1,8 +1,8 @@
 """Finds parameters of the model that are trained during local steps, but never synchronized.
 
 A trainable parameter outside of the block's optimizer is no error in itself: it may never change,
-or be kept equal by DDP. So ranks compare such parameters in each round, and report a difference.
-That is a warning, since a rank may keep its own head, or the script may average it later.
+or be kept equal by DDP. So ranks compare such parameters in each round. It is an error if they
+differ after a backward pass has reached one of them and its value has changed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ class UncoveredParameters:
         self._initial: dict[str, list[int]] = {}  # checksums
         self._hooks: list[Any] = []
         self._reached: set[str] = set()  # by a backward pass
-        self._has_warned = False
 
     def compute_fingerprint(self) -> int:
         """Return a hash of their values. If there are any, this synchronizes the device."""
@@ -52,21 +51,15 @@ class UncoveredParameters:
                 self._hooks.append(register(hook))
         return digest(repr(checksums).encode()) if checksums else 0
 
-    def report_trained(self) -> None:
-        """Warn once if this rank has trained any. Call it if the fingerprints differ.
-
-        Raises:
-            UsageError: Instead, with the setting ``drift="error"``.
-        """
-        if self._has_warned:
-            return
+    def refuse_trained(self) -> None:
+        """Raise UsageError if this rank has trained any. Call it if the fingerprints differ."""
         trained = [
             name
             for name, parameter in self._find_parameters().items()
             if name in self._reached and _compute_checksum(parameter) != self._initial[name]
         ]
         if trained:
-            error = UsageError(
+            raise UsageError(
                 f"rank {self._client.session.rank} trains {len(trained)} parameters of the model "
                 "that are not in the optimizer of LocalSGD or DiLoCo, so they are never averaged "
                 f"and differ between ranks: {', '.join(map(repr, trained[:5]))}",
@@ -75,10 +68,6 @@ class UncoveredParameters:
                 "muon, 20), gradsum.LocalSGD(model, adam, 20):`; to keep parameters per rank, "
                 "pass a module without them as the model",
             )
-            if self._client.session.settings.drift == "error":
-                raise error
-            self._has_warned = True
-            self._client.warn_of_result_once("local steps: %s", error)
 
     def close(self) -> None:
         """Remove the autograd hooks."""

@@ -150,7 +150,7 @@ class Votes:
                 "ranks; to leave a parameter out on one rank, set its .grad to None",
             )
         if fingerprints != voters * fingerprint:
-            self._uncovered.report_trained()
+            self._uncovered.refuse_trained()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the proposed weights that have not been voted on yet."""
