@@ -241,15 +241,6 @@ def calling_module(skipped: tuple[str, ...] = _WRAPPERS) -> str:
     return ""
 
 
-def find_calling_line(skipped: tuple[str, ...], function: str) -> tuple[str, int]:
-    """Return the file and line of the innermost call outside of some packages and one function."""
-    for frame in _walk():
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package not in skipped and frame.f_code.co_name != function:
-            return frame.f_code.co_filename, frame.f_lineno
-    return "", 0
-
-
 def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
     """Return whether two loops of its function enclose the innermost call outside some packages."""
     for frame in _walk():
