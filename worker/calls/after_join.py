@@ -63,6 +63,7 @@ def reopen(client: Client, last: int, steps_differ: bool) -> None:
         _raise_counters(client, broadcast.value(client, counters, root, "counters after join"))
     for optimizer in optimizers:
         broadcast.optimizer_state(client, optimizer, last)
+        optimizer.require_equal_rates()
     if session.reopen():
         client.catch_up()
 

@@ -148,6 +148,10 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """Apply the parameter updates that ``cross_barrier`` has delayed."""
         raise NotImplementedError
 
+    def require_equal_rates(self) -> None:
+        """Make every later step raise MismatchError if the ranks' learning rates differ."""
+        raise NotImplementedError
+
     def find_scaler(self) -> Any:
         """Return the GradScaler of the last step, or None."""
         raise NotImplementedError

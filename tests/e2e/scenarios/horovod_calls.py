@@ -7,6 +7,7 @@ import io
 import itertools
 import time
 import weakref
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -384,6 +385,37 @@ def compressed_and_delayed_steps_continue_after_join(stage):
         optimizer.flush()
         stage.same(*model.parameters())
         equal(int(optimizer.state[model[0].weight]["step"]), 9)
+        stage.again()
+
+
+def _train_with_schedule(stage, is_copied, **options):
+    """Run two uneven epochs and an even one, with a rate that falls in every step."""
+    model = seeded(mlp, 0)
+    inner = torch.optim.SGD(model.parameters(), lr=0.01)
+    optimizer = gradsum.DistributedOptimizer(inner, model=model, **options)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 20)
+    for batches in ((4, 2), (0, 3), (3, 3)):
+        for step in range(batches[stage.rank]):
+            optimizer.zero_grad()
+            square_loss(model, stage.rank, step).backward()
+            optimizer.step()
+            scheduler.step()
+        if len(set(batches)) > 1:
+            last = gradsum.join()
+            if is_copied:
+                scheduler.load_state_dict(gradsum.broadcast_object(scheduler.state_dict(), last))
+    optimizer.flush()
+    stage.same(*model.parameters())
+    equal(scheduler.get_last_lr(), [0.005])
+
+
+@scenario()
+def learning_rates_are_equal_after_join_or_the_step_is_refused(stage):
+    for options in ({}, {"cross_barrier": True}):
+        _train_with_schedule(stage, True, **options)
+        stage.again()
+        train = partial(_train_with_schedule, stage, False, **options)
+        raises(MismatchError, train, "learning rates of opt0 differ", "scheduler.load_state_dict")
         stage.again()
 
 

@@ -125,8 +125,10 @@ class Distributed(WrappedOptimizer):
         """Delay the step and return True, or wait for the averaged gradients and return False."""
         groups = self.param_groups
         self._gradients.drift.begin_step()
+        self._gradients.joined_rates.begin_comparison(groups)
         if self._delayed is not None and self._may_delay(closure):
             rounds = self._gradients.close_async(groups)
+            self._gradients.joined_rates.require_equal()
             self._delayed.defer(rounds, groups, self._gradients.pushes.confirm_sums)
             self._end_distributed_step()
             return True
@@ -137,6 +139,8 @@ class Distributed(WrappedOptimizer):
             )
         if closure is None and not self._skipping and not self._gradients.synchronized:
             self._synchronize(stepping=True)
+        if closure is None:
+            self._gradients.joined_rates.require_equal()
         return False
 
     @untraced
@@ -227,6 +231,10 @@ class Distributed(WrappedOptimizer):
     def catch_up(self) -> None:
         """Set the count of gradient accumulation windows to the job's, after joining it late."""
         self._gradients.catch_up()
+
+    def require_equal_rates(self) -> None:
+        """Make every later step raise MismatchError if the ranks' learning rates differ."""
+        self._gradients.joined_rates.enabled = True
 
     def find_scaler(self) -> Any:
         """Return the GradScaler of the last step, or None."""
@@ -336,6 +344,7 @@ class Distributed(WrappedOptimizer):
         def call() -> Any:
             loss = closure()
             self.synchronize()
+            self._gradients.joined_rates.require_equal()
             return loss
 
         return call

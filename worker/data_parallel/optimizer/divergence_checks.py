@@ -136,7 +136,7 @@ class LearningRateCheck:
             self._compare(self._answer)
         due = self.steps % MAX_CHECK_INTERVAL == 0 or self.steps & (self.steps - 1) == 0
         if due and self._enabled and not self._session.elastic:  # joiners have made fewer steps
-            mine = [_format_rate(group.get("lr")) for group in groups[:MAX_GROUPS]]
+            mine = [format_rate(group.get("lr")) for group in groups[:MAX_GROUPS]]
             self._answer = self._session.gather_async(f"learning rates of {self._group}", mine)
 
     def _compare(self, answer: Callable[[float], dict[int, Any]]) -> None:
@@ -158,5 +158,6 @@ class LearningRateCheck:
             )
 
 
-def _format_rate(rate: Any) -> str:
+def format_rate(rate: Any) -> str:
+    """Return a rate with six digits, which hides the rounding of different processors."""
     return f"{float(rate):g}" if isinstance(rate, int | float | torch.Tensor) else str(rate)

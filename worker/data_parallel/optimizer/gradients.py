@@ -44,6 +44,7 @@ from gradsum.worker.data_parallel.optimizer.gradient_scale import GradientScale
 from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes
 from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder, Readers
 from gradsum.worker.data_parallel.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
+from gradsum.worker.data_parallel.optimizer.rates_after_join import RatesAfterJoin
 from gradsum.worker.data_parallel.optimizer.sparse_pushes import SparsePushes
 from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
 from gradsum.worker.data_parallel.slow_paths import explain_relay_on
@@ -127,6 +128,7 @@ class Gradients(Component):
         self._order = order
         self.discards = DiscardCheck(self._session, self.group)
         self.rates = LearningRateCheck(self._session, self.group, enabled=not is_checked(client))
+        self.joined_rates = RatesAfterJoin(client, self.group)
         self.drift = create_drift_check(client, self.group, naming, groups, self._tracked)
         tracked = self._tracked
         self._outcomes = OutcomeCheck(
