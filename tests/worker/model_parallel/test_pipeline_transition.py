@@ -123,6 +123,23 @@ def test_replicas_get_all_state_and_each_sample_once(options):
     assert_same(first, second, 0)
 
 
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_length_from_before_the_pipeline_is_named(is_early, monkeypatch, caplog):
+    def work(client):
+        loader = DataLoader(DATA, 2, sampler=ElasticSampler(DATA))
+        if not client.session.rank:
+            monkeypatch.setattr(default, "client", client)
+            if is_early:
+                len(loader)
+        pipe = make_pipe(client)
+        if not client.session.rank:
+            len(loader)
+            pipe.batches(loader)
+
+    run_ranks(2, work)
+    assert ("by 2 ranks instead of 1 pipelines" in caplog.text) == is_early
+
+
 def test_the_stages_of_a_pipeline_get_the_same_samples_in_a_plain_loop(monkeypatch):
     def work(client):
         return client, make_pipe(client).replica

@@ -37,6 +37,7 @@ class EpochBatches:
                 "Pipeline.batches() needs a loader that returns batches of a fixed size in order",
                 hint="use DataLoader(dataset, batch_size=..., sampler=sampler)",
             )
+        self._sampler.review_early_length(pipe.replicas)
         self._drop_last = loader.batch_sampler.drop_last
         self._pipe, self._loader, self._replicas = pipe, loader, replicas
         self._pending = 0  # the samples of the current global batch, until they are counted
