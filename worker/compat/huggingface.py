@@ -138,16 +138,19 @@ def grouped_linear(rows: Any, weight: Any, bias: Any, ends: Any) -> Any:
 
 
 @functools.cache
-def redirect_balance_losses(around: Callable[..., Any]) -> None:
+def redirect_balance_losses(around: Callable[..., Any], is_usual: Callable[[Any], bool]) -> None:
     """Patch the loss of each modeling file of transformers, now or when it is imported."""
+    redirect = functools.partial(redirect_balance_loss, around, is_usual)
     if package := sys.modules.get("transformers.models"):
         for family in pkgutil.iter_modules(package.__path__):
             name = BALANCE_LOSS.targets.partition(":")[0].replace("*", family.name)
-            call_on_import(name, around, functools.partial(redirect_balance_loss, around))
+            call_on_import(name, around, redirect)
 
 
-def redirect_balance_loss(around: Callable[..., Any], source: Any) -> bool:
-    """Make a modeling file's loss call ``around``, and return whether it has the usual signature.
+def redirect_balance_loss(
+    around: Callable[..., Any], is_usual: Callable[[Any], bool], source: Any
+) -> bool:
+    """Make a modeling file's loss call ``around`` if it is the usual one, and return whether it is.
 
     The function object itself is changed, because libraries import it by name, at any time, and
     also for models of other families.
@@ -160,6 +163,8 @@ def redirect_balance_loss(around: Callable[..., Any], source: Any) -> bool:
     if list(inspect.signature(function).parameters) != _LOSS_ARGUMENTS:
         return False
     if (code := function.__code__) is not _call_around.__code__:
+        if not is_usual(function):
+            return False
         original = FunctionType(code, function.__globals__)
         function.__globals__["_gradsum_balance_loss"] = functools.partial(around, original)
         function.__code__ = _call_around.__code__

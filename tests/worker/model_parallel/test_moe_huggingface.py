@@ -10,7 +10,7 @@ import torch
 from torch.testing import assert_close
 
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
-from gradsum.worker.model_parallel.moe.huggingface import uses_grouped_mm
+from gradsum.worker.model_parallel.moe.huggingface import _has_usual_formula, uses_grouped_mm
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.steps.clip_grad import clip_grad_norm_
 from tests.worker.model_parallel.moe_configs import COMMON, FAMILIES
@@ -147,3 +147,44 @@ def test_a_loss_function_that_was_imported_by_name_covers_the_global_batch(monke
         return loss
 
     assert NaiveCluster(2).run(work) == pytest.approx([compute(whole, ids[:, 0])] * 2, abs=1e-6)
+
+
+OWN_LOSSES = {
+    "values": "sum(each.logsumexp(-1).square().mean() for each in gate_logits)",
+    "gradients": "usual(gate_logits, num_experts, top_k, attention_mask).detach()",
+    "padding": "usual(gate_logits, num_experts, top_k, None)",
+    "noise": "torch.rand(()) * 0 + gate_logits[0].mean()",
+}
+
+
+@pytest.mark.parametrize("formula", OWN_LOSSES.values(), ids=OWN_LOSSES)
+def test_a_balance_loss_with_another_formula_is_kept(formula, monkeypatch):
+    model, x = make_model("mixtral"), torch.randint(3, 64, (2, 1, 8))
+    stock = sys.modules[type(model).__module__].load_balancing_loss_func
+    source = types.ModuleType("edited_model")
+    vars(source).update(torch=torch, usual=lambda logits, *args: stock(tuple(logits), *args))
+    arguments = "gate_logits, num_experts, top_k, attention_mask"
+    exec(f"def load_balancing_loss_func({arguments}): return {formula}", vars(source))
+    monkeypatch.setitem(sys.modules, source.__name__, source)
+    model.__class__ = type("Edited", (type(model),), {"__module__": source.__name__})
+
+    def compute(model, rank):
+        logits = model.model(x[rank], output_router_logits=True).router_logits
+        return source.load_balancing_loss_func(logits, logits[0].shape[1], 2, None).item()
+
+    def work(client):
+        shard_model(client, part := copy.deepcopy(model))
+        return compute(part, client.session.rank)
+
+    expected = [compute(model, rank) for rank in range(2)]
+    with pytest.warns(UserWarning, match="edited_model.* differs from the usual balance loss"):
+        assert run_ranks(2, work) == pytest.approx(expected, abs=1e-5)
+
+
+def test_the_trial_of_a_loss_draws_no_random_numbers():
+    def draw(gate_logits, *_):
+        return torch.rand(()) + gate_logits[0].sum()
+
+    state = torch.get_rng_state()
+    assert not _has_usual_formula(draw)
+    assert torch.equal(torch.get_rng_state(), state)

@@ -2,7 +2,7 @@
 
 Each modeling file has its own ``load_balancing_loss_func``, which all instances of its models
 share. A sharded model marks its router logits, and that function is changed to compute the global
-loss for marked logits only.
+loss for marked logits only. A function with another formula stays as it is.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from gradsum.worker.model_parallel.moe.kernels import (
     select_kernel,
 )
 from gradsum.worker.model_parallel.moe.placement import GENERATION, Sharding
+from gradsum.worker.model_parallel.moe.trials import isolate_trial
 
 _LAYOUTS = [
     {up, "down_proj", *biases}
@@ -103,15 +104,17 @@ def use_global_balance_loss(model: nn.Module, sharding: Sharding) -> None:
         if not hasattr(type(module), "base_model_prefix"):  # not a PreTrainedModel
             continue
         module.register_forward_hook(functools.partial(_mark_logits, sharding))
-        redirect_balance_losses(_choose_loss)
+        redirect_balance_losses(_choose_loss, _has_usual_formula)
         check_balance_loss(module)
         for cls in type(module).__mro__:
             source = sys.modules.get(cls.__module__)
             name = patches.BALANCE_LOSS.name
-            if hasattr(source, name) and not redirect_balance_loss(_choose_loss, source):
+            if not hasattr(source, name):
+                continue
+            if not redirect_balance_loss(_choose_loss, _has_usual_formula, source):
                 text = (
-                    f"{cls.__module__}.{name} has an unknown signature, so the balance loss "
-                    "covers each rank's own tokens instead of the global batch"
+                    f"{cls.__module__}.{name} differs from the usual balance loss, so it is kept, "
+                    "and covers each rank's own tokens instead of the global batch"
                 )
                 fail_if_strict(text)
                 warnings.warn(text, stacklevel=4)
@@ -140,6 +143,17 @@ def _compute_loss(
     attention_mask: Tensor | None = None,
 ) -> Tensor:
     """Return the global loss. The mean of its gradients over the ranks is the global gradient."""
+    counts, scores = _sum_routing(gate_logits, num_experts, top_k, attention_mask)
+    totals = torch.stack([counts, scores.detach()])
+    sharding.world.all_reduce(totals, "the balance loss")
+    scores = totals[1] + (scores - scores.detach()) * sharding.world.size
+    return _weigh_load(totals[0], scores, top_k)
+
+
+def _sum_routing(
+    gate_logits: tuple[Tensor, ...], num_experts: int, top_k: int, attention_mask: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Return each expert's number of tokens, and the sum of its probabilities."""
     counts, scores = (gate_logits[0].new_zeros(num_experts, dtype=torch.float32) for _ in range(2))
     for logits in gate_logits:
         probabilities = logits.to(counts.device).softmax(-1)
@@ -148,8 +162,28 @@ def _compute_loss(
         selected = probabilities.topk(top_k).indices
         counts.scatter_add_(0, selected.flatten(), mask.expand_as(selected).flatten())
         scores = scores + (probabilities.float() * mask).sum(0)
-    totals = torch.stack([counts, scores.detach()])
-    sharding.world.all_reduce(totals, "the balance loss")
-    rows = totals[0].sum() / top_k
-    scores = totals[1] + (scores - scores.detach()) * sharding.world.size
-    return (totals[0] / rows * (scores / rows)).sum() * num_experts
+    return counts, scores
+
+
+def _weigh_load(counts: Tensor, scores: Tensor, top_k: int) -> Tensor:
+    rows = counts.sum() / top_k
+    return (counts / rows * (scores / rows)).sum() * len(counts)
+
+
+@functools.cache
+def _has_usual_formula(function: Any) -> bool:
+    """Return whether a balance loss has the values and gradients of ours on small inputs."""
+    with isolate_trial() as generator, torch.enable_grad():
+        padding = torch.arange(6) < torch.tensor([[6], [4]])
+        for count, top_k, mask in (4, 2, None), (7, 3, padding.long()), (16, 1, None):
+            logits = 3 * torch.randn(2, 12, count, generator=generator, dtype=torch.float32)
+            logits.requires_grad_()
+            expected = _weigh_load(*_sum_routing(logits.unbind(), count, top_k, mask), top_k)
+            wanted = expected, torch.autograd.grad(expected, logits)
+            try:
+                loss = function(logits.unbind(), count, top_k, mask)
+                found = loss, torch.autograd.grad(loss, logits)
+                torch.testing.assert_close(found, wanted, check_dtype=False)
+            except Exception:  # the usual function accepts these inputs
+                return False
+    return True
