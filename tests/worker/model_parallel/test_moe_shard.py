@@ -11,9 +11,19 @@ from torch.utils.checkpoint import checkpoint
 from gradsum.errors import MismatchError, UsageError
 from gradsum.moe import stats
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.model_parallel.moe.layer_trial import compare_layers
+from gradsum.worker.model_parallel.moe.placement import list_expert_tensors
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.tensors.holders import Holders, get_holders
-from tests.worker.sharded_experts import WIDTH, Block, compare, local_rows, make_model, run_ranks
+from tests.worker.sharded_experts import (
+    WIDTH,
+    Block,
+    Experts,
+    compare,
+    local_rows,
+    make_model,
+    run_ranks,
+)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +91,78 @@ def test_a_norm_that_all_experts_share_is_replicated():
     model[0].experts.post_expert_norm = nn.LayerNorm(WIDTH)
     parts = compare(model, [5, 3, 2], atol=1e-5)
     assert get_holders(parts[0][0].experts.post_expert_norm.weight) is None
+
+
+class ScaledExperts(Experts):
+    """Multiplies each expert's output by ``scale(self, expert, weights)``."""
+
+    def __init__(self, count, scale, shape=(1,)):
+        super().__init__(count)
+        self.scale = scale
+        self.post_expert_norm.weight = nn.Parameter(torch.rand(shape))
+
+    def forward(self, hidden, top_k_index, top_k_weights):
+        rows = torch.einsum("ti,tkij->tkj", hidden, self.weight[top_k_index])
+        rows = rows * self.scale(self, top_k_index, top_k_weights)
+        return (rows * top_k_weights[..., None]).sum(1)
+
+
+def select_rows(experts, index, _):
+    return experts.post_expert_norm.weight[index].view(*index.shape, -1)
+
+
+@pytest.mark.parametrize(
+    "scale, shape, is_split",
+    [
+        (select_rows, (WIDTH, WIDTH), True),
+        (select_rows, (WIDTH,), True),
+        (lambda experts, *_: experts.post_expert_norm.weight, (WIDTH,), False),
+        (lambda experts, *_: experts.post_expert_norm.weight.sum(0), (WIDTH, WIDTH), False),
+    ],
+)
+def test_values_decide_whether_a_norm_has_a_row_for_each_expert(scale, shape, is_split):
+    model = make_model(experts=WIDTH)
+    for block in model:
+        block.experts = ScaledExperts(WIDTH, scale, shape)
+    parts = compare(model, [5, 3], atol=1e-5)
+    assert bool(get_holders(parts[1][1].experts.post_expert_norm.weight)) == is_split
+
+
+@pytest.mark.parametrize("target", ["cpu", "meta", torch.bfloat16])
+@pytest.mark.parametrize(
+    "scale",
+    [
+        lambda _, index, weights: 1.0 + index[..., None],
+        lambda _, index, weights: 1 / weights.sum(1)[:, None, None],
+        lambda experts, *_: 1 / experts.num_experts,
+    ],
+    ids=["number", "other choices", "count"],
+)
+def test_experts_whose_shards_compute_something_else_are_refused(scale, target):
+    model = make_model()
+    model[1].experts = ScaledExperts(4, scale)
+    model.to(target)
+
+    def work(client):
+        with pytest.raises(UsageError, match="'1.experts'.* outputs of its shards differ"):
+            shard_model(client, part := copy.deepcopy(model))
+        assert [len(block.experts.weight) for block in part] == [4, 4]
+
+    run_ranks(2, work)
+
+
+@pytest.mark.parametrize("shape", [(4, WIDTH), (4,)])
+def test_random_experts_are_judged_by_their_shapes(shape):
+    model = make_model()[:1]
+    model[0].experts = ScaledExperts(4, lambda *_: torch.randn(WIDTH), shape)
+    state = torch.get_rng_state()
+    if len(shape) == 1:
+        with pytest.raises(UsageError, match="whether its experts share"):
+            compare_layers({"experts": model[0].experts}, 2)
+    else:
+        compare_layers({"experts": model[0].experts}, 2)
+        assert "post_expert_norm.weight" in dict(list_expert_tensors(model[0].experts))
+    assert torch.equal(torch.get_rng_state(), state)
 
 
 @pytest.mark.parametrize(

@@ -68,20 +68,32 @@ def run_experts(
         output = rows
     elif takes_sorted:
         output = forward(experts, rows, route.loads) * row_weights
-    elif forward_sorted := getattr(experts, "forward_sorted", None):
-        output = forward_sorted(rows, route.loads) * row_weights
-    elif uses_grouped_mm(experts, forward):
-        output = run_sorted(experts, rows, route.loads) * row_weights
     else:
-
-        def run(counts: list[int], rows: Tensor, weights: Tensor) -> Tensor:
-            return forward(experts, rows, find_row_experts(rows, counts)[:, None], weights)
-
-        output = avoid_empty_groups(run, route.loads, rows, row_weights)
+        output = run_local_experts(experts, forward, rows, route.loads, row_weights)
     output, idle = output.to(hidden.dtype), [] if route.assignments else trainable
     anchor = hidden.new_empty(0, requires_grad=route.needs_grad)
     result: Tensor = _combine(route, _attach(output, anchor, row_weights, *idle))
     return result
+
+
+def run_local_experts(
+    experts: nn.Module,
+    forward: Callable[..., Tensor],
+    rows: Tensor,
+    loads: list[int],
+    row_weights: Tensor,
+) -> Tensor:
+    """Return the weighted output for each of ``rows``, which are sorted by local expert."""
+    if forward_sorted := getattr(experts, "forward_sorted", None):
+        output: Tensor = forward_sorted(rows, loads)
+        return output * row_weights
+    if uses_grouped_mm(experts, forward):
+        return run_sorted(experts, rows, loads) * row_weights
+
+    def run(counts: list[int], rows: Tensor, weights: Tensor) -> Tensor:
+        return forward(experts, rows, find_row_experts(rows, counts)[:, None], weights)
+
+    return avoid_empty_groups(run, loads, rows, row_weights)
 
 
 def create_empty_inputs(row: list[int], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:

@@ -144,6 +144,11 @@ def get_family(cls: type) -> Family:
     return _FAMILIES.get(cls.__name__, _USUAL) if is_known else _USUAL
 
 
+def is_usual(experts: nn.Module) -> bool:
+    """Return whether an experts module needs no adaptation."""
+    return get_family(type(experts)) is _USUAL
+
+
 def find_experts(model: nn.Module) -> dict[str, Any]:
     """Return the experts modules by name, or raise an error that says why there are none."""
     modules = {name: module for name, module in model.named_modules() if not is_from_peft(module)}

@@ -17,7 +17,11 @@ from gradsum.worker.tensors.holders import Holders, find_holders, set_holders
 GENERATION: Final = "_gradsum_generation"
 """The attribute that all modules of a sharded model have during ``generate``."""
 
-_SHARED: Final = "post_expert_norm."  # Hugging Face applies this child to every expert's output
+NORM: Final = "post_expert_norm."
+"""The child that Hugging Face applies to every expert's output. The experts may share it."""
+
+STACKED_NORMS: Final = "_gradsum_stacked_norms"
+"""The attribute of an experts module that lists the tensors of ``NORM`` with a row per expert."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -52,8 +56,7 @@ class Sharding:
     @property
     def local_experts(self) -> range:
         """The experts of this rank. The range may be empty."""
-        bounds = self.group.index, self.group.index + 1
-        return range(*(-(-i * self.num_experts // self.group.size) for i in bounds))
+        return assign_experts(self.num_experts, self.group.size, self.group.index)
 
     @property
     def holders(self) -> tuple[int, ...]:
@@ -66,6 +69,11 @@ class Sharding:
     def make_holders(self, rows: tuple[int, int, int] | None) -> Holders:
         """Return the record of a tensor of this rank's experts. ``update_names`` names it."""
         return Holders("", self.holders, 1 / self.world.size, rows)
+
+
+def assign_experts(count: int, size: int, member: int) -> range:
+    """Return which of ``count`` experts a member of a group of ``size`` ranks holds."""
+    return range(*(-(-i * count // size) for i in (member, member + 1)))
 
 
 def unwrap_experts(module: nn.Module) -> nn.Module:
@@ -88,7 +96,9 @@ def find_sharded(model: nn.Module) -> dict[str, Any]:
 
 def list_expert_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
     """Return all parameters and buffers, except those that the experts of a layer share."""
-    return [(path, t) for path, t in list_named_tensors(module) if not path.startswith(_SHARED)]
+    stacked = vars(module).get(STACKED_NORMS, ())
+    named = list_named_tensors(module)
+    return [(path, t) for path, t in named if path in stacked or not path.startswith(NORM)]
 
 
 def keep_local_rows(owner: nn.Module, attribute: str, sharding: Sharding, rows: int = 1) -> None:

@@ -39,6 +39,7 @@ from gradsum.worker.model_parallel.moe.families import find_experts, get_family
 from gradsum.worker.model_parallel.moe.generation import patch_generate
 from gradsum.worker.model_parallel.moe.huggingface import use_global_balance_loss
 from gradsum.worker.model_parallel.moe.layer import MoELayer
+from gradsum.worker.model_parallel.moe.layer_trial import compare_layers
 from gradsum.worker.model_parallel.moe.machines import Advice, Machines
 from gradsum.worker.model_parallel.moe.placement import (
     Sharding,
@@ -68,7 +69,7 @@ def shard_model(
     if sharded := list(find_sharded(model)):
         raise UsageError(f"{sharded[0]!r} is already sharded", hint="call shard() once for a model")
     layers = find_experts(model)
-    _check_layers(model, layers)
+    _prepare_layers(model, layers, client.session.size // replicas)
     outermost = {name: [layer, *list_wrappers(model, name)][-1] for name, layer in layers.items()}
     check_unwrapped(client, outermost, "shard")
 
@@ -190,11 +191,19 @@ def _shard_reference(original: Any, callback: Any, *args: Any, **kwargs: Any) ->
     layers = find_sharded(kwargs["model"])
     if layers and reference is not None and not find_sharded(reference):
         unsharded = find_experts(reference)
-        _check_layers(reference, unsharded)
+        size = next(iter(layers.values())).sharding.group.size
+        _prepare_layers(reference, unsharded, size)
         for name, experts in zip(unsharded, layers.values(), strict=True):
             _shard_layer(reference, name, replace(experts.sharding, name=name, notes={}))
         _finish_sharding(reference)
     return original(callback, *args, **kwargs)
+
+
+def _prepare_layers(model: nn.Module, layers: dict[str, Any], size: int) -> None:
+    """Find the tensors to split over ``size`` ranks, or raise an error if outputs would change."""
+    _check_layers(model, layers)
+    compare_layers(layers, size)
+    _check_layers(model, layers)  # the comparison may have found more stacks
 
 
 def _check_layers(model: nn.Module, layers: dict[str, Any]) -> None:
