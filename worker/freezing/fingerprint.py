@@ -38,7 +38,7 @@ from gradsum.worker.compat.modules import (
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.optimizer.parameter_usage import Entrance, Exit, First
 from gradsum.worker.freezing.hook import Hook
-from gradsum.worker.freezing.outer_state import OuterState, list_bound_values
+from gradsum.worker.freezing.outer_state import OuterState, has_own_slots, list_bound_values
 from gradsum.worker.tensors.stream_copies import Download
 
 CONSTANTS = frozenset({type(None), bool, int, float, str, bytes, slice, torch.dtype, torch.Size})
@@ -158,6 +158,8 @@ class BlockState:
             return self._describe(value.tolist())
         if not hasattr(value, "__dict__"):
             raise Uncacheable(f"it has an attribute of type {kind.__name__}")
+        if has_own_slots(kind):
+            raise Uncacheable(f"it has an attribute of type {kind.__name__}, which has slots")
         if getattr(kind, "__slots__", ()):
             self.unkeyed.append(value)
         names = vars(value).keys() - _BOOKKEEPING
@@ -172,6 +174,11 @@ class BlockState:
             raise Uncacheable("it assigns to a global or closure variable")
         if outer.reads_files:
             raise Uncacheable("it may read a file")
+        if outer.hidden:
+            raise Uncacheable(
+                f"it reads an object of type {type(outer.hidden[0]).__name__}, whose contents the "
+                "keys do not cover; keep these values in a tensor, or pass them as an argument"
+            )
         self.unkeyed += outer.unkeyed
         return self._describe(outer.values)
 

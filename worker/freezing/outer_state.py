@@ -9,7 +9,7 @@ import functools
 import os
 import sys
 import types
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableSequence
 from typing import Any
 
 import numpy as np
@@ -27,12 +27,13 @@ class OuterState:
     """Follows the names in a function, or in a class's ``forward``, without running any code.
 
     Of an object, only the attributes whose names occur in the code are followed. Large containers
-    and the code of common libraries are left out.
+    and the code of common libraries are not followed.
 
     Attributes:
         values: the scalars, tensors, modules and code found, in the same order in every process.
         containers: the lists and dictionaries that lead to them.
-        unkeyed: the objects of which the code may read more than ``values`` has.
+        hidden: the objects that the code names, and whose data ``values`` lacks.
+        unkeyed: the other objects of which the code may read more than ``values`` has.
         is_assigned: whether the code assigns to a global or closure variable.
         reads_files: whether the code names one of the common functions that read a file.
     """
@@ -40,6 +41,7 @@ class OuterState:
     def __init__(self, root: Any) -> None:
         self.values: list[Any] = []
         self.containers: list[Any] = []
+        self.hidden: list[Any] = []
         self.unkeyed: list[Any] = []
         self._libraries: list[Mapping[str, Any]] = []
         self.is_assigned = False
@@ -78,13 +80,15 @@ class OuterState:
     def _expand(self, value: Any) -> list[Any]:
         """Return the parts of ``value``, and queue its attributes."""
         if isinstance(value, np.ndarray):
-            self.unkeyed += [value] * (value.size > _MAX_ITEMS)
-            return [value.tolist()] if value.size <= _MAX_ITEMS else []
+            if value.size > _MAX_ITEMS:
+                self.hidden.append(value)
+                return []
+            return [value.tolist()]
         if isinstance(value, (tuple, list, dict, set, frozenset)):
             if isinstance(value, (list, dict)):
                 self.containers.append(value)
             if len(value) > _MAX_ITEMS:
-                self.unkeyed.append(value)
+                self.hidden.append(value)
                 return []
             if isinstance(value, dict):
                 return [*value, *value.values()]
@@ -105,12 +109,16 @@ class OuterState:
                 self._namespaces.append((vars(value), set()))
             elif isinstance(value, types.ModuleType):
                 self._libraries.append(vars(value))
+            elif value.__name__ in ("get", "__getitem__") and _hides_data(value.__self__):
+                self.hidden.append(value.__self__)
             return [value.__name__]
         if type(state := getattr(value, "__dict__", None)) is dict:
             self._namespaces.append((state, set()))
             self.containers.append(state)
         # Slots and the methods behind operators have no name in the code.
-        if state is None or any(hasattr(type(value), n) for n in ("__slots__", "__getitem__")):
+        if _hides_data(value):
+            self.hidden.append(value)
+        elif state is None or any(hasattr(type(value), n) for n in ("__slots__", "__getitem__")):
             self.unkeyed.append(value)
         return [type(value)]
 
@@ -133,6 +141,22 @@ def list_bound_values(function: types.FunctionType) -> list[Any]:
         with contextlib.suppress(ValueError):  # not assigned yet
             values.append(cell.cell_contents)
     return values
+
+
+def has_own_slots(kind: type) -> bool:
+    """Return whether a class outside the common libraries gives its instances slots."""
+    bases = (base for base in kind.__mro__ if base.__module__.partition(".")[0] not in _LIBRARIES)
+    members = (member for base in bases for member in vars(base).values())
+    return any(isinstance(member, types.MemberDescriptorType) for member in members)
+
+
+def _hides_data(value: Any) -> bool:
+    """Return whether ``value`` holds the script's data in slots or behind an index."""
+    kind = type(value)
+    package = kind.__module__.partition(".")[0]
+    if package in sys.stdlib_module_names:
+        return isinstance(value, (Mapping, MutableSequence)) and value is not os.environ
+    return package not in _LIBRARIES and (hasattr(kind, "__getitem__") or has_own_slots(kind))
 
 
 def _is_library(namespace: Mapping[str, Any]) -> bool:

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-# The cache does not look into a deque.
 ROWS = collections.deque()  # the batch size of each call of a frozen block
+record_rows = ROWS.extend  # a block that named the deque would not be cached
 
 
 class Block(nn.Module):
@@ -18,7 +18,7 @@ class Block(nn.Module):
         self.register_buffer("shift", torch.zeros(8))
 
     def forward(self, x, mask):
-        ROWS.extend([] if self.training else [len(x)])
+        record_rows([] if self.training else [len(x)])
         x = self.linear(x + pool(x, mask)[:, None]).tanh() * self.scale + self.shift + x
         return (self.extra(self, x) if self.extra else x), None
 

@@ -245,10 +245,10 @@ def test_a_block_that_reads_a_file_is_not_cached(attach, warned, tmp_path):
 
 
 def test_verification_finds_state_outside_the_model(attach, warned, monkeypatch):
-    monkeypatch.setitem(globals(), "SCALE", collections.deque([0]))
-    stats = attach(model := Encoder(lambda _, x: x + SCALE[0])).stats
+    monkeypatch.setattr(np, "gain", [0], raising=False)
+    stats = attach(model := Encoder(lambda _, x: x + np.gain[0])).stats
     compare(model, make_batches(0))
-    SCALE[0] = 1
+    np.gain[0] = 1
     compare(model, make_batches(0))
     assert not stats.enabled
     warned("differ from recomputed")
@@ -258,22 +258,59 @@ class Slotted:
     __slots__ = ("gain",)
 
 
-@pytest.mark.parametrize("way", ["deque", "list", "array", "UserDict", "slot", "name", "library"])
+class Indexed:
+    def __init__(self):
+        self.items = {}
+
+    def __getitem__(self, key):
+        return self.items[key]
+
+    def __setitem__(self, key, value):
+        self.items[key] = value
+
+
+@pytest.mark.parametrize("way", ["deque", "list", "dict", "array", "UserDict", "index", "slot"])
+def test_a_block_that_reads_what_keys_miss_is_not_cached(attach, warned, monkeypatch, way):
+    holder = {
+        "deque": collections.deque([0, 0]),
+        "list": [0] * 999,
+        "dict": dict.fromkeys(range(300), 0),
+        "array": np.zeros(999),
+        "UserDict": collections.UserDict(),
+        "index": Indexed(),
+        "slot": Slotted(),
+    }[way]
+    monkeypatch.setitem(globals(), "SCALE", values := holder)
+    if way == "slot":
+        holder.gain = values = [0]
+        model = Encoder(lambda _, x: x + SCALE.gain[0])
+    else:
+        model = Encoder(lambda _, x: x + SCALE[0])
+    attach(model)
+    for values[0] in 0, 0, 1:
+        computed = compare(model, make_batches(0, 4))
+    assert computed == 2 * 4  # only the block before it is skipped
+    warned(f"reads an object of type {type(holder).__name__}")
+
+
+def test_a_block_that_reads_through_a_bound_method_is_not_cached(attach, warned):
+    offsets = {}
+    find = offsets.get
+    attach(model := Encoder(lambda _, x: x + find(0)))
+    for offsets[0] in 0, 0, 1:
+        compare(model, make_batches(0, 4))
+    warned("reads an object of type dict")
+
+
+@pytest.mark.parametrize("way", ["name", "library"])
 def test_unkeyed_state_gives_no_stale_batch(attach, warned, monkeypatch, way):
     holder, read = {
-        "deque": (collections.deque([0, 0]), None),
-        "list": ([0] * 999, None),
-        "array": (np.zeros(999), None),
-        "UserDict": (collections.UserDict(), None),
-        "slot": (Slotted(), lambda _, x: x + SCALE.gain[0]),
         "name": (types.SimpleNamespace(), lambda _, x: x + getattr(SCALE, "GAIN".lower())[0]),
         "library": (np, lambda _, x: x + np.gain[0]),
     }[way]
-    monkeypatch.setitem(globals(), "SCALE", values := holder)
-    if read:
-        monkeypatch.setattr(holder, "gain", values := [0, 0], raising=False)
-    values[0] = 0
-    stats = attach(model := Encoder(read or (lambda _, x: x + SCALE[0]))).stats
+    monkeypatch.setitem(globals(), "SCALE", holder)
+    monkeypatch.setattr(holder, "gain", values := [0, 0], raising=False)
+    stats = attach(model := Encoder(read)).stats
     compare(model, [*make_batches(0, 4)] * 3)
     values[1] = 1  # harmless, which one sample shows
     assert compare(model, [*make_batches(0, 4)] * 2) == 3
