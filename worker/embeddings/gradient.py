@@ -85,7 +85,8 @@ class TableGradient(StepListener):
     ) -> None:
         self.client, self.name, self.lr = client, table.spec.name, lr
         self._table, self._timings, self.is_used = table, timings, False
-        self.identity, self.idle = RowIdentity(table), IdleCheck(client, self.name)
+        self.identity = RowIdentity(table)
+        self.idle = IdleCheck(client, self.name, lr is not None or "optimizer" in chosen)
         self.rule = RuleCheck(table.spec, chosen)
         self._steps = self._most_rows = self._stamp = 0
         self.anchor = Parameter()
@@ -272,11 +273,14 @@ class TableGradient(StepListener):
             if self.client.session.settings.nan_guard and gradient is not None:
                 if not torch.from_numpy(gradient.values).isfinite().all():
                     raise describe_nonfinite(self.name, self.client.session.rank)
-            updates = self._table.step(gradient, scale / loss_scale, self._find_lr(group))
+            lr = self._find_lr(group)
+            # The anchor's averaged gradient also reaches the ranks that have used no row.
+            if gradient is not None or (self.anchor.requires_grad and self.anchor.grad is not None):
+                self.rule.compare(step.optimizer, self.anchor, group, self.lr)
+            updates = self._table.step(gradient, scale / loss_scale, lr)
             updates += self.anchor.requires_grad
             self.identity.mark_step()
             if gradient is not None:
-                self.rule.compare(step.optimizer, self.anchor, group, self.lr)
                 self._check_penalty()
             self._tune(0 if gradient is None else len(gradient.ids))
         # cross_barrier applies weight decay after the step has ended, which only 0 survives.

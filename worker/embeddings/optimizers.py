@@ -17,6 +17,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from gradsum.errors import UsageError
 from gradsum.proto.tables import TableSpec
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
@@ -38,6 +39,10 @@ _OPTIONS: Final = {
 }
 _UNSUPPORTED: Final = ("momentum", "weight_decay", "lr_decay", "amsgrad")
 _OWN_HINT: Final = "pass both optimizer= and lr= to give the table a rule of its own"
+_IDLE_HINT: Final = (
+    "put its parameters() in an optimizer that steps, even if it has its own optimizer= and lr=, "
+    "or call requires_grad_(False)"
+)
 _SEARCH_AFTER: Final = 2  # steps of one optimizer that pass over a table with a gradient
 _WARN_AFTER: Final = 100  # such steps or first backward passes, even if the anchor has an optimizer
 _log = logging.getLogger("gradsum.worker")
@@ -49,7 +54,7 @@ def find_group(optimizer: Optimizer, anchor: Tensor) -> dict[str, Any]:
 
 
 class RuleCheck:
-    """Warns if the rows do not train as a parameter of the script's optimizer would.
+    """Reports rows that would not train as a parameter of the script's optimizer does.
 
     A table with both ``optimizer=`` and ``lr=`` has a rule of its own, which may differ.
     """
@@ -63,14 +68,19 @@ class RuleCheck:
     def compare(
         self, optimizer: Optimizer, anchor: Tensor, group: dict[str, Any], lr: float | None
     ) -> None:
-        """Check a step of the table, whose own learning rate is ``lr``."""
+        """Check a step of the table, whose own learning rate is ``lr``, before it is applied.
+
+        Raises:
+            UsageError: If the rule differs from the optimizer's, and the script has not chosen so.
+        """
         name, rate = type(optimizer).__name__, group.get("lr")
         is_own = lr is not None and "optimizer" in self._chosen
         if optimizer not in self._compared:
+            chosen = {*self._chosen, *(() if lr is None else ("lr",))}
+            text = _check_rule(self._spec, chosen, optimizer, anchor)
             self._compared.add(optimizer)
             self._rates = None if is_own or lr is None or rate is None else (lr, float(rate))
-            chosen = {*self._chosen, *(() if lr is None else ("lr",))}
-            if text := _describe_other_rule(self._spec, chosen, optimizer, anchor):
+            if text:
                 self._warn(text)
             elif self._has_state and not is_own:
                 self._warn(
@@ -91,10 +101,12 @@ class RuleCheck:
         warn_of_result(_log, "table %r %s", self._spec.name, text)
 
 
-def _describe_other_rule(
+def _check_rule(
     spec: TableSpec, chosen: Collection[str], optimizer: Optimizer, anchor: Tensor
 ) -> str | None:
-    """Return how the table's update differs from the optimizer's, unless the script asked for it.
+    """Refuse an update that differs from the optimizer's, unless the script has chosen it.
+
+    Return the text of a warning if the script has chosen only a part of the difference.
 
     Args:
         chosen: The names of the table's arguments that the script has passed.
@@ -110,7 +122,10 @@ def _describe_other_rule(
         rule = next((k for k, kinds in _CLASSES.items() if isinstance(optimizer, kinds)), None)
         rate = "" if "lr" in chosen else f" with the learning rate of {name}"
         hint = f"pass optimizer={rule!r} to the table, or {_OWN_HINT}" if rule else _OWN_HINT
-        return f"uses {_CLASSES[spec.optimizer][0].__name__}{rate}, not the rule of {name}: {hint}"
+        text = f"uses {_CLASSES[spec.optimizer][0].__name__}{rate}, not the rule of {name}"
+        if "optimizer" not in chosen:
+            raise UsageError(f"table {spec.name!r} {text}", tensor=spec.name, hint=hint)
+        return f"{text}: {hint}"
     lacks, hints = [], []
     for key in _OPTIONS[spec.optimizer]:
         own = getattr(spec, key)
@@ -122,7 +137,13 @@ def _describe_other_rule(
     if not is_own and (ignored := [f"{k}={options[k]}" for k in _UNSUPPORTED if options.get(k)]):
         lacks += ignored
         hints.append(_OWN_HINT)
-    return f"trains without {name}'s {', '.join(lacks)}: {'; '.join(hints)}" if lacks else None
+    if not lacks:
+        return None
+    text = f"trains without {name}'s {', '.join(lacks)}"
+    hint = "; ".join(hints)
+    if not is_own:
+        raise UsageError(f"table {spec.name!r} {text}", tensor=spec.name, hint=hint)
+    return f"{text}: {hint}"
 
 
 @functools.cache
@@ -164,10 +185,15 @@ def _after_step(optimizer: Optimizer, *_: object) -> None:
 
 
 class IdleCheck:
-    """Warns once if a table gets gradients that no optimizer applies."""
+    """Reports a table whose gradients no optimizer applies.
 
-    def __init__(self, client: Client, name: str) -> None:
+    It is an error if the script has given the table a rule or a rate, but no optimizer that could
+    ever apply it. Any other table may be left out on purpose, and gets one warning.
+    """
+
+    def __init__(self, client: Client, name: str, has_rule: bool) -> None:
         self._client, self._name = client, name
+        self._must_step = has_rule  # until its first step
         self._passes = 0  # before the first step
         self._missed: Counter[int] | None = None  # steps by optimizer, since an unapplied gradient
         self._searched: set[int] = set()  # the optimizers whose steps have caused a search
@@ -198,23 +224,27 @@ class IdleCheck:
     def mark_step(self) -> None:
         """Record a step of the table."""
         self._passes, self._missed = _WARN_AFTER, None
+        self._must_step = False
 
     def _search(self, cause: object, anchor: Tensor) -> None:
         if id(cause) not in self._searched and not self._has_warned:
             self._searched.add(id(cause))
-            if anchor not in _find_optimized():
-                self._warn("its anchor is in no optimizer")
+            if anchor in _find_optimized():
+                return
+            # The search misses the objects that gc.freeze() has hidden.
+            if self._must_step and any(obj is cause for obj in gc.get_objects()):
+                raise UsageError(
+                    f"table {self._name!r} does not train, since its anchor is in no optimizer",
+                    tensor=self._name,
+                    hint=_IDLE_HINT,
+                )
+            self._warn("its anchor is in no optimizer")
 
     def _warn(self, reason: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            warn_of_result(
-                _log,
-                "table %r does not train, since %s: put its parameters() in an optimizer that "
-                "steps, even if it has its own optimizer= and lr=, or call requires_grad_(False)",
-                self._name,
-                reason,
-            )
+            text = "table %r does not train, since %s: %s"
+            warn_of_result(_log, text, self._name, reason, _IDLE_HINT)
 
 
 def _find_optimized() -> set[Tensor]:

@@ -23,7 +23,7 @@ class HostedEmbedding(Embedding):
         num_embeddings: The number of rows.
         embedding_dim: The size of each row.
         optimizer: "sgd", "adagrad" or "sparse_adam", as in ``torch.optim``. The default is "sgd".
-            Unless ``lr`` is passed too, the table warns if its anchor's optimizer has another rule.
+            Without it, a step raises UsageError if the anchor's optimizer has another rule.
         lr: The learning rate, which may be assigned later. By default it is that of the anchor's
             parameter group, so it follows the optimizer's scheduler.
         padding_idx: A row that starts as zeros and is not updated.

@@ -204,13 +204,40 @@ def test_resetting_trained_rows_is_reported(caplog):
 @pytest.mark.parametrize(
     ("options", "kind", "arguments", "text"),
     [
-        ({}, optim.Adagrad, {}, "not the rule of Adagrad: pass optimizer='adagrad'"),
+        ({}, optim.Adagrad, {}, "(?s)not the rule of Adagrad.*pass optimizer='adagrad'"),
         ({"lr": 0.1}, optim.RMSprop, {}, "uses SGD, not the rule of RMSprop"),
-        ({"optimizer": "adagrad"}, optim.Adam, {}, "with the learning rate of Adam"),
         ({}, optim.SGD, {"momentum": 0.9}, "without SGD's momentum=0.9"),
         ({"optimizer": "sparse_adam"}, optim.AdamW, {}, "without AdamW's weight_decay=0.01"),
-        ({"optimizer": "adagrad", "lr": 1}, optim.Adagrad, {"eps": 0.1}, "pass eps="),
         ({"optimizer": "sparse_adam"}, optim.SparseAdam, {"betas": (0.5, 0.6)}, "pass betas="),
+    ],
+)
+def test_a_rule_that_was_not_chosen_is_refused_before_it_is_applied(options, kind, arguments, text):
+    def work(client):
+        table = make_table(client, **options)
+        rows = table.fetch_weight()
+        with pytest.raises(UsageError, match=text):
+            step(table, kind(table.parameters(), lr=0.1, **arguments))
+        assert torch.equal(table.fetch_weight(), rows)
+
+    World(1).run(2, work)
+
+
+def test_a_frozen_table_may_be_in_any_optimizer(caplog):
+    def work(client):
+        model = Model(make_table(client).requires_grad_(False))
+        rows = model.table.fetch_weight()
+        train(client, model, optim.AdamW(model.parameters()), range(3))
+        assert torch.equal(model.table.fetch_weight(), rows)
+
+    World(1).run(1, work)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "kind", "arguments", "text"),
+    [
+        ({"optimizer": "adagrad"}, optim.Adam, {}, "with the learning rate of Adam"),
+        ({"optimizer": "adagrad", "lr": 1}, optim.Adagrad, {"eps": 0.1}, "pass eps="),
         ({"optimizer": "adagrad", "eps": 0.1}, optim.Adagrad, {"eps": 0.1}, None),
         ({"optimizer": "sgd", "lr": 0.1}, optim.AdamW, {}, None),
         ({}, optim.SGD, {}, None),
@@ -261,7 +288,7 @@ def test_a_table_in_no_optimizer_is_reported(way, caplog, monkeypatch):
     monkeypatch.setattr(optimizers, "_find_optimized", lambda: searches.append(1) or search())
 
     def work(client):
-        model = Model(make_table(client, optimizer="sgd", lr=0.1))
+        model = Model(make_table(client, lr=0.1 if way == "steps less often" else None))
         dense = optim.SGD(model.head.parameters(), 0.01)
         if way == "cross_barrier":
             wrap(client, dense, model=model, cross_barrier=True)
@@ -274,6 +301,32 @@ def test_a_table_in_no_optimizer_is_reported(way, caplog, monkeypatch):
     World(1).run(1, work)
     count = caplog.text.count("'items' does not train, since its anchor is in no optimizer")
     assert (count, len(searches)) == (way != "steps less often", 1)
+
+
+@pytest.mark.parametrize("cross_barrier", [False, True])
+@pytest.mark.parametrize("options", [{"optimizer": "adagrad"}, {"lr": 0.1}], ids=str)
+def test_a_table_with_a_rule_but_no_optimizer_is_refused(options, cross_barrier):
+    def work(client):
+        model = Model(make_table(client, **options))
+        dense = optim.SGD(model.head.parameters(), 0.01)
+        wrap(client, dense, model=model, cross_barrier=cross_barrier)
+        with pytest.raises(UsageError, match="'items' does not train, since its anchor is in no"):
+            train(client, model, dense, range(4))
+
+    World(1).run(1, work)
+
+
+def test_an_optimizer_that_the_search_cannot_see_causes_no_error():
+    def work(client):
+        model = Model(make_table(client, lr=0.1))
+        rows = model.table.fetch_weight()
+        dense, own = (optim.SGD(part.parameters(), 0.01) for part in (model.head, model.table))
+        gc.freeze()
+        train(client, model, dense, range(3))
+        own.step()
+        assert not torch.equal(model.table.fetch_weight(), rows)
+
+    World(1).run(1, work)
 
 
 @pytest.mark.parametrize("wraps", [False, True])
