@@ -91,9 +91,8 @@ def _no_output_in_the_tree() -> Iterator[None]:
     assert not left, f"this test, or one that ran beside it, wrote {left} into {ROOT}"
 
 
-@pytest.fixture(autouse=True)
-def _same_logger() -> Iterator[None]:
-    """A test that sets up gradsum's log must not hide the records of later ones from caplog."""
+def _restore_logger() -> Iterator[None]:
+    """A test or fixture that sets up gradsum's log must not hide later records from caplog."""
     logger = logging.getLogger("gradsum")
     handlers = list(logger.handlers)
     level = logger.level
@@ -102,6 +101,16 @@ def _same_logger() -> Iterator[None]:
     logger.handlers[:] = handlers
     logger.setLevel(level)
     logger.propagate = propagates
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _same_logger_after_a_module() -> Iterator[None]:
+    yield from _restore_logger()
+
+
+@pytest.fixture(autouse=True)
+def _same_logger_after_a_test() -> Iterator[None]:
+    yield from _restore_logger()
 
 
 @pytest.fixture(autouse=True)

@@ -174,9 +174,11 @@ def _weigh_load(counts: Tensor, scores: Tensor, top_k: int) -> Tensor:
 def _has_usual_formula(function: Any) -> bool:
     """Return whether a balance loss has the values and gradients of ours on small inputs."""
     with isolate_trial() as generator, torch.enable_grad():
-        padding = torch.arange(6) < torch.tensor([[6], [4]])
+        padding = torch.arange(6, device="cpu") < torch.tensor([[6], [4]], device="cpu")
         for count, top_k, mask in (4, 2, None), (7, 3, padding.long()), (16, 1, None):
-            logits = 3 * torch.randn(2, 12, count, generator=generator, dtype=torch.float32)
+            logits = 3 * torch.randn(
+                2, 12, count, generator=generator, dtype=torch.float32, device="cpu"
+            )
             logits.requires_grad_()
             expected = _weigh_load(*_sum_routing(logits.unbind(), count, top_k, mask), top_k)
             wanted = expected, torch.autograd.grad(expected, logits)

@@ -118,7 +118,7 @@ class _Trial:
         return True
 
     def _draw(self, *shape: int) -> Tensor:
-        return torch.randn(shape, generator=self._generator, dtype=torch.float32)
+        return torch.randn(shape, generator=self._generator, dtype=torch.float32, device="cpu")
 
     def _imitate(self, tensor: Tensor) -> Tensor:
         if not tensor.is_floating_point() or not tensor.dim():
@@ -131,10 +131,10 @@ class _Trial:
 
     def _run_whole(self, width: int) -> list[tuple[_Token, Tensor]]:
         whole = _copy_module(self._experts, self._tensors)
-        chosen = torch.arange(2 * _TOKENS) * (self._count - 1) // (2 * _TOKENS - 1)
+        chosen = torch.arange(2 * _TOKENS, device="cpu") * (self._count - 1) // (2 * _TOKENS - 1)
         results = []
         for choices in chosen.view(2, _TOKENS).T:
-            weights = torch.tensor([[0.5, 0.75]], dtype=torch.float32)
+            weights = torch.tensor([[0.5, 0.75]], dtype=torch.float32, device="cpu")
             token = _Token(self._draw(1, width), choices[None], weights)
             first, second = (whole.forward(*map(torch.clone, token)) for _ in range(2))
             if first.shape != token.hidden.shape or not _is_close(second, first):
