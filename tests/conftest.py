@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import hypothesis
@@ -18,7 +19,7 @@ from tests.support.frozen_heap import freezing_imports, frozen_heap
 from tests.support.held_port import held_port
 from tests.support.open_files import list_open_files
 from tests.support.polling import until
-from tests.support.rng_state import read_rng_state
+from tests.support.rng_state import SEEDING, read_rng_state
 
 pytest.register_assert_rewrite(  # helpers whose failed assertions should show their values
     "tests.e2e.jobs", "tests.e2e.junk", "tests.e2e.relays", "tests.e2e.table_jobs"
@@ -125,6 +126,23 @@ def _rng_state_for_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Avoid a deadlock in torch; see ``rng_state``."""
     if (torch := sys.modules.get("torch")) is not None:
         monkeypatch.setattr(torch, "get_rng_state", lambda: read_rng_state(torch.default_generator))
+
+
+@pytest.fixture(autouse=True)
+def _trials_apart_from_seeding(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A trial of ``moe.shard`` restores the generator, from which another rank may be drawing."""
+    package = "gradsum.worker.model_parallel.moe"
+    if (trials := sys.modules.get(f"{package}.trials")) is None:
+        return
+
+    @contextmanager
+    def isolate_trial():
+        with SEEDING, trials.isolate_trial() as generator:
+            yield generator
+
+    for name in "huggingface", "layer_trial":
+        if (module := sys.modules.get(f"{package}.{name}")) is not None:
+            monkeypatch.setattr(module, "isolate_trial", isolate_trial)
 
 
 @pytest.fixture(autouse=True)

@@ -1,7 +1,6 @@
 """peft's adapters on models that load only a rank's part of a checkpoint. Ranks are threads."""
 
 import copy
-import threading
 
 import peft
 import pytest
@@ -15,6 +14,7 @@ from gradsum.worker.checkpoint.pretrained import load_pretrained
 from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
+from tests.support.rng_state import SEEDING
 from tests.worker.pipelines import make_sgd, make_texts
 from tests.worker.sharded_experts import run_ranks
 
@@ -145,11 +145,10 @@ def test_ignoring_mismatched_sizes_keeps_the_adapters_of_sharded_experts(tmp_pat
     base = build("cpu", "mixtral", num_local_experts=4)
     trained = wrap(copy.deepcopy(base), target_modules="all-linear", init_lora_weights=False)
     trained.save_pretrained(tmp_path)
-    lock = threading.Lock()
 
     def work(client):
         shard_model(client, model := copy.deepcopy(base))
-        with lock:
+        with SEEDING:
             model = peft.PeftModel.from_pretrained(model, tmp_path, ignore_mismatched_sizes=True)
         return model(**BATCH).loss
 

@@ -1,10 +1,11 @@
 """Tiny Hugging Face models with experts."""
 
 import inspect
-import threading
 
 import torch
 import transformers
+
+from tests.support.rng_state import SEEDING
 
 SIZES = {
     "vocab_size": 32,
@@ -43,12 +44,11 @@ UNUSUAL = {
         **dict.fromkeys(["kv_lora_rank", "qk_rope_head_dim", "qk_nope_head_dim", "v_head_dim"], 8),
     },
 }
-_seed_lock = threading.Lock()
 
 
 def seeded(function, *args, **kwargs):
     """Call ``function`` with the same random numbers in every thread."""
-    with _seed_lock:
+    with SEEDING:
         torch.manual_seed(0)
         return function(*args, **kwargs)
 

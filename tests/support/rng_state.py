@@ -10,6 +10,9 @@ import threading
 
 _lock = threading.Lock()
 
+SEEDING = threading.RLock()
+"""Held while a rank seeds or restores torch's generator, which all threads share."""
+
 
 def read_rng_state(generator):
     """Return the state of a generator, with garbage collection paused."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -12,6 +11,7 @@ from torch import nn
 
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed, wrap
+from tests.support.rng_state import SEEDING
 
 M = TypeVar("M", bound=nn.Module)
 both = pytest.mark.parametrize("late", [False, True], ids=["soon", "late"])
@@ -33,11 +33,8 @@ def sgd(
     return wrap(client, inner, list(named), **how)
 
 
-_SEEDING = threading.Lock()  # ranks are threads and torch's seed belongs to the process
-
-
 def seeded(make: Callable[[], M]) -> M:
-    with _SEEDING:
+    with SEEDING:
         torch.manual_seed(0)
         return make()
 
