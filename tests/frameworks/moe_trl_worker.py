@@ -10,12 +10,12 @@ import trl
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from tiny_moe import make_model, make_tokens
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 import gradsum
 import gradsum.moe
 import gradsum.torch
+from tests.frameworks.tiny_moe import make_model, make_tokens
 
 FOLDER = Path(sys.argv[1])
 

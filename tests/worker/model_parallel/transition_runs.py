@@ -58,6 +58,7 @@ def make_pipe(client, model=None, make_optimizer=by_kind, **options):
 
 def train_whole(model, make_optimizer=by_kind):
     optimizer, sampler, losses = make_optimizer(list(model.parameters())), ElasticSampler(DATA), []
+    sampler.divide(0, 1)  # the reference may run within a job
     scheduler = make_scheduler(optimizer)
     for epoch in range(2):
         sampler.set_epoch(epoch)
