@@ -43,14 +43,14 @@ class Adapters(NamedTuple):
 
 
 def parse_count(text: str, most: int = MAX_MACHINES) -> int:
-    """Parse a whole number from 1 to ``most``."""
+    """Parse an integer from 1 to ``most``."""
     if not text.isascii() or not text.isdigit() or not 1 <= float(text) <= most:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {most}")
     return int(text)
 
 
 def parse_counts(text: str) -> tuple[int, ...]:
-    """Parse a list of whole numbers, such as ``3,3`` or ``2x3``."""
+    """Parse a list of integers, such as ``3,3`` or ``2x3``."""
     return _parse_list(text, parse_count)
 
 
