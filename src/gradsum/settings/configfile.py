@@ -36,7 +36,7 @@ _COMMAND_OPTIONS: Final[Mapping[str, str]] = {
         "server": "shards shard relay jobs",
         "table-server": "memory",
         "coordinator": "workers servers min_workers max_workers share journal once port_file "
-        "outlive_job stand_by min_servers",
+        "outlive_job stand_by min_servers also_bind",
     }.items()
     for option in names.split()
 }
