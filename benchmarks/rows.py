@@ -164,6 +164,14 @@ def _list_link_rows() -> Iterator[Row]:
         _predict("sim-10g-keys", "10 Gbit/s with keys", fast.with_keys()),
         _keys_claim("byteps-10g", "10 Gbit/s", fast, "Gloo", 5, claims.BYTEPS),
     )
+    for mbit in (1000, 10_000):
+        short, rate = _name_rate(mbit)
+        late = in_lab(mbit).with_keys().with_options(delay=0.3)
+        crowded = late.with_settings(PARK_BYTES="4M")  # a server gets 24 MB before their turn
+        yield _gloo(f"late-{short}", f"{rate}, rank 0 is late", late, None)
+        yield _gloo(
+            f"late-{short}-park", f"{rate}, rank 0 is late, above park_bytes", crowded, None
+        )
     for count, mbit in {8: 25, 16: 12}.items():
         ours = Spec(6 * MB, workers=count, servers=count, mbit=mbit)
         target = round(0.95 * 2 * (count - 1) / count, 3)  # 95% of the ideal speedup

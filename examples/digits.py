@@ -197,10 +197,8 @@ def main() -> int:
     accuracy = accuracy_of(model, data)
     agree, verdict = True, "not compared (--compare)"
     if args.compare:
-        # a + b equals b + a, but a sum of three or more floats depends on the order in which they
-        # arrive, unless the service adds in rank order.
-        in_order = os.environ.get("GRADSUM_DETERMINISTIC", "").lower() in ("1", "true", "yes", "on")
-        agree, verdict = compare(model, train_alone(args, data, size), size <= 2 or in_order)
+        # With more than two workers, each machine may add its own first, which rounds differently.
+        agree, verdict = compare(model, train_alone(args, data, size), exact=size <= 2)
 
     if args.json:
         result = {"workers": size, "accuracy": accuracy, "seconds": seconds, "steps": steps}

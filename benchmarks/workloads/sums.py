@@ -30,6 +30,7 @@ class Sum(Workload):
     dtype: str = "float32"
     gradients: bool = False
     asynchronous: bool = False  # makes no blocking call and marks no step
+    delay: float = 0.0  # seconds by which rank 0 is late; they are not counted
 
     def set_up(self) -> None:
         spec = self.spec
@@ -61,7 +62,9 @@ class Sum(Workload):
 
     def time_round(self) -> float:
         tensors = self._tensors()
-        start = time.perf_counter()
+        start = time.perf_counter() + self.delay
+        if self.delay and self.rank == 0:
+            time.sleep(self.delay)
         self._contender.reduce(tensors)
         return time.perf_counter() - start
 

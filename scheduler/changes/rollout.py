@@ -70,10 +70,6 @@ def fit_first_slices(plan: PlanMessage, config: Config, links: LinkReport) -> Pl
     probed = links.find_slowest_rate()
     if not probed or not config.auto_slices or config.deterministic:
         return plan
-    # Two ranks add in one order, and so do two relays of two. Relays encode by slices, so the
-    # reproducible sums of such a job must not begin to depend on a measurement.
-    if plan.machines and len(plan.members) <= 4:
-        return plan
     size = choose_first_size(probed, sum(not machine.is_spare for machine in links.machines))
     return plan._replace(slice_bytes=max(size, plan.slice_bytes))
 

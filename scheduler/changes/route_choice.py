@@ -4,6 +4,8 @@
   them. This applies only to relays that ``local=auto`` has chosen, and neither to sites nor
   in deterministic mode.
 - They return when they are needed or a rank asks for them, and then stay.
+- A rank that asks for the direct route waits until the plan has the route that is due, which
+  may be the one through the relays.
 - Any fence applies the choice. While a rank waits for it, the fence is an immediate one.
 """
 
@@ -25,7 +27,7 @@ from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.table import Table, TensorSpec
 
 DIRECT_TIMEOUT: Final = 5.0
-"""Seconds that a rank waits for a plan without relays. After that it pushes to its relay."""
+"""Seconds that a rank which prefers the direct route waits. After that it takes the plan's."""
 
 
 class Route(NamedTuple):
@@ -158,7 +160,7 @@ class RouteChoice:
         """Send the reply to a request that is ``seconds`` old, or return False if it must wait."""
         rank, message, obstacle = request.member.rank, request.message, frozen_reason(self._table)
         if message.direct:
-            if not (plan.direct or obstacle) and seconds < DIRECT_TIMEOUT and is_due:
+            if is_due and not obstacle and seconds < DIRECT_TIMEOUT:
                 return False
         elif plan.direct and obstacle:
             text = f"the job needs its relays again, but {obstacle}"

@@ -107,7 +107,7 @@ def workers(message: PlanMessage, ranks: Iterable[int]) -> dict[int, Peer]:
 def server_peers(message: PlanMessage) -> dict[int, Peer]:
     """Return the peers that connect to the servers: relays, and workers without a relay.
 
-    They are sorted by lowest rank, which is the order of additions in deterministic mode.
+    They are sorted by lowest rank, which is the order of additions (S6).
     """
     members, found = dict(message.members), {}
     relayed: set[int] = set()

@@ -128,13 +128,15 @@ class Rounds:
         payload = None if header.kind == data.ABSENT else frame.payload or b""
         mask = int.from_bytes(header.mask, "little")
         present = header.present if ranks > 1 else 1
+        link = self._links.by_peer[rank]
+        nbytes = 0 if link.local else header.length
         # For speed: Push(...) would cost a Python call.
-        push = tuple.__new__(Push, (payload, mask, ranks, present, wide))
+        push = tuple.__new__(Push, (payload, mask, ranks, present, wide, nbytes))
         if header.members <= 0:  # see Header
             slot.wants_sum = True
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return
-        counters, link = self._counters, self._links.by_peer[rank]
+        counters = self._counters
         counters["pushes"] += 1
         counters["bytes_in"] += header.length - frame.saved
         counters["bytes_in_plain"] += header.length
@@ -174,13 +176,13 @@ class Rounds:
     def _progress(self, slot: Slot) -> None:
         """Complete a slice's sum if possible, and request any dropped push that can now be added.
 
-        Deterministic mode adds in rank order, and drops early pushes that it cannot buffer.
+        Pushes are added in rank order, and early ones that cannot be parked are dropped (S6).
         """
         open_ = slot.open
         if open_ is None:
             return
         if open_.later:
-            for rank in slot.pop_due():
+            for rank in slot.pop_due(self.parking):
                 self._links.tell(rank, peer.Resend(slot.key, slot.index, slot.base + 1))
         if open_.forwarded:
             if not slot.roster.readers:
@@ -192,8 +194,8 @@ class Rounds:
 
     def apply_global_sum(self, slot: Slot, done: CompletedRound) -> None:
         """Queue a slice's global sum for a relay's workers, discarding their buffered pushes."""
-        for _, nbytes in () if slot.open is None else slot.open.parked.values():
-            self.parking.release(nbytes)
+        if slot.open is not None:
+            self.parking.release(sum(push.nbytes for push in slot.open.parked.values()))
         slot.apply_global_sum(done)
         self.finish(slot, done)
 

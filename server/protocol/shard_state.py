@@ -124,7 +124,7 @@ class ShardState:
                 ),
                 required=frozenset(writers),
                 # Two addends give the same sum in either order.
-                order=order if plan.message.deterministic and len(writers) > 2 else None,
+                order=order if len(writers) > 2 else None,
                 readers=self.readers(policy),
                 audience=tuple(peer for peer in plan.peers if self.domain(policy, peer)),
                 paced=policy.kind == SUM and not policy.ranks and SLOT_TYPES[policy.op].synchronous,

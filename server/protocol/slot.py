@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection, Iterable
-from itertools import takewhile
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 from gradsum.proto import data, peer
 from gradsum.proto.data import Frame, Header, new_header
-from gradsum.proto.dtypes import code_of
+from gradsum.proto.dtypes import code_of, size_of
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.reduce.adder import Accumulator, Adder
@@ -30,6 +29,7 @@ class Push(NamedTuple):
         ranks: Number of ranks that the peer represents.
         present: Number of those ranks that contributed data.
         wide: Whether the payload uses the wider dtype; see ``PartialSum``.
+        nbytes: The memory that parking it costs, which is none if it is in its sender's memory.
     """
 
     payload: Any
@@ -37,6 +37,7 @@ class Push(NamedTuple):
     ranks: int = 1
     present: int = 1
     wide: bool = False
+    nbytes: int = 0
 
 
 class OpenRound:
@@ -46,6 +47,7 @@ class OpenRound:
         arrived: Peers whose push has arrived, whether or not it has been added.
         contributed: Number of ranks in the push of each peer.
         forwarded: Whether a relay has sent its partial sum and awaits the global one (L1).
+        turn: A place in ``order`` before which all peers have contributed.
         parked: Pushes buffered until they are next in rank order (S6).
         later: Peers whose early push was dropped and must be requested again (S6).
     """
@@ -61,12 +63,14 @@ class OpenRound:
         "present",
         "priority",
         "sum",
+        "turn",
         "version",
     )
 
     def __init__(self, version: int, order: tuple[int, ...] | None) -> None:
         self.version = version
         self.order = order
+        self.turn = 0
         self.forwarded = False
         self.arrived: set[int] = set()
         self.contributed: dict[int, int] = {}
@@ -74,18 +78,17 @@ class OpenRound:
         self.mask = 0
         self.priority = 1 << 62
         self.sum: Accumulator | None = None
-        self.parked: dict[int, tuple[Push, int]] = {}
+        self.parked: dict[int, Push] = {}
         self.later: set[int] = set()
 
-    def is_next(self, rank: int) -> bool:
-        """Return whether ``rank``'s push may be added now.
-
-        In deterministic mode all peers before it must have contributed first; otherwise any order
-        is allowed.
-        """
-        if self.order is None:
-            return True
-        return all(r in self.contributed for r in takewhile(lambda r: r != rank, self.order))
+    def find_next(self) -> int | None:
+        """Return the peer whose push must be added next, or None if any push may be added."""
+        order = self.order or ()
+        while self.turn < len(order):
+            if order[self.turn] not in self.contributed:
+                return order[self.turn]
+            self.turn += 1
+        return None
 
 
 class CompletedRound:
@@ -147,7 +150,7 @@ class Roster(NamedTuple):
     """The peers that take part in the rounds of one policy under the current plan.
 
     Attributes:
-        order: The order of additions, if it is deterministic (S6).
+        order: The order of additions, or None if it cannot change a sum (S6).
         audience: The peers to notify once all readers have consumed a sum.
         paced: Whether pushes count toward the progress that flow control compares (F2).
     """
@@ -166,6 +169,11 @@ class ByteBudget:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
+
+    @property
+    def free(self) -> int:
+        """The bytes that can still be reserved."""
+        return self.limit - self.used
 
     def reserve(self, nbytes: int) -> bool:
         """Reserve ``nbytes`` and return True, or return False if that would exceed the limit."""
@@ -226,6 +234,7 @@ class Slot:
         "deferred",
         "done",
         "encoding",
+        "first_element",
         "gathering",
         "index",
         "key",
@@ -245,7 +254,9 @@ class Slot:
         self.index = index
         self.wire = unit.wire
         self.encoding = code_of(unit.wire)
-        self.length = unit.slices[index].length
+        slice_ = unit.slices[index]
+        self.length = slice_.length
+        self.first_element = slice_.offset // size_of(unit.wire)
         self.mask_bytes = (len(unit.members) + 7) // 8 if unit.packed else 0
         self.roster = roster
         self.deferred: dict[int, int] = {}  # by rank: the version of a push to request again (C4)
@@ -294,12 +305,12 @@ class Slot:
             self.open = OpenRound(self.base + 1, order)
         round_ = self.open
         round_.arrived.add(rank)
-        if push.payload is not None and round_.order and not round_.is_next(rank):
-            nbytes = memoryview(push.payload).nbytes
-            if not parking.reserve(nbytes):
+        if round_.order and push.payload is not None and round_.find_next() not in (rank, None):
+            if not parking.reserve(push.nbytes):
                 round_.later.add(rank)
                 return Verdict.LATER
-            round_.parked[rank] = (push, nbytes)
+            round_.later.discard(rank)
+            round_.parked[rank] = push
             return Verdict.PARKED
         self._count(round_, rank, push, adder)
         if round_.parked:
@@ -315,19 +326,28 @@ class Slot:
         round_.mask |= push.mask
         if round_.sum is None:
             mean = not self.wants_sum
-            # Random codings get another seed for each slice and version.
-            turn = 1_000_003 * self.key + 8_191 * self.index + round_.version
-            round_.sum = adder.start(self.wire, push.payload, mean, wide=push.wide, turn=turn)
+            seed = self._compute_seed(round_.version)
+            round_.sum = adder.start(self.wire, push.payload, mean, wide=push.wide, turn=seed)
         else:
             round_.sum.add(push.payload, push.wide)
 
+    def _compute_seed(self, version: int) -> int:
+        """Return the seed of a random coding for this slice's first block.
+
+        Codings count on from it, so a block gets the same seed however the tensor is sliced.
+        """
+        return 1_000_003 * self.key + 0x5BD1E995 * version + self.first_element
+
     def _take_parked(self, round_: OpenRound, adder: Adder, parking: ByteBudget) -> None:
-        places = {rank: place for place, rank in enumerate(round_.order or ())}
-        for rank in sorted(round_.parked, key=lambda rank: places.get(rank, len(places))):
-            if not round_.is_next(rank):
+        """Add the parked pushes whose turn has come."""
+        while round_.parked:
+            rank = round_.find_next()
+            if rank is None:  # the others are not required, so they come last
+                rank = min(round_.parked)
+            if rank not in round_.parked:
                 return
-            push, nbytes = round_.parked.pop(rank)
-            parking.release(nbytes)
+            push = round_.parked.pop(rank)
+            parking.release(push.nbytes)
             self._count(round_, rank, push, adder)
 
     def mark_exhausted(self, rank: int, ranks: int, adder: Adder, parking: ByteBudget) -> None:
@@ -336,26 +356,27 @@ class Slot:
 
         ``ranks`` is the number of ranks that it represents, all of which have called ``join()``.
         """
-        if self.open is not None and rank not in self.open.contributed:
-            self._count(self.open, rank, Push(None, ranks=ranks), adder)
-            self._take_parked(self.open, adder, parking)
+        round_ = self.open
+        if round_ is None or rank in round_.contributed or rank in round_.parked:
+            return
+        self._count(round_, rank, Push(None, ranks=ranks), adder)
+        self._take_parked(round_, adder, parking)
 
     def remove_peers(
         self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
     ) -> CompletedRound | None:
-        """Stop waiting for peers that left the plan, but keep what they have added (E3).
+        """Stop waiting for peers that left the plan, but keep what has arrived from them (E3).
 
         Return the completed round if no remaining reader needs it.
         """
         round_ = self.open
         if round_ is not None:
-            for rank in gone:
-                if rank in round_.parked:
-                    _, nbytes = round_.parked.pop(rank)
-                    parking.release(nbytes)
-                round_.later.discard(rank)
+            round_.later.difference_update(gone)
             if round_.order is not None:
-                round_.order = tuple(rank for rank in round_.order if rank not in gone)
+                # A relay may remain only for ranks that are out of data. It pushes no more.
+                awaited = self.roster.required.difference(gone).union(round_.parked)
+                round_.order = tuple(rank for rank in round_.order if rank in awaited)
+                round_.turn = 0
             self._take_parked(round_, adder, parking)
         done = self.done
         if done is None or not done.owed:
@@ -366,16 +387,29 @@ class Slot:
         self.done = None
         return done
 
-    def pop_due(self) -> set[int]:
-        """Remove and return the ranks that must now resend a push that was dropped for arriving
-        early.
+    def pop_due(self, parking: ByteBudget) -> list[int]:
+        """Remove and return the ranks that must now send again a push that came too early (S6).
 
-        This happens in deterministic mode, which adds pushes in rank order (S6).
+        These are the next rank and, as far as ``parking`` has room, those that follow it without
+        a gap. Asking them together saves a round trip for each.
         """
-        if self.open is None or not self.open.later:
-            return set()
-        due = {rank for rank in self.open.later if self.open.is_next(rank)}
-        self.open.later -= due
+        round_ = self.open
+        if round_ is None:
+            return []
+        next_ = round_.find_next()
+        due = list(round_.later) if next_ is None else []
+        room = parking.free
+        for rank in (round_.order or ())[round_.turn :]:
+            if rank not in round_.arrived and rank not in round_.contributed:
+                break
+            if rank not in round_.later:
+                continue
+            if rank != next_:
+                room -= self.length
+            if room < 0:
+                break
+            due.append(rank)
+        round_.later.difference_update(due)
         return due
 
     def missing(self, required: tuple[int, ...]) -> tuple[int, ...]:

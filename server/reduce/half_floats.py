@@ -141,6 +141,7 @@ class HalfSum:
         if self._round(out, 1, strict=True):
             return PartialSum(out.data, False)
         self._fold()
+        self._round_what_fits(np.asarray(self._wide))
         wide = np.asarray(self._wide) / self._blocks.scale
         return PartialSum(wide.astype(self._blocks.wider, copy=False).view(np.uint8).data, True)
 
@@ -166,6 +167,17 @@ class HalfSum:
                 exponent = max(members - 1, 0).bit_length()
                 self._round(out, 2**exponent)
         return SumResult(out.data, exponent, 1 if mean else members)
+
+    def _round_what_fits(self, wide: Array) -> None:
+        """Round the elements that do not overflow, as they would be in a slice of their own."""
+        for start in range(0, self._size, BLOCK):
+            block = wide[start : start + BLOCK]
+            fits = np.abs(block) < self._blocks.limit
+            rounded = np.where(fits, block, 0).astype("f4")
+            halves = np.empty(block.size, "u2")
+            self._blocks.narrow(rounded, halves)
+            self._blocks.widen(halves, rounded)
+            np.copyto(block, rounded, where=fits)
 
     def _fold_natively(self) -> bool:
         """Add the deferred payloads to the sum with the C kernels.

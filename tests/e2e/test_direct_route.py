@@ -119,6 +119,21 @@ def test_relays_stand_by_for_shards_and_compression_gives_the_bits_of_an_explici
     assert not [text for text in warnings if "relay" in text or "reconnect" in text]
 
 
+def test_the_first_large_sum_already_passes_the_relays_that_it_brings_back(tmp_path: Path) -> None:
+    def sum_large(plain: Plain) -> bool:
+        pushed = plain.push("large", np.ones(1 << 19, "f4"))
+        has_relays = not is_direct(plain)
+        assert set(pushed.wait()) == {2.0}
+        return has_relays
+
+    with serving(tmp_path, SIZE) as daemons:
+        add_relay(daemons)
+        with start_job(daemons, "auto") as job:
+            on_all(job, sum_shard)
+            assert all(map(is_direct, job))
+            assert on_all(job, sum_large) == [True, True]
+
+
 def test_a_direct_job_outlasts_its_relay_coordinator_and_a_server_and_then_gets_relays_back(
     tmp_path: Path, unused_address: str
 ) -> None:

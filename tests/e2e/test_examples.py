@@ -37,7 +37,7 @@ def test_digits_three_workers_agree_within_1e_5() -> None:
 
 @pytest.mark.long
 def test_digits_three_workers_in_rank_order_are_equal_bit_for_bit() -> None:
-    done = launch(3, DIGITS, "--compare", "--json", "--epochs", "6", GRADSUM_DETERMINISTIC="1")
+    done = launch(3, DIGITS, "--compare", "--json", "--epochs", "6")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "bit for bit" in result_of(done)["weights"]
 

@@ -52,10 +52,10 @@ def test_a_link_that_is_much_faster_than_the_job_at_most_doubles_the_slices(prob
     assert (found or START) >> 10 == kib
 
 
-@pytest.mark.parametrize(("ranks", "kib"), [(2, 256), (4, 256), (16, 2048)])
-def test_relays_whose_sums_are_reproducible_keep_their_first_slices(ranks, kib):
+@pytest.mark.parametrize("ranks", [2, 4, 16])
+def test_jobs_with_relays_start_with_slices_that_fit_their_links(ranks):
     plan = UnequalJob("ab", "ab").plan
     plan = plan._replace(slice_bytes=START, machines=("a", "b"), members=((0, 0),) * ranks)
     config = SimpleNamespace(auto_slices=True, deterministic=False)
     links = SimpleNamespace(find_slowest_rate=lambda: 40_000 * MB, machines=())
-    assert fit_first_slices(plan, config, links).slice_bytes >> 10 == kib
+    assert fit_first_slices(plan, config, links).slice_bytes >> 10 == 2048

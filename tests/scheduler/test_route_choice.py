@@ -227,6 +227,15 @@ def test_l6a_relays_that_have_returned_for_large_sums_stay() -> None:
         job.acknowledge()
 
 
+def test_l6a_a_rank_can_wait_for_the_relays_that_its_large_sum_brings_back() -> None:
+    job = Job().go_direct()
+    job.add(dense("g", 2 * MIB))
+    req = job.ask(True)
+    assert (job.fence.step, job.find_reply(req)) == (IMMEDIATE, None)
+    assert len(job.finish().machines) == 2
+    assert job.find_reply(req) == Registered(req, ())
+
+
 def test_l6a_large_sums_do_not_count_once_the_shards_of_the_step_are_known() -> None:
     job = Job().go_direct()
     job.add(dense("g", 2 * MIB))

@@ -26,7 +26,7 @@ def give(
     parking: ByteBudget | None = None,
     order: tuple[int, ...] | None = None,
 ) -> Verdict:
-    push = Push(array(*payload)) if payload else Push(None)
+    push = Push(array(*payload), nbytes=4 * len(payload)) if payload else Push(None)
     return one.contribute(rank, push, ADDER, parking or ByteBudget(1 << 20), order)
 
 
@@ -119,11 +119,35 @@ def test_s6_the_budget_is_shared_and_later_ranks_are_asked_once() -> None:
     assert give(other, 2, 1.0, parking=parking, order=order) is Verdict.PARKED
     assert give(one, 1, 1.0, parking=parking, order=order) is Verdict.PARKED
     assert give(one, 2, 1.0, parking=parking, order=order) is Verdict.LATER
-    assert one.pop_due() == set()
+    assert one.pop_due(parking) == []
     give(one, 0, 1.0, parking=parking, order=order)
-    assert one.pop_due() == {2}
-    assert one.pop_due() == set()
+    assert one.pop_due(parking) == [2]
+    assert one.pop_due(parking) == []
     assert give(one, 2, 1.0, parking=parking, order=order) is Verdict.COUNTED
+
+
+@pytest.mark.parametrize(("room", "asked"), [(0, [1]), (4, [1, 2]), (100, [1, 2, 3])])
+def test_s6_dropped_ranks_are_asked_together_if_there_is_room(room: int, asked: list[int]) -> None:
+    one, order = slot(), (0, 1, 2, 3, 4, 5)
+    for rank in (1, 2, 3, 5):
+        assert give(one, rank, 1.0, parking=ByteBudget(0), order=order) is Verdict.LATER
+    assert one.pop_due(ByteBudget(100)) == []
+    give(one, 0, 1.0, order=order)
+    assert one.pop_due(ByteBudget(room)) == asked  # rank 5 still waits behind rank 4
+
+
+def test_s6_a_push_in_its_senders_memory_is_parked_for_free() -> None:
+    shared = Push(array(1.0), nbytes=0)
+    assert slot().contribute(2, shared, ADDER, ByteBudget(0), (0, 1, 2)) is Verdict.PARKED
+
+
+def test_s6_a_peer_that_has_stopped_writing_holds_nobody_up() -> None:
+    one, parking, order = slot(), ByteBudget(100), (0, 1, 2)
+    give(one, 1, 2.0, parking=parking, order=order)
+    give(one, 2, 4.0, parking=parking, order=order)
+    one.roster = one.roster._replace(required=frozenset({1, 2}))
+    one.remove_peers((), (1, 2), ADDER, parking)
+    assert values(one.complete(2, ()).payload) == [6.0]
 
 
 def test_e7_a_standing_absence_opens_the_turn_of_those_behind() -> None:

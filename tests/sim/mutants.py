@@ -166,7 +166,7 @@ def s6_parked_twice_added_twice(patch: Patch) -> None:
 
 
 def s6_later_is_the_end(patch: Patch) -> None:
-    patch.setattr(Slot, "pop_due", lambda self: set())
+    patch.setattr(Slot, "pop_due", lambda self, parking: [])
 
 
 def f1_only_the_first_credit_record_counts(patch: Patch) -> None:
@@ -321,14 +321,15 @@ def e3_what_a_rank_has_added_is_forgotten_with_it(patch: Patch) -> None:
     patch.setattr(Slot, "remove_peers", remove_peers)
 
 
-def e3_parked_frames_of_ranks_that_are_gone_are_kept(patch: Patch) -> None:
+def e3_parked_frames_wait_for_ranks_that_are_gone(patch: Patch) -> None:
     real = Slot.remove_peers
 
     def remove_peers(self: Slot, gone: Any, *rest: Any) -> CompletedRound | None:
-        parked = {} if self.open is None else dict(self.open.parked)
+        order = None if self.open is None else self.open.order
         found = real(self, gone, *rest)
         if self.open is not None:
-            self.open.parked |= {rank: frame for rank, frame in parked.items() if rank in gone}
+            self.open.order = order
+            self.open.turn = 0
         return found
 
     patch.setattr(Slot, "remove_peers", remove_peers)

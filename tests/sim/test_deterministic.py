@@ -1,4 +1,4 @@
-"""S6: with ``deterministic`` the bits do not depend on who arrives when, nor on the park budget."""
+"""S6: the bits do not depend on who arrives when, on the park budget, or on the slices."""
 
 from __future__ import annotations
 
@@ -30,11 +30,9 @@ def contributions(seed: int, wire: str = "float32") -> list[bytes]:
     return [row.astype(wire).tobytes() for row in wide]
 
 
-def summed(order: tuple[int, ...], park: int, deterministic: bool = True) -> tuple[bytes, int]:
+def summed(order: tuple[int, ...], park: int) -> tuple[bytes, int]:
     """The sum when ranks push in this order, again on RESEND; and how many were put off."""
-    server = OneServer(
-        spec(elements=ELEMENTS), workers=RANKS, park=park, deterministic=deterministic
-    )
+    server = OneServer(spec(elements=ELEMENTS), workers=RANKS, park=park)
     payloads = contributions(7)
     put_off = 0
     for rank in order:
@@ -64,19 +62,17 @@ def test_s6_same_bits_for_every_arrival_order(park: int) -> None:
     assert (put_off == 0) == (park == 1 << 20)
 
 
-def test_s6_without_it_the_order_does_show() -> None:
+def test_s6_the_order_does_show_in_this_data() -> None:
     """The data is able to tell orders apart, so the test above says something."""
-    orders = itertools.permutations(range(RANKS))
-    assert len({summed(order, 0, deterministic=False)[0] for order in orders}) > 1
+    rows = [np.frombuffer(payload, np.float32) for payload in contributions(7)]
+    assert len({sum(order).tobytes() for order in itertools.permutations(rows)}) > 1
 
 
 def test_s6_half_types_too() -> None:
     results = set()
     payloads = contributions(3, "float16")
     for order in itertools.permutations(range(RANKS)):
-        server = OneServer(
-            spec(elements=ELEMENTS, wire="float16"), workers=RANKS, deterministic=True
-        )
+        server = OneServer(spec(elements=ELEMENTS, wire="float16"), workers=RANKS)
         for rank in order:
             server.push(rank, 1, bytearray(payloads[rank]), wire="float16")
         results.add((bytes(server.sums[0].payload), server.sums[0].header.exponent))
@@ -122,7 +118,7 @@ def test_s6_same_bits_over_any_network(seed: int, monkeypatch: pytest.MonkeyPatc
         draw(seed),
         workers=4,
         last=(3,) * 4,
-        deterministic=True,
+        deterministic=False,
         park=random.Random(seed).choice((0, 64, 100_000)),
         fences=(),
         late=[],

@@ -52,7 +52,7 @@ FIRST = {
     "e1_a_rank_waits_for_sums_of_domains_that_it_is_not_in": 4,
     "e2_a_forced_epoch_begins_anew_at_the_servers": 1,
     "e2_a_worker_does_not_push_again_under_a_forced_plan": 6,
-    "e3_parked_frames_of_ranks_that_are_gone_are_kept": 20,
+    "e3_parked_frames_wait_for_ranks_that_are_gone": 20,
     "e3_ranks_that_are_gone_are_still_owed_sums": 17,
     "e3_what_a_rank_has_added_is_forgotten_with_it": 20,
     "e5_a_condensed_sum_is_not_kept": 6,
@@ -106,7 +106,7 @@ LOSSES = (
 
 LATE = {"faults": "late", "aimed": True}
 EPOCHS = LATE | {"faults": "epochs"}
-ORDERED = {"deterministic": True, "park": 100_000}
+ORDERED = {"park": 100_000}
 FOCUS = {
     "e5_a_condensed": (LATE, "failures"),
     "s6_parked": (ORDERED, ""),

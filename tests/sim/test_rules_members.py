@@ -59,16 +59,16 @@ def test_e3_a_rank_that_is_gone_is_owed_nothing() -> None:
     assert server.engine.state.slots[0, 0].done is None
 
 
-def test_e3_parked_frames_of_a_rank_that_is_gone_are_dropped_and_hold_nobody_up() -> None:
-    server = OneServer(workers=4, deterministic=True)
+def test_e3_parked_frames_of_a_rank_that_is_gone_still_count_and_hold_nobody_up() -> None:
+    server = OneServer(workers=4)
     server.push(2, 1, array(1, 1, 1, 1))
     server.push(3, 1, array(4, 4, 4, 4))
     assert server.engine._rounds.parking.used == 32
     server.push(1, 1, array(16, 16, 16, 16))
-    server.step(without(0, 3, workers=4, deterministic=True))
+    server.step(without(0, 3, workers=4))
     assert server.engine._rounds.parking.used == 0
-    assert [(s.peer, s.header.members) for s in server.sums] == [(1, 2), (2, 2)]
-    assert values(server.sums[0].payload) == [17] * 4
+    assert [(s.peer, s.header.members) for s in server.sums] == [(1, 3), (2, 3)]
+    assert values(server.sums[0].payload) == [21] * 4
 
 
 def test_e2_frames_of_the_old_epoch_are_dropped_and_pushed_again() -> None:

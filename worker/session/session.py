@@ -24,7 +24,6 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
-from gradsum.scheduler.changes.relay_demand import is_lossy
 from gradsum.scheduler.members import reopening
 from gradsum.scheduler.members.admission import AWAITS_LEASE
 from gradsum.scheduler.members.silent_job import AWAITS_SILENT_JOB
@@ -450,8 +449,8 @@ class Session:
             last = start + REGISTER_BATCH >= len(specs)
             message = control.Register(0, group, part, last, pool)
             keys += self._call(message, f"registering {len(part)} tensors")
-        if any(map(is_lossy, specs)) and not self.joined:
-            self.routes.require_relays()
+        if not self.joined:
+            self.routes.prepare_for(specs)
         with self._lock:
             for key, spec in zip(keys, specs, strict=True):
                 self._specs[key] = spec, (spec.nbytes, spec.held)
