@@ -130,7 +130,11 @@ def test_an_adapter_of_a_pipeline_is_saved_whole_or_refused(tmp_path):
     stage, weights = run_ranks(2, work)[0]
     with pytest.raises(UsageError, match="full_state_dict"):
         stage.save_pretrained(tmp_path / "safe")
-    stage.save_pretrained(tmp_path / "pickled", safe_serialization=False)
+    with pytest.raises(UsageError, match="full_state_dict"):
+        stage.save_pretrained(tmp_path / "pickled", safe_serialization=False)
+    # Earlier releases wrote this file.
+    stage.peft_config["default"].save_pretrained(tmp_path / "pickled")
+    torch.save(peft.get_peft_model_state_dict(stage), tmp_path / "pickled" / "adapter_model.bin")
     half = peft.PeftModel.from_pretrained(copy.deepcopy(base), tmp_path / "pickled")
     with pytest.raises(UsageError, match="another pipeline stage"):
         half(**BATCH)

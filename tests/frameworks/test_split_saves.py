@@ -20,16 +20,20 @@ from tests.worker.pipelines import make_mlp, make_pipe, make_points
 from tests.worker.sharded_experts import run_ranks
 
 
-@pytest.mark.parametrize("layer, shape", [("2.0", (2, 8)), ("4.0", (0, 2, 8))])
-def test_peft_warns_unless_the_stage_has_the_whole_adapter(layer, shape, tmp_path, caplog):
+@pytest.mark.parametrize("layer, is_held", [("2.0", True), ("4.0", False)])
+def test_peft_saves_only_a_whole_adapter(layer, is_held, tmp_path):
     model = get_peft_model(make_mlp(), LoraConfig(r=2, target_modules=[layer]))
     options = {"loss_fn": F.cross_entropy, "cut": [3], "blocks": "base_model.model"}
     (batch,), file = make_points([6]), tmp_path / "adapter_model.bin"
 
     stage, _ = run_ranks(2, lambda client: make_pipe(client, model, batch, **options).model)
-    stage.save_pretrained(tmp_path, safe_serialization=False)
-    assert next(iter(torch.load(file).values())).shape == shape
-    assert ("incomplete adapter" in caplog.text) == (0 in shape)
+    if is_held:
+        stage.save_pretrained(tmp_path, safe_serialization=False)
+        assert next(iter(torch.load(file).values())).shape == (2, 8)
+    else:
+        with pytest.raises(UsageError, match="peft would save only this rank's part"):
+            stage.save_pretrained(tmp_path, safe_serialization=False)
+        assert not file.exists()
 
 
 def test_accelerate_does_not_replace_a_whole_model_by_some_experts(tmp_path):

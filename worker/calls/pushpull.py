@@ -28,7 +28,8 @@ from gradsum.worker.calls.repeated_sum import RepeatedSum, is_repeatable
 from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.tensors.foreign import read_all
+from gradsum.worker.tensors.foreign import require_values
+from gradsum.worker.tensors.operators import list_tensors
 from gradsum.worker.tensors.wire_bytes import VersionGuard, require_dense, require_writable, spec_of
 
 HIGHEST_PRIORITY: Final = -(2**31)
@@ -134,7 +135,8 @@ def start(
     else:
         client.session.check()
     if client.split:
-        tensors = read_all(tensors, in_place=inplace)
+        for tensor in list_tensors(tensors):
+            require_values(tensor)
     if inplace:
         require_writable(tensors, name or "")
     order = HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")

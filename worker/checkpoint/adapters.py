@@ -137,7 +137,7 @@ def _is_trained(layer: Any, adapter: str) -> bool:
     """Return whether the LoRA factor that starts at zero has other values."""
     is_linear = adapter in layer.lora_B
     factor = layer.lora_B[adapter].weight if is_linear else layer.lora_embedding_A[adapter]
-    return not factor.is_meta and bool(factor.any())
+    return not (factor.is_meta or is_foreign(factor)) and bool(factor.any())
 
 
 def _find_dependence(config: Any) -> str | None:

@@ -30,7 +30,7 @@ from gradsum.worker.steps.split_state import SPLIT_KEY, is_partial
 from gradsum.worker.steps.tracker import parameters_of
 from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.anchors import Anchored
-from gradsum.worker.tensors.foreign import is_foreign
+from gradsum.worker.tensors.foreign import is_blank, is_foreign
 from gradsum.worker.tensors.holders import Holders, find_holders, get_holders
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
@@ -132,9 +132,8 @@ def list_unrecorded(entries: Iterable[Entry]) -> list[str]:
     """Return the names of tensors without holders and values, as in a cut model's average."""
 
     def lacks_values(value: Any) -> bool:
-        is_float = type(value) in _DENSE and value.is_floating_point() and not value.is_meta
-        # Assigning a foreign tensor to ``.data`` keeps only its NaNs.
-        return is_foreign(value) or bool(is_float and value.numel() and value.isnan().all())
+        # A write through an alias, such as ``.data``, leaves the tensor's class as it is.
+        return is_foreign(value) or (type(value) in _DENSE and is_blank(value))
 
     return [entry.names[0] for entry in entries if not entry.holders and lacks_values(entry.value)]
 

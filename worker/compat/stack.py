@@ -89,7 +89,6 @@ FSDP_GROUP: Final = Variable(_FSDP, "FSDPParamGroup.post_backward", "self")
 STEPPING_OPTIMIZER: Final = Variable(
     "torch.optim.optimizer", "Optimizer.profile_hook_step.<locals>.wrapper", "self"
 )
-LOADED_TENSOR: Final = Variable("torch.nn.modules.module", "Module._load_from_state_dict", "param")
 
 _FEATURES: Final = {
     GROUP_BACKEND: 'the backend "gradsum"',
@@ -98,7 +97,6 @@ _FEATURES: Final = {
     P2P_BATCH: 'send or recv with the backend "gradsum"',
     FSDP_GROUP: "the drift check of FSDP2",
     STEPPING_OPTIMIZER: "an optimizer whose step() calls super().step() or has raised",
-    LOADED_TENSOR: "load_state_dict of a split model",
 }
 _DISPENSABLE: Final = (GROUP_DEVICE, GROUP_TIMEOUT, FSDP_GROUP)
 
@@ -215,15 +213,6 @@ def list_first_arguments(function: str) -> Iterator[tuple[Any, ...]]:
 def is_creating_optimizer_state() -> bool:
     """Return whether torch.distributed.checkpoint is stepping an optimizer to create its state."""
     return any(frame.f_globals.get("__name__") == f"{DCP}.state_dict" for frame in _walk())
-
-
-def find_loaded_tensor(default: Any) -> Any:
-    """From ``__torch_function__``, return the tensor that its caller is loading into."""
-    frame = sys._getframe(2)  # noqa: TID251
-    is_loading = frame.f_code.co_name == "_load_from_state_dict"  # also copies in other libraries
-    if frame.f_globals.get("__name__") == LOADED_TENSOR.module and not _is_defined(LOADED_TENSOR):
-        _report_missing(LOADED_TENSOR)
-    return frame.f_locals.get(LOADED_TENSOR.name, default) if is_loading else default
 
 
 def is_computing_norm() -> bool:

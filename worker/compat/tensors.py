@@ -59,7 +59,9 @@ get_view_base: Callable[[Tensor], Tensor | None] = make_getter("_base")
 PARAMETER_FLAG: Final = "_is_param"  # makes a subclass count as a Parameter
 LINKED_TENSORS: Final = ("grad", "_grad", "_base")
 FOREACH_PREFIX: Final = "_foreach_"
-QUERY_PREFIXES: Final = ("is_", "_has_")
+# These operators are pointwise too, but lack that tag.
+CONVERSIONS: Final = ("aten::_to_copy", "aten::_pin_memory", "aten::clone")
+COPIES: Final = ("aten::copy_", "aten::_foreach_copy_")
 
 _disable_modes = resolve_private(lambda: torch.utils._python_dispatch._disable_current_modes)
 

@@ -23,7 +23,7 @@ from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.compat.tensors import get_version
-from gradsum.worker.tensors.foreign import read_values
+from gradsum.worker.tensors.foreign import require_values
 
 
 class DtypeNames(NamedTuple):
@@ -151,7 +151,7 @@ def host_copy(tensor: torch.Tensor) -> torch.Tensor:
 
     This blocks for a GPU tensor. Gradients and sums are copied by staging.py instead.
     """
-    source = read_values(tensor).data
+    source = require_values(tensor).data
     if is_zero_copy(source):
         return source
     return torch.empty(source.shape, dtype=source.dtype, device="cpu").copy_(source)

@@ -52,7 +52,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "streams": "cuda",
     "tensors": "_utils _ops nn.parameter utils._python_dispatch",
 }
-EXEMPT = {"_hooks", "_foreach_", "_has_"}  # parts of names
+EXEMPT = {"_hooks", "_foreach_"}  # parts of names
 EXEMPT |= {"_tensors", "_write"}  # attributes of fsdp_reduce.py's own classes
 EXEMPT |= {"_hp_mapping", "_shutdown"}  # DeepSpeed's and NCCL's
 if torch.__version__ < "2.16":

@@ -5,6 +5,7 @@ import io
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -19,6 +20,7 @@ from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
+from gradsum.worker.model_parallel.split import guards
 from gradsum.worker.tensors import foreign
 from gradsum.worker.tensors.compression import Compression
 from tests.support import PROCESS_LIMIT
@@ -43,14 +45,15 @@ def make_model():
 MODEL, BATCHES = make_model(), make_points((6, 6, 6))
 
 
-def cut(client, model, at=2):
-    options = {"example": BATCHES[0], "loss_fn": F.cross_entropy, "cut": [at], "device": "cpu"}
+def cut(client, model, at=2, **options):
+    options |= {"example": BATCHES[0], "loss_fn": F.cross_entropy, "cut": [at], "device": "cpu"}
     return Pipeline(client, model, make_sgd, **options)
 
 
 @pytest.fixture(autouse=True)
 def forget_warnings():
-    foreign.warn_once.cache_clear()
+    foreign.warn_of_saved_part.cache_clear()
+    guards._warn_of_expanded_zeros.cache_clear()
 
 
 @pytest.fixture
@@ -61,6 +64,10 @@ def stages():
 def through_file(value):
     torch.save(value, buffer := io.BytesIO())
     return torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
+
+
+def select_own(stage):
+    return {key: t for key, t in stage.state_dict().items() if not foreign.is_foreign(t)}
 
 
 def convert(function):
@@ -77,7 +84,8 @@ COPIES = [
     convert(lambda t: 0.5 * t + t / 2),
     convert(lambda t: torch.zeros_like(t).add_(t)),
     convert(lambda t: torch.empty(t.shape).copy_(t)),
-    convert(lambda t: torch.stack([t, t]).mean(0)),
+    convert(lambda t: torch._foreach_mul([t, MODEL[0].bias.data], 1)[0]),
+    convert(lambda t: torch.inference_mode()(lambda: t.reshape(-1).double().view_as(t))().clone()),
 ]
 
 
@@ -91,7 +99,7 @@ def test_only_its_own_rank_loads_a_stages_state_dict(stages):
                 with torch.no_grad():
                     torch._foreach_zero_(list(restored.parameters()))
                 restored.load_state_dict(state)
-                assert_close(restored.state_dict(), own.state_dict(), rtol=0, atol=0)
+                assert_close(select_own(restored), select_own(own), rtol=0, atol=0)
                 for assign in (False, True):
                     (whole := make_model()).load_state_dict(state, strict=False, assign=assign)
                     with pytest.raises(UsageError, match="another pipeline stage"):
@@ -116,25 +124,8 @@ def test_a_foreign_weight_cannot_be_run_or_exported(stages):
     stripped = nn.Linear(4, 4)
     stripped.weight.data = layer.weight.data.clone()
     assert stripped.weight.isnan().all()
-    nn.utils.vector_to_parameters(
-        nn.utils.parameters_to_vector(layer.parameters()), [stripped.bias]
-    )
-    assert stripped.bias.isnan().all()
     layer.weight.data = torch.ones(4, 4)
     assert repr(layer.weight) == "ForeignTensor([4, 4], from '0.weight')"
-
-
-def test_reductions_cover_the_ranks_own_weights(stages):
-    total = sum(p.square().sum().item() for p in MODEL.parameters())
-    for square in (
-        lambda ps: sum(p.detach().pow(2).sum() for p in ps),
-        lambda ps: sum(p.data.norm().item() ** 2 for p in ps),
-        lambda ps: torch.cat([p.flatten() for p in ps]).norm() ** 2,
-        lambda ps: torch.stack(torch._foreach_norm(ps)).norm() ** 2,
-    ):
-        with torch.no_grad():
-            assert sum(square(list(each.parameters())) for each in stages) == pytest.approx(total)
-    assert all(p.isfinite().all() for p in stages[0].parameters())
 
 
 flatten = nn.utils.parameters_to_vector
@@ -144,92 +135,114 @@ def fill_buffer(ps):
     buffer = torch.ones(36)
     for part, p in zip(buffer.split([p.numel() for p in ps]), ps, strict=True):
         part.copy_(p.flatten())
-    buffer[3:30] *= 2
-    return buffer
 
 
-ARITHMETIC = [
+def assign_slice(ps):
+    torch.ones(20)[:16] = ps[0].flatten()
+
+
+READS = [
     flatten,
     fill_buffer,
-    lambda ps: (flatten(ps) - 0.5 * flatten(ps).detach().clone()).square().sum(),
-    lambda ps: flatten(ps).dot(flatten(ps)),
-    lambda ps: flatten(ps).double().abs().add_(1e-3).log_().mean(),
-    lambda ps: (flatten(ps) - flatten(MODEL.parameters())).norm(),
-    lambda ps: F.cosine_similarity(flatten(ps), flatten(ps) + 1, 0),
-    lambda ps: F.normalize(flatten(ps), dim=0).mul_(2).cumsum(0),
-    lambda ps: flatten(ps).abs().quantile(0.8),
-    lambda ps: flatten(ps).topk(3).values,
-    lambda ps: flatten(ps).sort(stable=True).indices,
-    lambda ps: flatten(ps).histc(4),
-    lambda ps: flatten(ps)[flatten(ps) != 0],
-    lambda ps: flatten(ps)[5:30].view(5, 5).T.data @ torch.ones(5),
-    lambda ps: torch.where(flatten(ps) > 0, flatten(ps), -1).sum(),
-    lambda ps: (flatten(ps) == 0).float().mean(),
-    lambda ps: copy.deepcopy(flatten(ps)).sum(),
-    lambda ps: through_file(flatten(ps)),
-    lambda ps: torch.stack([flatten(ps), 2 * flatten(ps)]).std(0),
-    lambda ps: torch.zeros(36).add_(flatten(ps)).lerp_(flatten(ps) + 1, 0.5),
-    lambda ps: torch.add(flatten(ps), 1, out=torch.empty(36)),
-    lambda ps: torch.from_numpy(flatten(ps).cpu().numpy()),
-    lambda ps: sum((p == 0).float().sum() for p in ps if p.dim()),
-    lambda ps: torch.stack([ps[0].sum() + ps[-1]]),
-    lambda ps: flatten(ps).cumsum_(0),
-    lambda ps: sum((p - q).norm() for p, q in zip(ps, MODEL.parameters(), strict=True)),
-    lambda ps: sum(p.flatten() @ p.flatten() for p in ps),
-    lambda ps: sum(p.abs().median() for p in ps),
-    lambda ps: sum(torch.linalg.svdvals(p)[0] for p in ps if p.dim() == 2),
-    lambda ps: sum((p @ torch.ones(4)).norm() for p in ps if p.dim() == 2),
-    lambda ps: sum(p.norm(dim=0) for p in ps if p.dim() == 2),
-    lambda ps: ps[0][0].clone().add_(ps[2][0]).sum(),
-    lambda ps: ps[0].clone().add_(1).tril(),
-    lambda ps: ps[-1].exp() + ps[0].sum(),
-    lambda ps: torch.zeros(()).add_(ps[-1]).add_(ps[0].sum()),
-    lambda ps: torch.tensor([ps[-1], ps[-1].item(), float(ps[0][0, 0])]),
+    assign_slice,
+    lambda ps: sum(p.pow(2).sum() for p in ps),
+    lambda ps: ps[0].data.norm(),
+    lambda ps: ps[0].detach().cpu().double().abs().max(),
+    lambda ps: torch._foreach_norm(ps),
+    lambda ps: torch._foreach_max(ps),
+    lambda ps: torch._foreach_abs(ps)[0].mean(),
+    lambda ps: nn.utils.parameters_to_vector(copy.deepcopy(ps)),
+    lambda ps: torch.stack([ps[0], ps[0]]),
+    lambda ps: ps[0].isfinite().all(),
+    lambda ps: (ps[0] == 0).count_nonzero(),
+    lambda ps: ps[0].equal(ps[0]),
+    lambda ps: torch.allclose(ps[0], torch.ones(4, 4)),
+    lambda ps: ps[0].T @ torch.ones(4),
+    lambda ps: torch.einsum("ij,ij", ps[0], ps[0]),
+    lambda ps: torch.linalg.svdvals(ps[0]),
+    lambda ps: ps[0].histc(4),
+    lambda ps: ps[0].sort(),
+    lambda ps: torch.ones(4)[ps[1] > 0],
+    lambda ps: torch.sum(ps[0], 0, out=torch.empty(4)),
+    lambda ps: ps[0][0, 0].item(),
+    lambda ps: float(ps[1][0]),
+    lambda ps: bool(ps[1][0] > 0),
+    lambda ps: ps[1].tolist(),
+    lambda ps: ps[1].detach().numpy(),
+    lambda ps: np.asarray(ps[1].data),
+    lambda ps: torch.from_dlpack(ps[1].data),
+    lambda ps: torch.zeros(4).add_(ps[1]).sum(),
+    lambda ps: torch.add(ps[1], 1, out=torch.empty(4)).sum(),
+    lambda ps: torch.where(torch.ones(4) > 0, ps[1], 0).sum(),
+    lambda ps: ps[3].add_(ps[1][:3]),
+    lambda ps: torch.distributed.all_reduce(ps[1].clone()),
 ]
 
 
-@torch.no_grad()
-def test_arithmetic_counts_foreign_weights_as_zeros_and_says_so(stages, caplog):
-    for stage in stages:
-        given = list(stage.parameters())
-        plain = [torch.zeros(p.shape) if foreign.is_foreign(p) else p for p in given]
-        for index, compute in enumerate(ARITHMETIC):
-            assert_close(compute(given).tolist(), compute(plain).tolist(), msg=f"case {index}")
-    assert caplog.text.count("covers only this rank's stage") == 1
-    assert caplog.text.count("gives zeros") == 1
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_every_read_reduction_and_concatenation_is_refused(stages, mode):
+    for read in READS:
+        with mode(), pytest.raises(UsageError, match=r"(?s)'0\.(weight|bias)'.*full_state_dict"):
+            read(list(stages[1].parameters()))
+    assert_close(stages[1][2].state_dict(), MODEL[2].state_dict())
 
 
-def test_a_function_of_it_adds_nothing(stages):
-    assert stages[1][0].weight.exp().sum() == 0
+def test_a_stage_is_printed_counted_converted_and_initialized(stages):
+    stage = stages[1]
+    assert str(stage) == str(MODEL)
+    assert "ForeignTensor([4], from '0.bias')" in str(stage.state_dict())
+    assert sum(p.numel() for p in stage.parameters() if p.requires_grad) == 36
+    assert sum(p.nbytes for p in stage.double().to("cpu").parameters()) == 36 * 8
+    weight = stage[0].weight
+    assert not weight.is_pinned() and weight.is_floating_point() and len(weight) == 4
+    assert_close(torch.zeros_like(weight), torch.zeros(4, 4).double())
+    assert_close(torch.ones(2).to(weight), weight.new_ones(2))
+    assert_close(torch.ones(16).view_as(weight), torch.ones(4, 4))
+    stage[0].reset_parameters()
+    weight.data.zero_().clamp_(-1, 1).copy_(torch.ones(4, 4))
+    stage.requires_grad_(False).zero_grad()
+    assert foreign.is_foreign(weight) and weight.untyped_storage().nbytes() == 8
 
 
-def test_a_vector_of_all_weights_is_summed_differentiated_and_written_back():
+def test_a_copy_receives_a_broadcast_but_is_not_summed():
     def work(client):
-        pipe, whole = cut(client, copy.deepcopy(MODEL)), flatten(MODEL.parameters()).detach()
-        named = dict(pipe.model.named_parameters())
-        ps, own = list(named.values()), pipe.optimizer.param_groups[0]["params"]
+        ps = list(cut(client, copy.deepcopy(MODEL)).model.parameters())
         options = {"average": False, "priority": None, "compression": Compression.none}
         for inplace in (False, True):
-            vector = flatten(ps).detach()
-            total = pushpull.start(client, vector, name="v", inplace=inplace, **options).wait()
-            assert_close(vector if inplace else total, whole)
+            other = ps[2 - 2 * client.session.rank].detach().clone()
+            with pytest.raises(UsageError, match="cannot read"):
+                pushpull.start(client, [other], name="v", inplace=inplace, **options)
         broadcast.tensors(client, [("factor", factor := ps[-1].detach().clone())], 1)
         assert factor.item() == 2
         broadcast.parameters(client, [("bias", bias := ps[3].detach().clone())], 1)
         assert_close(bias, MODEL[2].bias.detach())
-        assert_close(torch.autograd.grad(flatten(ps).square().sum() / 2, own), own)
-
-        def double():
-            parts = (2 * flatten(ps)).split([p.numel() for p in ps])
-            return [part.view_as(p) for part, p in zip(parts, ps, strict=True)]
-
-        with torch.no_grad():
-            nn.utils.vector_to_parameters(2 * flatten(ps), ps)
-            torch._foreach_copy_(ps, double())
-            pipe.model.load_state_dict(dict(zip(named, double(), strict=True)))
-        assert_close(flatten(gather_state_dict(client, pipe.model, False).values()), 8 * whole)
 
     run_ranks(2, work)
+
+
+def test_values_that_arrive_through_a_state_dict_complete_a_model(stages):
+    for device in ("cpu", "meta"):
+        model = make_model().to(device)
+        model.load_state_dict(stages[0].state_dict(), assign=True)
+        for key, value in model.state_dict().items():
+            value.copy_(MODEL.state_dict()[key])
+        assert_close(model(BATCHES[0][0]), MODEL(BATCHES[0][0]))
+
+
+def test_an_earlier_average_gets_the_integer_buffers_of_other_stages():
+    whole = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 3), nn.BatchNorm1d(3))
+
+    def work(client):
+        average = copy.deepcopy(whole)
+        pipe = cut(client, copy.deepcopy(whole), microbatches=2)
+        pipe.step(*BATCHES[0])
+        for key, value in average.state_dict().items():
+            value.copy_(pipe.model.state_dict()[key])
+        return [gather_state_dict(client, each, False) for each in (average, pipe.model)]
+
+    for found, expected in run_ranks(2, work):
+        assert_close(found, expected)
+        assert found["2.num_batches_tracked"] == 2
 
 
 def save_as(release, stage):
@@ -241,7 +254,7 @@ def save_as(release, stage):
 
 
 @pytest.mark.parametrize("release", ["0.2", "0.3"])
-def test_a_stages_file_loads_before_the_same_cut_only(stages, release, caplog, tmp_path):
+def test_a_stages_file_loads_before_the_same_cut_only(stages, release, tmp_path):
     files = [save_as(release, stage) for stage in stages]
 
     def load(rank):
@@ -253,7 +266,6 @@ def test_a_stages_file_loads_before_the_same_cut_only(stages, release, caplog, t
     expected = F.cross_entropy(MODEL(BATCHES[0][0]), BATCHES[0][1])
     losses = run_ranks(2, lambda c: cut(c, load(c.session.rank)).step(*BATCHES[0]))
     assert_close(losses, [expected] * 2)
-    assert "cut it at the same place" in caplog.text
     with pytest.raises(GradsumError, match="a stage without it"):
         run_ranks(2, lambda c: cut(c, load(c.session.rank), at=3))
     half = load(0).double().float()
@@ -290,6 +302,10 @@ def test_a_new_process_recognizes_a_stages_file(stages, tmp_path):
 
 
 def test_expanded_zeros_of_unknown_origin_load_with_a_warning(stages, caplog):
+    zeroed = MODEL.state_dict()
+    zeroed["0.bias"] = torch.zeros(()).expand(4)
+    make_model().load_state_dict(zeroed)
+    assert "one expanded zero" not in caplog.text
     (model := make_model()).load_state_dict(dict(save_as("0.2", stages[0])))
     assert not model(BATCHES[0][0]).any() and "one expanded zero" in caplog.text
 
@@ -316,7 +332,7 @@ def test_a_stages_state_dict_is_broadcast_among_its_holders():
         for value in pipe.model.state_dict().values():
             value.add_(pipe.replica)
         broadcast.parameters(client, pipe.model.state_dict())
-        return pipe.model.state_dict()
+        return select_own(pipe.model)
 
     found = run_ranks(4, work)
     assert_close(found[2:], found[:2], rtol=0, atol=0)
@@ -333,6 +349,13 @@ def update_by_assignment(average, model):
         mean.data = 0.6 * mean.data + 0.4 * parameter.data
 
 
+@torch.no_grad()
+def update_by_lists(average, model):
+    means = list(average.parameters())
+    changes = torch._foreach_sub(list(model.parameters()), means)
+    torch._foreach_add_(means, changes, alpha=0.4)
+
+
 def update_by_state_dict(average, model):
     for key, value in average.module.state_dict().items():
         value.copy_(0.6 * value + 0.4 * model.state_dict()[key])
@@ -341,7 +364,7 @@ def update_by_state_dict(average, model):
 @pytest.mark.parametrize("is_early", [True, False])
 def test_moving_averages_of_a_pipeline_are_those_of_one_process(is_early, tmp_path):
     updates = AveragedModel.update_parameters, update_by_hand, update_by_state_dict
-    updates += (update_by_assignment,)
+    updates += (update_by_assignment, update_by_lists)
 
     def make_averages(model):
         return [AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.6)) for _ in updates]

@@ -29,12 +29,12 @@ from gradsum.worker.model_parallel.pipeline.placeholders import (
     TensorSpec,
     is_placeholder,
     iter_tensors,
-    iter_written,
     make_placeholder,
     refuse_bypass,
 )
 from gradsum.worker.model_parallel.pipeline.random_state import RandomState
 from gradsum.worker.model_parallel.pipeline.segment import OutputLayout, Segment, drop_outputs
+from gradsum.worker.tensors.operators import iter_written
 
 
 def copy_tensors(value: Any, device: torch.device) -> Any:

@@ -17,8 +17,9 @@ from torch.nn import Module
 
 from gradsum.errors import UsageError
 from gradsum.worker.compat import patches
-from gradsum.worker.compat.tensors import NO_TORCH_FUNCTION, get_schema, make_wrapper_subclass
+from gradsum.worker.compat.tensors import NO_TORCH_FUNCTION, make_wrapper_subclass
 from gradsum.worker.tensors.foreign import is_foreign, is_hollow
+from gradsum.worker.tensors.operators import iter_written
 
 CHAIN_HINT: Final = (
     "only a block's return value reaches the next stage: turn off auxiliary losses and options "
@@ -50,15 +51,6 @@ def iter_tensors(value: Any) -> Iterator[Tensor]:
                 yield item
             elif item is not None:
                 yield from iter_tensors(item)
-
-
-def iter_written(operator: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[Tensor]:
-    """Yield the arguments that an ATen operator modifies in place."""
-    if (schema := get_schema(operator)).is_mutable:
-        for index, argument in enumerate(schema.arguments):
-            if argument.alias_info and argument.alias_info.is_write:
-                value = args[index] if index < len(args) else kwargs.get(argument.name)
-                yield from iter_tensors(value)
 
 
 def make_placeholder(tensor: Tensor, device: torch.device) -> Tensor:

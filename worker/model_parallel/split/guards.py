@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import math
 from collections.abc import Callable
 from typing import Any, Final
@@ -12,6 +13,7 @@ import torch
 from torch.nn import Module
 
 from gradsum.errors import UsageError
+from gradsum.strict import warn_of_result
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.huggingface import HAS_ADAPTERS
 from gradsum.worker.compat.modules import (
@@ -35,27 +37,18 @@ from gradsum.worker.steps.split_state import (
 from gradsum.worker.steps.state_entry import observe_state_dicts, patch_dcp
 from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.tensors.foreign import (
-    SAVED_PART,
+    WHOLE_HINT,
     ForeignTensor,
     discard_values,
     is_foreign,
     is_hollow,
-    recover_own,
-    warn_once,
+    warn_of_saved_part,
 )
 from gradsum.worker.tensors.holders import get_holders
 
 _MARK: Final = "_gradsum_is_split"
 _PLAIN: Final = torch.Tensor, torch.nn.Parameter, ForeignTensor
 _ON_EACH_NODE: Final = Variable("accelerate.utils.other", "save", "save_on_each_node")
-_LOADED_STAGE: Final = (
-    "loading the state dict of one pipeline stage into a whole model, which cannot run until "
-    "Pipeline() has cut it at the same place. For a state dict with all weights,"
-)
-_LOADED_ZEROS: Final = (
-    "loading weights that are one expanded zero, which is how gradsum 0.2 saved those of other "
-    "pipeline stages. If this is such a file, use the same cut. For one with all weights,"
-)
 
 
 def guard_state_dicts(model: Module, rank: int) -> None:
@@ -107,17 +100,17 @@ def _load_stage(
 ) -> Any:
     entries = *get_parameter_dict(module).items(), *get_buffer_dict(module).items()
     for attribute, tensor in entries:
-        if is_foreign(value := state_dict.get(key := prefix + attribute)):
-            value = state_dict[key] = recover_own(value)
+        key = prefix + attribute
+        value = state_dict.get(key)
         if type(tensor) not in _PLAIN or not _is_placeholder(value, tensor) or get_holders(tensor):
             continue
         is_certain = is_foreign(value) or not value.numel()
         if not (is_certain or attribute in local_metadata.get(SPLIT_KEY, ())):
-            if not value.is_meta and not value.any():
-                warn_once(_LOADED_ZEROS)
+            # Only a dict that has lost its metadata may be a stage's.
+            if "version" not in local_metadata and not value.is_meta and not value.any():
+                _warn_of_expanded_zeros()
             continue
         if not is_foreign(tensor):
-            warn_once(_LOADED_STAGE, is_wrong=False)
             discard_values(tensor, key)
             split_modules.add(module)
             _guard_saving()
@@ -125,6 +118,16 @@ def _load_stage(
         if local_metadata.get("assign_to_params_buffers"):
             state_dict[key] = tensor
     return original(module, state_dict, prefix, local_metadata, *args, **kwargs)
+
+
+@functools.cache
+def _warn_of_expanded_zeros() -> None:
+    warn_of_result(
+        logging.getLogger("gradsum.worker"),
+        "loading weights that are one expanded zero, which is how gradsum 0.2 saved those of other "
+        "pipeline stages. If this is such a file, use the same cut. For one with all weights, %s",
+        WHOLE_HINT,
+    )
 
 
 def _is_placeholder(value: Any, tensor: torch.Tensor) -> bool:
@@ -145,8 +148,8 @@ def _check_torch_save(original: Callable[..., Any], obj: Any, *args: Any, **kwar
     label = next((part.label for part in parts if part.is_incomplete), None)
     is_adapter = caller.startswith(("peft.", "transformers.modeling_utils"))
     is_only_file = caller == _ON_EACH_NODE.module and not any(read_variables(_ON_EACH_NODE))
-    name, _, rows = (label or "").partition("[")
-    if label and (is_only_file or (is_adapter and rows)):  # an adapter's file records no rows
+    if label and (is_only_file or is_adapter):
+        name = label.partition("[")[0]
         raise UsageError(
             f"{caller.partition('.')[0]} would save only this rank's part of a split model, "
             f"without all of {name!r}",
@@ -155,13 +158,8 @@ def _check_torch_save(original: Callable[..., Any], obj: Any, *args: Any, **kwar
             f"save_pretrained(directory, state_dict=weights), or {SPLIT_HINT}",
         )
     size = client.session.size if client else math.inf
-    if label and is_adapter:
-        warn_once(
-            f"save_pretrained() writes an incomplete adapter, with which no whole model can run: "
-            f"another pipeline stage holds {name!r}. For its argument state_dict=,"
-        )
-    elif label or any(0 < len(part.ranks) < size for part in parts):
-        warn_once(SAVED_PART)
+    if label or any(0 < len(part.ranks) < size for part in parts):
+        warn_of_saved_part()
     return original(obj, *args, **kwargs)
 
 
