@@ -250,7 +250,7 @@ def test_combinations_that_are_refused():
             get_peft_model(copy.deepcopy(model), LoraConfig(**on_bias))
         model = adapt(model, "stacks")
         with pytest.raises(UsageError, match="Muon.*lora_A"):
-            torch.optim.Muon([p for name, p in model.named_parameters() if "lora_A" in name])
+            torch.optim.Muon([p for name, p in model.named_parameters() if "lora_A" in name]).step()
         disabled = model.disable_adapter() if client.session.rank else contextlib.nullcontext()
         with disabled, pytest.raises(MismatchError, match="same active adapters"):
             model(x)

@@ -23,6 +23,7 @@ SETS_STEP_CALLED: Final = "_wrapped_by_lr_sched"  # of its step()
 LAST_RATES: Final = "_last_lr"  # of a scheduler and its state dict
 INNER_SCHEDULERS: Final = "_schedulers"
 GROWTH_TRACKER: Final = "_growth_tracker"  # in GradScaler's state dict
+HOOK_TABLES: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 get_step_pre_hooks: _Hooks = make_getter("_optimizer_step_pre_hooks")
 get_optimizer_save_pre_hooks: _Hooks = make_getter("_optimizer_state_dict_pre_hooks")
@@ -34,8 +35,13 @@ get_scale_tensor: Callable[[GradScaler], Any] = make_getter("_scale")  # None be
 
 def has_step_hooks(optimizer: Optimizer) -> bool:
     """Return whether this optimizer has hooks of its own for ``step()``."""
-    names = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
-    return any(map(vars(optimizer).get, names))
+    return any(map(vars(optimizer).get, HOOK_TABLES))
+
+
+def find_unhooked_step(kind: type) -> Callable[..., Any] | None:
+    """Return the function inside the ``step`` of this very class, if torch has added its hooks."""
+    step: Any = vars(kind).get("step")
+    return step.__wrapped__ if getattr(step, "hooked", False) else None
 
 
 def is_zero_optimizer(optimizer: object) -> bool:

@@ -14,7 +14,7 @@ from torch.nn import Module, Parameter
 from gradsum.worker.compat.modules import HOOK_DICTS
 from gradsum.worker.freezing.outer_state import OuterState
 from gradsum.worker.model_parallel.pipeline.placeholders import iter_tensors
-from gradsum.worker.model_parallel.pipeline.random_state import RandomState
+from gradsum.worker.tensors.random_state import RandomState
 
 
 @contextlib.contextmanager

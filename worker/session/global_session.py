@@ -24,6 +24,7 @@ from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.library_versions import warn_if_torch_is_untested
 from gradsum.worker.features.ignored_settings import describe_misplaced
+from gradsum.worker.features.trials import forbid_in_trial
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
 from gradsum.worker.session.join_errors import (
@@ -115,6 +116,7 @@ class GlobalSession:
         """Return the process-wide client. Raise UsageError if ``init()`` has not been called."""
         if self.client is None:
             raise not_initialized_error()
+        forbid_in_trial("calls gradsum")
         return self.client
 
     def close(self) -> None:

@@ -269,21 +269,33 @@ def test_a_copy_of_a_slice_is_not_broadcast():
     NaiveCluster(2).run(work)
 
 
-def test_optimizers_must_be_elementwise(caplog):
-    def create(name, parameters):
-        return type(name, (torch.optim.Optimizer,), {})(parameters, {})
+class Lars(torch.optim.SGD):
+    """Scales each gradient by the norm of its tensor, or of each of its rows."""
 
+    def __init__(self, parameters, dim=None):
+        super().__init__(parameters, lr=0.1)
+        self.dim = dim
+
+    def step(self):
+        for parameter in (p for group in self.param_groups for p in group["params"]):
+            if parameter.grad is not None:
+                parameter.grad /= parameter.grad.norm(dim=self.dim, keepdim=True)
+        super().step()
+
+
+def test_an_optimizer_of_slices_must_treat_rows_separately(caplog):
     def work(client):
         model = make_sliced(client)
-        for name in ("Adafactor", "Lamb", "LARS8bit", "FusedNovoGrad", "LBFGS"):
-            optimizer = create(name, [model[0].bias])
-            with pytest.raises(UsageError, match=rf"{name} computes .* '0.weight\["):
-                optimizer.add_param_group({"params": model[0].weight})
-        optimizer = wrap(client, torch.optim.AdamW([model[0].bias]), model=model)
+        (optimizer := Lars([model[0].bias])).step()
         optimizer.add_param_group({"params": model[0].weight})
-        if client.session.rank == 0:
-            for name in ("PagedAdamW8bit", "Novel", "Novel"):
-                create(name, model.parameters())
+        wrapped = wrap(client, Lars(model.parameters()), model=model)
+        for refused in (optimizer, wrapped):
+            with pytest.raises(UsageError, match=r"Lars computes .* '0.weight\["):
+                refused.step()
+
+    def work_by_rows(client):
+        Lars(make_sliced(client).parameters(), dim=-1).step()
 
     NaiveCluster(2).run(work)
-    assert [text.split()[0] for text in caplog.messages if "elementwise" in text] == ["Novel"]
+    NaiveCluster(2).run(work_by_rows)
+    assert "elementwise" not in caplog.text

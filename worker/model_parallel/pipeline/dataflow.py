@@ -32,9 +32,9 @@ from gradsum.worker.model_parallel.pipeline.placeholders import (
     make_placeholder,
     refuse_bypass,
 )
-from gradsum.worker.model_parallel.pipeline.random_state import RandomState
 from gradsum.worker.model_parallel.pipeline.segment import OutputLayout, Segment, drop_outputs
 from gradsum.worker.tensors.operators import iter_written
+from gradsum.worker.tensors.random_state import RandomState
 
 
 def copy_tensors(value: Any, device: torch.device) -> Any:

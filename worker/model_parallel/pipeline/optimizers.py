@@ -21,6 +21,7 @@ from gradsum.worker.compat.optimizers import (
 )
 from gradsum.worker.exchange import Group
 from gradsum.worker.model_parallel.pipeline.stage import Stage
+from gradsum.worker.model_parallel.split.optimizers import check_optimizer
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers
 from gradsum.worker.steps.split_state import SPLIT_KEY
 from gradsum.worker.steps.tracker import parameters_of
@@ -223,6 +224,7 @@ def create_optimizer(make_optimizer: OptimizerFactory, stage: Stage, world: Grou
         extra = set[Tensor](stage.model.parameters()) - set(own)
         made = make_optimizer(list(stage.model.parameters()))
     optimizer = combine_optimizers(made)
+    check_optimizers(optimizer, stage, world.size, has_all_parameters=filler not in extra)
     for group in optimizer.param_groups:
         kept = [index for index, p in enumerate(group["params"]) if p not in extra]
         for key in group.keys() & {"params", "param_names"}:
@@ -230,3 +232,13 @@ def create_optimizer(make_optimizer: OptimizerFactory, stage: Stage, world: Grou
     for parameter in extra:
         optimizer.state.pop(parameter, None)
     return optimizer
+
+
+def check_optimizers(
+    optimizer: Optimizer, stage: Stage, world_size: int, *, has_all_parameters: bool = False
+) -> None:
+    """Raise UsageError if an optimizer would update a stage differently than the whole model."""
+    own = {parameter for _, parameter in stage.named_parameters()}
+    trains_others = any(p.requires_grad and p not in own for p in stage.model.parameters())
+    for member in list_optimizers(optimizer):
+        check_optimizer(member, world_size, is_partial=trains_others and not has_all_parameters)

@@ -15,9 +15,9 @@ from gradsum.errors import GradsumError
 from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.model_parallel.pipeline.chain import Batch
 from gradsum.worker.model_parallel.pipeline.normalization import Term, find_terms
-from gradsum.worker.model_parallel.pipeline.random_state import RandomState
 from gradsum.worker.model_parallel.pipeline.schedule import StageLoop
 from gradsum.worker.model_parallel.pipeline.stage import Stage
+from gradsum.worker.tensors.random_state import RandomState
 
 _GRADIENT_ELEMENTS: Final = 1 << 20
 

@@ -17,10 +17,11 @@ from gradsum.worker.compat.optimizers import is_zero_optimizer
 from gradsum.worker.compat.stack import is_computing_norm
 from gradsum.worker.data_parallel.optimizer.gradients import Gradients
 from gradsum.worker.features.conflicts import FSDP, LOCAL_NORM, SPLIT, ZERO, require_compatible
+from gradsum.worker.features.trials import forbid_in_trial
 from gradsum.worker.model_parallel.split import ddp as split_ddp
 from gradsum.worker.model_parallel.split.grad_scaler import unscale_and_agree
 from gradsum.worker.model_parallel.split.guards import guard_save_pretrained
-from gradsum.worker.model_parallel.split.optimizers import check_optimizer
+from gradsum.worker.model_parallel.split.optimizers import check_before_step
 from gradsum.worker.steps.clip_grad import redirect_clipping
 from gradsum.worker.steps.split_jobs import add_split_client, list_split_clients
 from gradsum.worker.steps.tracker import parameters_of
@@ -84,6 +85,8 @@ def _patch_torch() -> None:
 
 @untraced
 def _refuse_local_norm(original: Callable[..., Any], lists: Any, *args: Any, **kwargs: Any) -> Any:
+    if is_computing_norm():  # in a real step, this may be the norm of all ranks
+        forbid_in_trial("calls torch's clipping")
     grads = set(map(id, lists[0]))
     anchors = [table.anchor for table in list_tables() if id(table.anchor.grad) in grads]
     caller = "clip_grad_value_, get_total_norm, or clip_grad_norm_ if it is imported by name,"
@@ -110,4 +113,5 @@ def _check_param_group(add: Callable[..., None], optimizer: Any, param_group: An
     if is_zero_optimizer(optimizer):
         require_compatible(ZERO, None, param_group["params"])
     size = max((client.session.size for client in list_split_clients()), default=1)
-    check_optimizer(type(optimizer), param_group["params"], size)
+    if any(find_holders(param_group["params"])):
+        check_before_step(optimizer, size)
