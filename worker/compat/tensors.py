@@ -54,6 +54,9 @@ else:
 DisableTorchFunction = resolve_private(lambda: torch._C.DisableTorchFunctionSubclass)  # noqa: TID251
 NO_TORCH_FUNCTION: Any = resolve_private(lambda: torch._C._disabled_torch_function_impl)  # noqa: TID251
 make_wrapper_subclass: Callable[..., Any] = resolve_private(lambda: Tensor._make_wrapper_subclass)
+get_function_mode: Callable[[], Any] = resolve_private(
+    lambda: torch.overrides._get_current_function_mode
+)
 get_schema: Callable[[Any], Any] = make_getter("_schema")
 get_view_base: Callable[[Tensor], Tensor | None] = make_getter("_base")
 PARAMETER_FLAG: Final = "_is_param"  # makes a subclass count as a Parameter

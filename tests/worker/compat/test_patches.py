@@ -50,7 +50,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "overrides": "nn.modules.module",
     "profiler": "autograd.profiler",
     "streams": "cuda",
-    "tensors": "_utils _ops nn.parameter utils._python_dispatch",
+    "tensors": "_utils _ops nn.parameter overrides utils._python_dispatch",
 }
 EXEMPT = {"_hooks", "_foreach_"}  # parts of names
 EXEMPT |= {"_tensors", "_write"}  # attributes of fsdp_reduce.py's own classes

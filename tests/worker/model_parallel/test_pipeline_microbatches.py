@@ -236,14 +236,12 @@ def add_noise(output, _):
     return (output - float(np.random.rand())).square().mean()
 
 
-@pytest.mark.parametrize(
-    ("loss_fn", "warning"), [(compare_neighbors, "do not add up"), (add_noise, "cannot verify")]
-)
-def test_losses_that_a_split_may_change_train_with_a_warning(loss_fn, warning, caplog):
+@pytest.mark.parametrize("loss_fn", [compare_neighbors, add_noise])
+def test_count_fn_declares_that_a_loss_may_be_split(loss_fn, caplog):
     model, (batch,) = make_mlp(), make_points([12])
     options = {"loss_fn": loss_fn, "count_fn": lambda x, y: len(x)}
     (loss,) = NaiveCluster(1).run(lambda c: make_pipe(c, model, batch, **options).step(*batch))
-    assert loss.isfinite() and warning in caplog.text
+    assert loss.isfinite() and not caplog.text
 
 
 def test_a_denominator_that_may_ignore_masks_is_not_guessed():

@@ -2,6 +2,7 @@
 
 The weighting rule is inferred from the example, which may not show that a loss masks some terms.
 The last few nodes of a loss's autograd graph hold the denominators that it has actually used.
+counts.py reads those that lie deeper.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
@@ -17,11 +18,17 @@ from gradsum.errors import UsageError
 from gradsum.worker.compat.loss_graph import Factors, iter_summands
 from gradsum.worker.tensors.stream_copies import OverlappedDownload
 
+COUNT_HINT: Final = (
+    "pass count_fn=, which takes the arguments of step() and returns the number of terms that the "
+    "loss averages"
+)
+
 
 class Term(NamedTuple):
     """A summand of a loss: a sum over the micro-batch, multiplied by some factors.
 
-    ``kind`` is "labels" for a mean cross entropy, "elements" for another mean, or "other".
+    ``kind`` is "labels" for a mean cross entropy, "elements" for another mean, or "other". It is
+    "count" for a denominator alone, which may have an element for each output of the model.
     """
 
     kind: str
@@ -30,6 +37,13 @@ class Term(NamedTuple):
     def read_denominator(self) -> float:
         """Return the denominator of a mean."""
         return float(self.factors[-1][0])
+
+    def split(self) -> list[Term]:
+        """Return terms whose factors are scalars."""
+        if self.kind != "count":
+            return [self]
+        (count, exponent), *others = self.factors
+        return [Term(self.kind, ((each, exponent), *others)) for each in count.flatten()]
 
     def evaluate(self) -> tuple[str, float, float]:
         """Return the kind, the magnitude of the factors' product, and its relative tolerance."""
@@ -61,11 +75,12 @@ class LossReport:
         copies = self._download.wait()
         values = iter(copies[self._count :])
 
-        def evaluate(term: Term) -> tuple[str, float, float]:
-            factors = ((next(values) if isinstance(f, Tensor) else f, e) for f, e in term.factors)
-            return Term(term.kind, tuple(factors)).evaluate()
+        def evaluate(terms: list[Term]) -> Iterator[tuple[str, float, float]]:
+            for kind, factors in terms:
+                on_host = ((next(values) if isinstance(f, Tensor) else f, e) for f, e in factors)
+                yield from map(Term.evaluate, Term(kind, tuple(on_host)).split())
 
-        return copies[: self._count], [(w, list(map(evaluate, ts))) for w, ts in self._observed]
+        return copies[: self._count], [(w, list(evaluate(terms))) for w, terms in self._observed]
 
 
 def find_terms(loss: Tensor) -> Iterator[Term]:
@@ -89,14 +104,12 @@ def check_weights(pipelines: Sequence[Sequence[Any]]) -> None:
     for (kind, *_), rows in groups.items():
         factors, weighted, tolerances = zip(*rows, strict=True)
         limit = 1 + max(tolerances)
-        if kind != "labels" and max(factors) <= limit * min(factors):
+        if kind not in ("labels", "count") and max(factors) <= limit * min(factors):
             continue  # the term may not depend on the batch, like a weight penalty
         if max(weighted) > limit * min(weighted):
             denominators = ", ".join(f"{1 / f if f else math.inf:g}" for f in factors)
             raise UsageError(
                 f"cannot weight the micro-batches: their losses are divided by {denominators}, "
                 "which is not in proportion to the samples or labels counted for them",
-                hint="pass count_fn=, which takes the arguments of step() and returns the number "
-                "of terms that the loss averages, such as the sum of its mask; leave out "
-                "num_items_in_batch",
+                hint=f"{COUNT_HINT}, such as the sum of its mask; leave out num_items_in_batch",
             )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import functools
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -14,6 +15,7 @@ from torch.overrides import TorchFunctionMode
 from gradsum.errors import GradsumError
 from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.model_parallel.pipeline.chain import Batch
+from gradsum.worker.model_parallel.pipeline.counts import CountWatcher, Site
 from gradsum.worker.model_parallel.pipeline.normalization import Term, find_terms
 from gradsum.worker.model_parallel.pipeline.schedule import StageLoop
 from gradsum.worker.model_parallel.pipeline.stage import Stage
@@ -34,6 +36,8 @@ class Observation(NamedTuple):
         tolerance: The relative precision of the loss.
         is_random: Whether a stage has drawn random numbers, despite eval mode.
         masks: Whether the loss seems to count or select terms by a mask.
+        watcher: It holds the counts of the pass.
+        repeat: Runs the last stage again, with some counts multiplied by the given factors.
     """
 
     failure: str = ""
@@ -44,6 +48,8 @@ class Observation(NamedTuple):
     tolerance: float = 0.0
     is_random: bool = False
     masks: bool = False
+    watcher: CountWatcher = CountWatcher()
+    repeat: Callable[[Mapping[Site, float]], Observation] = lambda _: Observation()
 
 
 class _LossObserver(TorchFunctionMode):
@@ -100,10 +106,7 @@ def observe_loss(loop: StageLoop, batch: Batch) -> Observation:
             with eval_mode(stage.model), stage.info.isolate(loop.device), torch.no_grad():
                 before = RandomState(loop.device)
                 if loop.is_last:
-                    with contextlib.suppress(torch.OutOfMemoryError):
-                        observation = _observe_last_stage(loop, batch, inputs, needs_grad=True)
-                    if observation is None:  # the batch may be larger than a planned micro-batch
-                        observation = _observe_last_stage(loop, batch, inputs, needs_grad=False)
+                    observation = _observe_last_stage(loop, batch, inputs, {})
                 else:
                     outputs = stage.forward(batch, inputs)
                 is_random |= before.has_changed()
@@ -116,15 +119,39 @@ def observe_loss(loop: StageLoop, batch: Batch) -> Observation:
     return (observation or Observation())._replace(failure=failure, is_random=is_random)
 
 
+def _repeat_last_stage(
+    loop: StageLoop, batch: Batch, inputs: Any, changes: Mapping[Site, float]
+) -> Observation:
+    stage = loop.stage
+    try:
+        with eval_mode(stage.model), stage.info.isolate(loop.device), torch.no_grad():
+            return _observe_last_stage(loop, batch, inputs, changes)
+    except Exception as error:  # a false count may no longer match a shape
+        return Observation(failure=repr(error))
+
+
 def _observe_last_stage(
-    loop: StageLoop, batch: Batch, inputs: Any, *, needs_grad: bool
+    loop: StageLoop, batch: Batch, inputs: Any, changes: Mapping[Site, float]
+) -> Observation:
+    observation = None
+    with contextlib.suppress(torch.OutOfMemoryError):
+        observation = _run_last_stage(loop, batch, inputs, changes, needs_grad=True)
+    if observation is None:  # the batch may be larger than a planned micro-batch
+        observation = _run_last_stage(loop, batch, inputs, changes, needs_grad=False)
+    return observation._replace(repeat=functools.partial(_repeat_last_stage, loop, batch, inputs))
+
+
+def _run_last_stage(
+    loop: StageLoop, batch: Batch, inputs: Any, changes: Mapping[Site, float], *, needs_grad: bool
 ) -> Observation:
     stage, gradient = loop.stage, None
     chosen = _choose_parameters(stage)
     for parameter in stage.model.parameters():  # these are the stand-ins of `isolate`
         parameter.requires_grad_(parameter in chosen)
+    watcher = CountWatcher(changes=changes)
+    inputs = inputs and [tensor.clone() for tensor in inputs]  # a block may modify them
     with torch.set_grad_enabled(needs_grad), _LossObserver() as observer:
-        result: Any = stage.forward(batch, inputs)
+        result: Any = stage.forward(batch, inputs, watcher=watcher)
     if (loss := result.loss) is None:
         return Observation()
     terms = tuple(find_terms(loss))
@@ -133,7 +160,14 @@ def _observe_last_stage(
         gradient = torch.cat([grad.to_dense().flatten().float().cpu() for grad in grads])
     calls, gradient = tuple(observer.calls), None if observer.may_underflow else gradient
     return Observation(
-        "", float(loss.detach()), gradient, terms, calls, observer.tolerance, masks=observer.masks
+        "",
+        float(loss.detach()),
+        gradient,
+        terms,
+        calls,
+        observer.tolerance,
+        masks=observer.masks,
+        watcher=watcher,
     )
 
 

@@ -19,6 +19,9 @@ from gradsum.errors import MismatchError, UsageError
 from gradsum.tracing.trace import Span, StageArgs, Trace
 from gradsum.worker.exchange import Group
 from gradsum.worker.model_parallel.pipeline.chain import Batch, StageOutput
+from gradsum.worker.model_parallel.pipeline.counts import CountWatcher, Denominator
+from gradsum.worker.model_parallel.pipeline.microbatches import map_tensors
+from gradsum.worker.model_parallel.pipeline.normalization import Term, find_terms
 from gradsum.worker.model_parallel.pipeline.stage import Stage
 
 _NO_CONTEXT: Final = contextlib.nullcontext()
@@ -60,6 +63,7 @@ class StageLoop:
         started: The number of training forward passes so far, which is the next one's index.
         pending: The micro-batches that await their backward pass, oldest first.
         warmup: The number of pending micro-batches that keeps all later stages busy.
+        denominators: The counts that the last stage reads in each forward pass.
     """
 
     def __init__(
@@ -73,6 +77,8 @@ class StageLoop:
         self._previous = group.ranks[group.index - 1] if group.index else None
         self._next = None if self.is_last else group.ranks[group.index + 1]
         self._trace = trace
+        self.denominators: tuple[Denominator, ...] = ()
+        self._watcher: CountWatcher | None = None
 
     def check_call(self, call: str) -> None:
         """Raise MismatchError unless the previous stage has described its call in the same way."""
@@ -129,11 +135,23 @@ class StageLoop:
         while len(self.pending) > keep:
             self.backward(policy)
 
+    def list_terms(self, loss: Tensor) -> list[Term]:
+        """Return the summands and the denominators of the latest forward pass's loss."""
+        return [*find_terms(loss), *(self._watcher.list_terms() if self._watcher else ())]
+
     @torch.no_grad()
-    def infer(self, batches: list[Batch]) -> Iterator[StageOutput]:
-        """Run forward passes without gradients. Only the last stage yields their results."""
+    def infer(self, batches: list[Batch], *, needs_graph: bool) -> Iterator[StageOutput]:
+        """Run forward passes without gradients. Only the last stage yields their results.
+
+        Args:
+            needs_graph: Whether the losses must have an autograd graph, for ``list_terms``.
+        """
         for index, batch in enumerate(batches):
-            _, result = self._run_forward("evaluation", index, batch, None)
+            with contextlib.ExitStack() as stack:
+                if needs_graph and self.is_last:
+                    stack.enter_context(_record_factors())
+                    batch = Batch(*map_tensors(_leave_inference_mode, batch))
+                _, result = self._run_forward("evaluation", index, batch, None)
             if self.is_last:
                 yield result
 
@@ -144,8 +162,10 @@ class StageLoop:
         if self._previous is not None:
             tensors, flags = self.group.recv(self._previous, self.device, what)
             inputs = tuple(map(Tensor.requires_grad_, tensors, flags or [True] * len(tensors)))
+        if self.is_last and self.denominators:
+            self._watcher = CountWatcher(self.denominators)
         with self.record(name, index):
-            result: Any = self.stage.forward(batch, inputs, weights)
+            result: Any = self.stage.forward(batch, inputs, weights, self._watcher)
         if self._next is not None:
             flags = [tensor.requires_grad for tensor in result]
             self.group.send(result, self._next, what, None if all(flags) else flags)
@@ -169,3 +189,19 @@ def _record_span(trace: Trace, name: str, args: StageArgs) -> Iterator[None]:
     start = time.monotonic()
     yield
     trace.add(Span("stage", name, start, time.monotonic(), args))
+
+
+@contextlib.contextmanager
+def _record_factors() -> Iterator[None]:
+    """Record an autograd graph that keeps only the scalars, and so takes no memory."""
+
+    def pack(tensor: Tensor) -> Tensor:
+        return tensor.detach() if tensor.numel() == 1 else torch.empty(tensor.shape, device="meta")
+
+    with torch.inference_mode(False), torch.enable_grad():
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+            yield
+
+
+def _leave_inference_mode(_: str, tensor: Tensor) -> Tensor:
+    return tensor.clone() if tensor.is_inference() else tensor

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ from gradsum.worker.model_parallel.pipeline.chain import (
     StopForward,
     swap_items,
 )
+from gradsum.worker.model_parallel.pipeline.counts import CountWatcher
 from gradsum.worker.model_parallel.pipeline.placeholders import (
     AbsentTensor,
     TensorSpec,
@@ -102,7 +104,10 @@ class Segment:
                 self._tied.append(absent)
 
     def run(
-        self, batch: Batch, receive: Callable[[], Sequence[Tensor]]
+        self,
+        batch: Batch,
+        receive: Callable[[], Sequence[Tensor]],
+        watcher: CountWatcher | None = None,
     ) -> tuple[Tensor, ...] | StageOutput:
         """Run the segment, calling ``receive`` for the output of the block before it."""
         chain, outputs = self._chain, list[Tensor]()
@@ -135,7 +140,12 @@ class Segment:
 
         foreign, tied = swap_items(self._foreign), swap_items(self._tied)
         try:
-            result = chain.run(batch, on_block, max(self._start - 1, 0))
+            first = max(self._start - 1, 0)
+            if watcher is None:
+                result = chain.run(batch, on_block, first)
+            else:
+                with watcher:
+                    result = chain.run(batch, functools.partial(watcher.skip, on_block), first)
         finally:
             swap_items(tied + foreign)
         if result is None:

@@ -23,6 +23,7 @@ from gradsum.worker.model_parallel.pipeline.chain import (
     refuse_foreign_block,
     replace_items,
 )
+from gradsum.worker.model_parallel.pipeline.counts import CountWatcher
 from gradsum.worker.model_parallel.pipeline.dataflow import Dataflow
 from gradsum.worker.model_parallel.pipeline.placeholders import (
     iter_tensors,
@@ -90,6 +91,7 @@ class Stage:
         batch: Batch,
         inputs: Sequence[Tensor] | None = None,
         weights: Mapping[str, Tensor] | None = None,
+        watcher: CountWatcher | None = None,
     ) -> tuple[Tensor, ...] | StageOutput:
         """Return the inputs of the next stage, or a StageOutput on the last stage.
 
@@ -98,19 +100,20 @@ class Stage:
             inputs: what the previous stage returned.
             weights: tensors to use in place of the named parameters, also when activation
                 checkpointing recomputes this pass.
+            watcher: sees the code before and after the blocks.
         """
         if vars(self.model)[_FOREIGN] is not self._foreign:
             raise UsageError("the model has been cut again", hint="use its latest stage")
         batch = batch.to(self.device)
         segment = self._find_segment(batch)
         if not weights:
-            return segment.run(batch, lambda: inputs or ())
+            return segment.run(batch, lambda: inputs or (), watcher)
         new = {id(self._own[name].tensor): weight for name, weight in weights.items()}
         replacements = [
             (s.tensors, s.key, new[id(s.tensor)]) for s in self._own.values() if id(s.tensor) in new
         ]
         with replace_items(replacements):
-            result = segment.run(batch, lambda: inputs or ())
+            result = segment.run(batch, lambda: inputs or (), watcher)
         _replace_during_backward(result, replacements)
         return result
 

@@ -19,7 +19,6 @@ from gradsum.worker.model_parallel.pipeline.normalization import (
     LossReport,
     Term,
     check_weights,
-    find_terms,
 )
 from gradsum.worker.model_parallel.pipeline.schedule import StageLoop
 from gradsum.worker.model_parallel.pipeline.update import Update
@@ -32,13 +31,14 @@ class GlobalLoss:
 
     Attributes:
         total: On a last stage, the number of samples or labels in the batches of all pipelines.
+        is_inferred: Whether the weights must be checked, since no ``count_fn`` declares them.
     """
 
     def __init__(self, exchange: Exchange, last_ranks: Sequence[int], weighting: Weighting) -> None:
         self._world = exchange.group(name="pipeline loss")
         self._rank = self._world.ranks[self._world.index]
         self._last_ranks, self._is_sum = last_ranks, weighting.is_sum
-        self._is_inferred = weighting.count_fn is None
+        self.is_inferred = weighting.count_fn is None
         self._observed: list[tuple[float, list[Term]]] = []
         self.total = 0.0
         self._last_stages = None
@@ -56,10 +56,9 @@ class GlobalLoss:
         self.total = total = sum(self._last_stages.all_gather_object(sum(counts), what))
         return counts if self._is_sum or not total else [count / total for count in counts]
 
-    def record_loss(self, loss: Tensor, weight: float) -> None:
+    def record_terms(self, terms: list[Term], weight: float) -> None:
         """Record a micro-batch's denominators, against which ``gather`` checks its weight."""
-        if self._is_inferred:
-            self._observed.append((weight, list(find_terms(loss))))
+        self._observed.append((weight, terms))
 
     def start_report(self, terms: list[Tensor]) -> LossReport:
         """Start copying the sum of this rank's terms, and their denominators, to the host."""
@@ -164,7 +163,8 @@ class SynchronousPolicy:
     def scale_loss(self, index: int, loss: Tensor) -> tuple[Tensor, Tensor]:
         """Weight a micro-batch's loss, given that gradients are averaged over the pipelines."""
         weight = self._weights[len(self._losses)]
-        self._global_loss.record_loss(loss, weight)
+        if self._global_loss.is_inferred:
+            self._global_loss.record_terms(self._loop.list_terms(loss), weight)
         loss = promote(loss)
         self._losses.append(loss.detach())
         return loss, self._scaler.scale(torch.full_like(loss, weight * self._replicas))

@@ -43,7 +43,6 @@ from gradsum.worker.model_parallel.pipeline.normalization import (
     LossReport,
     Term,
     check_weights,
-    find_terms,
 )
 from gradsum.worker.model_parallel.pipeline.optimizers import list_optimizers
 from gradsum.worker.model_parallel.pipeline.partition import compute_depth
@@ -269,7 +268,7 @@ class WavePolicy(Component):
         minibatch, loss = self._minibatches[index], promote(loss)
         minibatch.report["loss"] = loss.detach()
         if self._weighting.count_fn is None:
-            self._terms.append((minibatch.count, list(find_terms(loss))))
+            self._terms.append((minibatch.count, self._loop.list_terms(loss)))
         return loss * minibatch.scale, None
 
     def after_backward(self, index: int) -> None:
