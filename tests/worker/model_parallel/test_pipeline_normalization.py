@@ -192,11 +192,11 @@ def test_another_sum_in_training_is_not_taken_for_the_denominator(caplog):
     assert "runs other code" in caplog.text
 
 
-def test_a_python_number_that_may_bypass_the_blocks_causes_a_warning(caplog):
+def test_a_block_may_log_a_python_number(caplog):
     model, (batch, _), seen = make_mlp(), make_batches(), []
     model[2][0].register_forward_hook(lambda _, x, y: seen.append(y.std().item()))
     NaiveCluster(2).run(lambda c: make_pipe(c, model, batch, loss_fn=F.cross_entropy, cut=[3]))
-    assert caplog.text.count("as a Python number") == 1
+    assert seen and not caplog.text
 
 
 def test_a_mean_over_samples_may_mask_within_each():

@@ -138,3 +138,20 @@ def test_a_parameter_has_one_optimizer():
         NaiveCluster(1).run(
             lambda c: Pipeline(c, make_mlp(), lambda p: [make_sgd(p), make_sgd(p)], **options)
         )
+
+
+@pytest.mark.parametrize("compression", [None, "fp16", "topk:0.5+ef"])
+def test_one_of_several_optimizers_is_saved_alone_only_if_nothing_is_lost(compression, caplog):
+    model, batches = make_mlp(), make_points([6])
+
+    def script(client):
+        pipe, schedulers = create(client, model, batches[0], stages=1, compression=compression)
+        train(pipe, schedulers, batches)
+        assert len(pipe.optimizer.state_dict()["state"]) == 10
+        return len(pipe.optimizers[1].state_dict()["state"])
+
+    if compression == "topk:0.5+ef":
+        with pytest.raises(UsageError, match="save pipe.optimizer"):
+            NaiveCluster(2).run(script)
+    else:
+        assert NaiveCluster(2).run(script) == [2, 2] and not caplog.text

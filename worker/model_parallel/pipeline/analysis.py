@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -15,7 +14,6 @@ from torch import Tensor
 from torch.nn import Module
 
 from gradsum.errors import UsageError
-from gradsum.strict import warn_of_result
 from gradsum.worker.model_parallel.pipeline.chain import (
     Batch,
     Chain,
@@ -65,17 +63,6 @@ def analyze(
         if info.num_blocks > 1:
             _compare_last_stage(chain, info, example, device)
     return info
-
-
-def warn_of_python_values(info: ModelInfo) -> None:
-    """Warn of a number that may bypass the blocks, although it does not change the loss yet."""
-    if place := next(iter(info.dataflows.values())).first_read:
-        warn_of_result(
-            logging.getLogger("gradsum.worker"),
-            "Pipeline: %s reads a tensor as a Python number, as item() does, and later stages do "
-            "not get it. If later blocks or the loss use it, return it from the block as a tensor",
-            place,
-        )
 
 
 def resolve_device(model: Module, device: torch.device | str | None) -> torch.device:

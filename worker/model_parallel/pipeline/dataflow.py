@@ -142,8 +142,6 @@ class Dataflow:
         last_outputs: the tensors returned by the last two blocks, by index, on the CPU.
         restore_rng: resets the random generators to their state before the last block.
         final_rng: the state of the CPU generator after the pass.
-        first_read: the first place before the last block that turned a value of its own stage
-            into a Python float, which no trace can follow.
     """
 
     def __init__(
@@ -176,7 +174,7 @@ class Dataflow:
             ]
             _check_collections(chain, tracker)
             self.final_rng = torch.get_rng_state()
-            self.positions, self.first_read = tracker.list_uses(), tracker.first_read
+            self.positions = tracker.list_uses()
         self.loss = result.loss.detach() if isinstance(result.loss, Tensor) else None
         self.output_bytes[count] = _count_bytes(output)
         self.activation_bytes = tracker.saved_bytes
@@ -256,7 +254,6 @@ class _Tracker(TorchDispatchMode):
     def __init__(self, chain: Chain) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.position, self.is_in_block = -1, False
-        self.first_read: str | None = None
         self.origins = WeakIdKeyDictionary()
         self.saved_bytes = dict.fromkeys(range(-1, len(chain.blocks) + 1), 0)
         self._chain = chain
@@ -275,8 +272,6 @@ class _Tracker(TorchDispatchMode):
         if name and self._chain.slots[name].is_parameter:
             return written[0]  # keep the real weight unchanged, e.g. by nn.Embedding(max_norm=)
         result = func(*args, **kwargs)
-        if source and type(result) is float and max(self.position, 0) < len(self._chain.blocks) - 1:
-            self.first_read = self.first_read or place
         if self.is_in_block:
             source = f"a value computed inside {place}"
         elif not source and torch.Tag.nondeterministic_seeded in func.tags:

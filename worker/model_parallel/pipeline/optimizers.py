@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from typing import Any, TypeAlias
 
@@ -12,7 +11,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.strict import warn_of_result
 from gradsum.worker.compat.optimizers import (
     get_optimizer_load_hooks,
     get_optimizer_load_pre_hooks,
@@ -29,8 +27,6 @@ from gradsum.worker.steps.wrapping import require_unwrapped, require_wrappable
 from gradsum.worker.tensors.saved_state import KEY
 
 OptimizerFactory: TypeAlias = Callable[[list[Any]], Optimizer | Sequence[Optimizer]]
-
-_log = logging.getLogger("gradsum.worker")
 
 
 class _JointState(MutableMapping[Tensor, Any]):
@@ -69,10 +65,10 @@ class CombinedOptimizer(Optimizer):
         _check_members(optimizers)
         super().__init__([{"params": []}], {})
         self.state: Any = _JointState(optimizers)
-        self._is_saving = self._has_warned = False
+        self._is_saving = False
         self._collect_groups()
         for member in optimizers:
-            member.register_state_dict_pre_hook(self._warn_of_partial_save)
+            member.register_state_dict_pre_hook(self._refuse_partial_save)
             # Loading replaces the groups.
             member.register_load_state_dict_post_hook(self._collect_groups)
 
@@ -147,14 +143,15 @@ class CombinedOptimizer(Optimizer):
     def _collect_groups(self, *_: object) -> None:
         self.param_groups[:] = [group for inner in self.optimizers for group in inner.param_groups]
 
-    def _warn_of_partial_save(self, optimizer: Optimizer) -> None:
-        if not (self._is_saving or self._has_warned):
-            self._has_warned = True
-            warn_of_result(
-                _log,
-                "the state dict of %s alone lacks any state of compression, waves and AutoFreeze: "
-                "save pipe.optimizer, which includes all of pipe.optimizers",
-                type(optimizer).__name__,
+    def _refuse_partial_save(self, optimizer: Optimizer) -> None:
+        if self._is_saving:
+            return
+        entry = self.state_dict().get(KEY, {})
+        if any(state for (states,) in entry.values() for state in states.values()):
+            raise UsageError(
+                f"the state dict of {type(optimizer).__name__} alone would lack the state of "
+                "compression, waves or AutoFreeze",
+                hint="save pipe.optimizer, which includes all of pipe.optimizers",
             )
 
 
