@@ -81,7 +81,7 @@ def run_case(stage):
             stage.meet()
             return {"refusal": str(error)}
         train(script, [stage.rank], way.no_sync)
-        assert not script.model.table._gradient._has_reported_change
+        assert not script.model.table._gradient._has_warned
         found = script.model.table.fetch_weight()
         stage.meet()
     train(plain, range(stage.size), contextlib.nullcontext)

@@ -50,7 +50,7 @@ def test_the_trainer_and_zero_equal_a_plain_embedding(daemons, tmp_path):
     worker = sys.executable, "-m", "tests.e2e.tables_trainer_worker", str(tmp_path)
     job = daemons.gradsum(*launch, *worker)
     assert job.wait(3 * START) == 0, job.err
-    assert "does not include the rows" not in job.err
+    assert "without the rows" not in job.err
 
 
 @pytest.mark.long

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import math
 import os
 import zipfile
@@ -21,8 +20,7 @@ import numpy as np
 from numpy.lib import format as npy
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
-from gradsum.proto.tables import Positions, TableSpec, Values
-from gradsum.strict import warn_of_result
+from gradsum.proto.tables import FIELDS, Positions, TableSpec, Values
 from gradsum.system.archives import check_archive
 from gradsum.system.buckets import create_file, probe_directory
 from gradsum.system.durability import replace_file
@@ -30,10 +28,9 @@ from gradsum.worker.embeddings.collective import Work, run_on_root
 from gradsum.worker.embeddings.resharding import COPY_BYTES
 from gradsum.worker.embeddings.table import ORIGIN_BITS, Table, extend_history
 
-_log = logging.getLogger("gradsum.worker")
 
-
-def _list_chunks(spec: TableSpec) -> Iterator[tuple[slice, Positions]]:
+def list_chunks(spec: TableSpec) -> Iterator[tuple[slice, Positions]]:
+    """Yield runs of rows that may be in memory at once, with their positions."""
     step = max(COPY_BYTES // spec.row_bytes, 1)
     for start in range(0, spec.rows, step):
         stop = min(start + step, spec.rows)
@@ -44,7 +41,7 @@ def read_array(table: Table, array: str = "weight") -> Values:
     """Return all rows of the weight or of the optimizer state."""
     result = np.empty((table.spec.rows, table.spec.dim), table.spec.dtype)
     with table.settle() as replicas:
-        for rows, positions in _list_chunks(table.spec):
+        for rows, positions in list_chunks(table.spec):
             result[rows] = replicas.fetch(positions, array)
     return result
 
@@ -82,7 +79,7 @@ def _write(table: Table, path: Path) -> Work:
                 with archive.open(f"{array}.npy", "w", force_zip64=True) as member:
                     header = {"descr": descr, "fortran_order": False, "shape": shape}
                     npy.write_array_header_1_0(member, header)
-                    for _, positions in _list_chunks(spec):
+                    for _, positions in list_chunks(spec):
                         member.write(replicas.fetch(positions, array).data.cast("B"))
                         yield
 
@@ -138,11 +135,13 @@ def _check_shape(spec: TableSpec, shape: tuple[int, ...], source: object) -> Non
         )
 
 
-def _verify(spec: TableSpec, path: Path) -> Work:
-    """Read the whole file, which checks its checksums. Return its step, origin and arrays."""
+def _verify(spec: TableSpec, path: Path, takes_rule: bool) -> Work:
+    """Read the whole file, which checks its checksums. Return its step, origin, arrays and rule."""
     with open_archive(path) as archive:
         stored = {name.removesuffix(".npy") for name in archive.namelist()}
-        arrays = spec.fields if stored.issuperset(spec.fields) else ("weight",)
+        fitting = [rule for rule, fields in FIELDS.items() if stored.issuperset(fields)]
+        rule = fitting[-1] if takes_rule and fitting else spec.optimizer
+        arrays = FIELDS[rule] if rule in fitting else ("weight",)
         for array in arrays:
             with archive.open(f"{array}.npy") as member:
                 shape, dtype = _read_header(member)
@@ -157,16 +156,20 @@ def _verify(spec: TableSpec, path: Path) -> Work:
             int(read_member(archive, name).item()) if name in stored else None
             for name in ("step", "origin")
         )
-    if arrays != spec.fields and step:
-        text = "table %r: %s has no state for %s, so its optimizer starts afresh"
-        warn_of_result(_log, text, spec.name, path, spec.optimizer)
-    return (step or 0, origin, arrays) if arrays == spec.fields else (0, None, arrays)
+    return (step or 0, origin, arrays, rule) if rule in fitting else (0, None, arrays, rule)
 
 
-def load_table(table: Table, path: Path) -> None:
-    """Overwrite the table from rank 0's file, if all of it is intact. All ranks must call this."""
-    spec, what = table.spec, f"loading table {table.spec.name}"
-    step, origin, arrays = run_on_root(table.session, what, _verify(spec, path))
+def load_table(table: Table, path: Path, take_rule: Callable[[str], None] | None) -> None:
+    """Overwrite the table from rank 0's file, if all of it is intact. All ranks must call this.
+
+    Args:
+        take_rule: If given, it changes the table's rule to that of the state in the file.
+    """
+    spec = table.spec
+    verify = _verify(spec, path, take_rule is not None)
+    step, origin, arrays, rule = run_on_root(table.session, f"loading table {spec.name}", verify)
+    if take_rule is not None:
+        take_rule(rule)
 
     def work() -> Work:
         with open_archive(path) as archive:
@@ -178,7 +181,7 @@ def load_table(table: Table, path: Path) -> None:
             return extend_history(origin, checksum.to_bytes(4))
         return origin
 
-    _replace(table, step, work())
+    replace_rows(table, step, work())
 
 
 def _stream(archive: zipfile.ZipFile, array: str, spec: TableSpec) -> Callable[[slice], Values]:
@@ -195,10 +198,11 @@ def _stream(archive: zipfile.ZipFile, array: str, spec: TableSpec) -> Callable[[
 def load_weight(table: Table, shape: tuple[int, ...], read: Callable[[slice], Values]) -> None:
     """Overwrite the table with rank 0's rows, and reset its optimizer. All ranks must call this."""
     _check_shape(table.spec, shape, "the given weight")
-    _replace(table, 0, _overwrite(table, {"weight": read}))
+    replace_rows(table, 0, _overwrite(table, {"weight": read}))
 
 
-def _replace(table: Table, step: int, work: Work) -> None:
+def replace_rows(table: Table, step: int, work: Work) -> None:
+    """Run ``work``, which writes the table as of ``step`` and returns its history, on rank 0."""
     what = f"loading table {table.spec.name}"
     with table.settle(updates=step):
         table.session.gather(what, None)  # no rank may still read the old rows
@@ -211,7 +215,7 @@ def _overwrite(table: Table, sources: Mapping[str, Callable[[slice], Values]]) -
     """Store all arrays, and return the checksum of the weight."""
     spec, replicas, checksum = table.spec, table.placement.replicas, 0
     for array in spec.fields:
-        for rows, positions in _list_chunks(spec):
+        for rows, positions in list_chunks(spec):
             if array in sources:
                 values = np.ascontiguousarray(sources[array](rows), spec.dtype)
             else:

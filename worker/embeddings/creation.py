@@ -48,17 +48,18 @@ def create_table(
     require_equal(session, "HostedEmbedding", values, hint, tensor=spec.name)
     work = _choose_slots(session, network, spec, replicas, partitions)
     key, slots = run_on_root(session, "HostedEmbedding", work)
-    return _open(session, network, spec, key, [Server(*slot) for slot in slots], replicas)
+    return open_table(session, network, spec, key, [Server(*slot) for slot in slots], replicas)
 
 
-def _open(
+def open_table(
     session: Session,
     network: TableNetwork,
     spec: TableSpec,
     key: str,
-    slots: Sequence[Server],
+    slots: Sequence[Server | None],
     replicas: int,
 ) -> Table:
+    """Create a table on these servers. All ranks must pass the same arguments."""
     table = Table(session, Placement(session, network, spec, key, slots, replicas))
     try:
         table.placement.create()
@@ -152,7 +153,7 @@ def tune_partitions(table: Table, timings: Timings, rows: int) -> None:
         if count in known:
             return known[count]
         try:
-            probe = _open(session, network, scratch, f"{key}/{count}", slots[:count], copies)
+            probe = open_table(session, network, scratch, f"{key}/{count}", slots[:count], copies)
         except PeerLost:  # on all ranks, for example because another job has taken the memory
             session.check()
             failed.append(count)

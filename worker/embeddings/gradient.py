@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Set
+import threading
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import torch
@@ -23,12 +24,14 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward, get_backward_id, get_running_node
 from gradsum.worker.compat.dynamo import untraced
-from gradsum.worker.compat.tensors import get_version
+from gradsum.worker.compat.tensors import get_version, get_view_base
 from gradsum.worker.data_parallel.optimizer.gradients import Gradients
 from gradsum.worker.embeddings.creation import Timings, tune_partitions
 from gradsum.worker.embeddings.identity import RowIdentity
-from gradsum.worker.embeddings.optimizers import IdleCheck, RuleCheck, find_group, install_hooks
+from gradsum.worker.embeddings.optimizers import IdleCheck, find_group, install_hooks
+from gradsum.worker.embeddings.rule import Rule
 from gradsum.worker.embeddings.table import Gradient, Table
+from gradsum.worker.embeddings.watching import Watch
 from gradsum.worker.model_parallel.split.marking import mark_hosted
 from gradsum.worker.steps.nan_guard import describe_nonfinite
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers
@@ -65,7 +68,7 @@ class TableGradient(StepListener):
 
     Args:
         lr: The table's learning rate, or None to use that of the anchor's group.
-        chosen: The names of the update rule's other arguments that the script has passed.
+        chosen: The update rule's other arguments that the script has passed.
         timings: If given, the number of partitions is chosen by measurement.
 
     Attributes:
@@ -79,7 +82,7 @@ class TableGradient(StepListener):
         client: Client,
         table: Table,
         lr: float | None,
-        chosen: Set[str],
+        chosen: Mapping[str, Any],
         *,
         timings: Timings | None,
     ) -> None:
@@ -87,7 +90,7 @@ class TableGradient(StepListener):
         self._table, self._timings, self.is_used = table, timings, False
         self.identity = RowIdentity(table)
         self.idle = IdleCheck(client, self.name, lr is not None or "optimizer" in chosen)
-        self.rule = RuleCheck(table.spec, chosen)
+        self.rule = Rule(table, chosen)
         self._steps = self._most_rows = self._stamp = 0
         self.anchor = Parameter()
         self._arriving: list[tuple[int, Part]] = []  # with the ID of their backward pass
@@ -95,13 +98,22 @@ class TableGradient(StepListener):
         self._merged: Gradient | None = None
         self._factor = 1.0  # from clipping
         self._stepping: Optimizer | None = None  # the outermost one
-        self._is_applied = self._has_warned = False
+        self._is_applied = False
         self._skipping: Optimizer | None = None  # a wrapper around it will report the same skip
-        self._consumed: int | None = None  # the version of the anchor's gradient, until it is reset
-        self._expected: tuple[Tensor, int] | None = None  # the anchor's gradient and its version
         self._hidden: Tensor | None = None  # the anchor's gradient, while SparseAdam steps
-        self._penalty: Tensor | None = None  # a gradient of the anchor itself
-        self._has_reported_change = self._has_reported_penalty = False
+        self._thread = threading.get_ident()  # the script's
+        self._watch: Watch | None = None  # of the anchor's gradient
+        self._hooked: Watch | None = None  # of one pass's part of that gradient
+        self._own_version = 0  # of that gradient, before DDP writes the mean to it
+        self._is_averaged = client.session.size == 1  # known of the anchor, by gradsum or DDP
+        self._is_consumed = False  # a step has applied the rows' gradient; the anchor's is left
+        self._lacks_consumed = False  # a backward pass has added to that gradient
+        self._is_late = False  # the optimizer has yet to use that gradient, for cross_barrier
+        self._had_rows = False  # in the last step
+        self._is_modified = False  # the anchor's gradient, but not that of the rows
+        self._has_warned = False
+        self._received: Tensor | None = None  # this pass's gradient of the anchor itself
+        self._penalty: Tensor | None = None  # the sum of the magnitudes of those
         self._tracker = StepTracker(self, None)
         install_hooks()
         mark_hosted()
@@ -109,6 +121,7 @@ class TableGradient(StepListener):
 
     def follow(self, anchor: Parameter) -> None:
         """Use ``anchor`` from now on. Some conversions of a module replace its parameters."""
+        self.identity.stop_watching()
         anchors.unregister(self.anchor)
         self.anchor, requires_grad = anchor, anchor.requires_grad
         anchor.requires_grad_(True)
@@ -120,9 +133,8 @@ class TableGradient(StepListener):
 
     def close(self, *, wait: bool) -> None:
         """Stop following the optimizer, and disconnect from the servers."""
-        if wait:
-            self.identity.finish_checks(wait=True)
-            self.identity.warn_if_unsaved()
+        self.identity.stop_watching()
+        self._stop_watching()
         self._tracker.close()
         anchors.unregister(self.anchor)
         self._table.close(wait=wait)
@@ -131,67 +143,107 @@ class TableGradient(StepListener):
 
     def attach(self, ids: Tensor, rows: Tensor) -> Tensor:
         """Return ``rows``, whose gradient will be added to that of the rows ``ids``."""
+        if get_running_node() is None:  # not a recomputation
+            self._thread = threading.get_ident()
         apply: Callable[..., Tensor] = _Attach.apply
         return apply(self.anchor, (ids, rows), self._arriving)
 
     def _receive(self, grad: Tensor | None) -> Tensor | None:
         """Keep the anchor's gradient 0 or NaN, even if the loss depends on the anchor's value."""
-        self._discard_if_cleared()
+        self.note_changes()
+        # The nested callback runs after DDP's, which writes the mean to the anchor's gradient.
+        call_after_backward(lambda: call_after_backward(self._finish_pass))
+        self._received = None if grad is None else grad.detach()
         if grad is None:
             return None
-        self._penalty = grad.detach()
-        return grad * 0
+        self._hooked = Watch(grad * 0, threading.get_ident(), sees_hooks=True)
+        return self._hooked.tensor
 
-    def _discard_if_cleared(self) -> None:
-        if self.anchor.grad is None:
-            self.discard()
-        elif self._consumed == get_version(self.anchor.grad) and not self._has_warned:
-            self._has_warned = True
-            text = "a step resets the gradient of table %r, even though zero_grad() was not called"
-            warn_of_result(_log, text, self.name)
+    def _release_hooked(self) -> bool:
+        """Return whether a hook of the script has clamped the anchor's gradient in this pass."""
+        watch = self._hooked
+        self._hooked = None
+        if watch is not None:
+            watch.close()
+        return watch is not None and watch.is_bounded
 
-    def _accumulate(self, _: Tensor) -> None:
+    def _accumulate(self, anchor: Tensor) -> None:
         """Keep the parts of this backward pass. ``torch.autograd.grad`` does not get here."""
         task = get_backward_id()
         if self._factor != 1:
             self._parts = [(ids, grad * self._factor) for ids, grad in self._parts]
         self._parts += [part for source, part in self._arriving if source == task]
         self._arriving[:] = [entry for entry in self._arriving if entry[0] != task]
-        self._merged, self._factor, self._expected = None, 1.0, None
-        # The nested callback runs after DDP's, which writes the mean to the anchor's gradient.
-        call_after_backward(lambda: call_after_backward(self.record_version))
+        self._merged = None
+        self._factor = 1.0
+        self._lacks_consumed = self._is_consumed
+        self._is_late = False
+        if self._release_hooked():
+            self._is_modified = True
+        if self._penalty is None:
+            self._penalty = self._received
+        elif self._received is not None:
+            self._penalty = self._penalty.abs() + self._received.abs()
+        if anchor.grad is not None:
+            self._own_version = get_version(anchor.grad)
         if len(self._parts) > _MERGE_AFTER:
             self._merge_parts()
         self.idle.count_pass(self.anchor)
 
-    def record_version(self) -> None:
-        """Record the anchor's gradient, in order to detect changes that the rows would miss."""
+    def _finish_pass(self) -> None:
+        self._release_hooked()
+        grad = self.anchor.grad
+        if grad is not None and not self._is_averaged:
+            is_bucket = get_view_base(grad) is not None
+            self._is_averaged = is_bucket or get_version(grad) != self._own_version
+        self.watch_changes()
+
+    def watch_changes(self) -> None:
+        """Observe the anchor's gradient, in order to detect changes that the rows would miss."""
+        self._stop_watching()
         grad = self.anchor.grad
         if grad is not None and get_running_node() is None:  # not in a backward pass
-            self._expected = grad, get_version(grad)
+            self._watch = Watch(grad, self._thread)
 
-    def warn_if_modified(self) -> None:
-        """Warn once if the anchor's gradient has changed since ``record_version``."""
-        grad, expected, self._expected = self.anchor.grad, self._expected, None
-        if grad is None or expected is None or not self._parts or self._has_reported_change:
-            return
-        if grad is not expected[0] or get_version(grad) != expected[1]:
-            self._has_reported_change = True
-            warn_of_result(
-                _log,
-                "the gradient of table %r was modified through its anchor's .grad, which does not "
-                "affect the rows: scale the loss instead, or use clip_grad_norm_ or zero_grad()",
-                self.name,
-            )
+    def note_changes(self) -> None:
+        """Take in what the script has done to the anchor's gradient since ``watch_changes``."""
+        watch = self._stop_watching()
+        grad = self.anchor.grad
+        if grad is None:
+            if self._hidden is None:
+                self.discard()
+        elif watch is not None:
+            # DDP replaces a gradient with a view when it rebuilds its buckets.
+            is_replaced = grad is not watch.tensor and get_view_base(grad) is None
+            writes = watch.writes
+            if self._is_late:  # the mean arrives by a write too
+                writes = {name for name in writes if "zero" in name or "fill" in name}
+            if writes or is_replaced:
+                self._is_modified = bool(self._parts)
+                self._is_consumed = self._lacks_consumed  # else the script has zeroed it
+
+    def _stop_watching(self) -> Watch | None:
+        watch = self._watch
+        self._watch = None
+        if watch is not None:
+            watch.close()
+        return watch
 
     @property
     def is_pending(self) -> bool:
         """Whether ``zero_grad()`` has anything to reset."""
-        return bool(self._parts) or self._consumed is not None
+        return bool(self._parts) or self._is_consumed or self._penalty is not None
 
     def discard(self) -> None:
         """Forget the accumulated gradient."""
-        self._parts, self._merged, self._factor, self._consumed = [], None, 1.0, None
+        self._stop_watching()
+        self._parts = []
+        self._merged = None
+        self._factor = 1.0
+        self._penalty = None
+        self._is_consumed = False
+        self._lacks_consumed = False
+        self._is_modified = False
 
     def _merge_parts(self) -> None:
         if len(self._parts) > 1:
@@ -202,12 +254,12 @@ class TableGradient(StepListener):
 
     def _fetch_gradient(self, loss_scale: Tensor | None) -> tuple[Gradient | None, float]:
         """Return the gradient and the loss scale on the host, after one wait for the device."""
-        self._discard_if_cleared()
         self._merge_parts()
         rows = self._parts[0][1] if self._parts and self._merged is None else None
         wanted = rows, self._penalty, loss_scale
         copies = iter(Download([t for t in wanted if t is not None]).wait())
-        rows, self._penalty, loss_scale = (None if x is None else next(copies) for x in wanted)
+        rows, penalty, loss_scale = (None if x is None else next(copies) for x in wanted)
+        self._check_penalty(penalty)
         self.identity.finish_checks()
         if rows is not None:
             ids, values = self._parts[0][0].numpy(), rows.contiguous().numpy()
@@ -233,6 +285,8 @@ class TableGradient(StepListener):
         """
         if not order > 0:
             raise ValueError(f"norm_type must be positive with table {self.name!r}, got {order}")
+        self.note_changes()
+        self.watch_changes()
         gradient, loss_scale = self._fetch_gradient(self._tracker.read_unscaled_scale())
         return self._table.start_norm(gradient, self._compute_scale() / loss_scale, order)
 
@@ -247,44 +301,53 @@ class TableGradient(StepListener):
             return
         if outer is None or step.optimizer not in find_inner_optimizers(outer):
             self._stepping, self._is_applied = step.optimizer, not step.has_closure
+            self.identity.read_anchor(self.anchor)  # before the optimizer changes it
+            self.note_changes()
             if self._is_applied:  # overlaps with the sums of the dense gradients
-                self.warn_if_modified()
                 self._apply(step)
 
     def end_step(self, step: Step) -> None:
-        if step.optimizer is self._stepping:
-            self._stepping = None
-            self.restore_anchor_gradient()
-            if not self._is_applied:
-                self._apply(step)
-            self.identity.stamp_anchor(self.anchor, self._stamp)
-            self._consumed = None if self.anchor.grad is None else get_version(self.anchor.grad)
+        if step.optimizer is not self._stepping:
+            return
+        self._stepping = None
+        self.restore_anchor_gradient()
+        if not self._is_applied:
+            self._stop_watching()  # the optimizer may have written to the gradient
+            self.note_changes()
+            self._apply(step)
+        self.identity.stamp_anchor(self.anchor, self._stamp)
+        self._is_late = _is_delayed(step.optimizer)
+        if not self._is_late:  # torch's fast kernels need plain parameters
+            self.identity.watch_anchor(self.anchor)
+        self._is_consumed = self._had_rows and self.anchor.grad is not None
+        self.watch_changes()
 
     def _apply(self, step: Step) -> None:
         self.is_used = True
         self.idle.mark_step()
         self._arriving.clear()
+        self._had_rows = bool(self._parts)
         group = find_group(step.optimizer, self.anchor)
         if step.skipped:
             updates = self._table.skip_step()
         else:
+            self._check_gradient()
+            self.identity.check_saved()
             scale = self._compute_scale() * (-1 if group.get("maximize") else 1)
             gradient, loss_scale = self._fetch_gradient(step.loss_scale)
             if self.client.session.settings.nan_guard and gradient is not None:
                 if not torch.from_numpy(gradient.values).isfinite().all():
                     raise describe_nonfinite(self.name, self.client.session.rank)
             lr = self._find_lr(group)
-            # The anchor's averaged gradient also reaches the ranks that have used no row.
-            if gradient is not None or (self.anchor.requires_grad and self.anchor.grad is not None):
-                self.rule.compare(step.optimizer, self.anchor, group, self.lr)
+            if self.anchor.requires_grad or gradient is not None:
+                # The anchor's averaged gradient also reaches the ranks that have used no row.
+                has_gradient = gradient is not None or self.anchor.grad is not None
+                self.rule.follow(step.optimizer, self.anchor, self.lr, has_gradient)
             updates = self._table.step(gradient, scale / loss_scale, lr)
             updates += self.anchor.requires_grad
-            self.identity.mark_step()
-            if gradient is not None:
-                self._check_penalty()
             self._tune(0 if gradient is None else len(gradient.ids))
         # cross_barrier applies weight decay after the step has ended, which only 0 survives.
-        decays_later = group.get("weight_decay") and getattr(step.optimizer, "_delayed", None)
+        decays_later = group.get("weight_decay") and _is_delayed(step.optimizer)
         self._stamp = 0 if decays_later else updates
         self.discard()
 
@@ -304,23 +367,48 @@ class TableGradient(StepListener):
             )
         return float(lr)
 
+    # -- code that misses the rows ------------------------------------------------------------
+
+    def _check_gradient(self) -> None:
+        """Refuse a step whose gradient is not the one that the script has left in ``.grad``."""
+        if self._is_consumed:
+            raise UsageError(
+                f"the gradient of table {self.name!r} was not reset after its last step, and a "
+                "table cannot apply a gradient twice",
+                tensor=self.name,
+                hint="call zero_grad() between the steps of its optimizer",
+            )
+        if not self._is_modified:
+            return
+        text = (
+            f"the gradient of table {self.name!r} was modified through its anchor's .grad, which "
+            "does not affect the rows"
+        )
+        hint = "leave the anchor out, or scale the loss, or use clip_grad_norm_ or zero_grad()"
+        reducers = self.client.features.select(Gradients)
+        if self._is_averaged or any(other.holds({id(self.anchor)}) for other in reducers):
+            raise UsageError(text, tensor=self.name, hint=hint)
+        if not self._has_warned:  # the script may only be averaging it, as the table does
+            self._has_warned = True
+            warn_of_result(_log, "%s: %s", text, hint)
+
+    def _check_penalty(self, penalty: Tensor | None) -> None:
+        if penalty is not None and 0 < abs(penalty.item()) < math.inf:
+            raise UsageError(
+                f"the loss depends on the anchor of table {self.name!r}, but a penalty on "
+                "parameters() does not reach the rows",
+                tensor=self.name,
+                hint="apply it to the table's output, and leave the anchor out",
+            )
+
     # -- the script's optimizers --------------------------------------------------------------
 
-    def load_state(self, optimizer: Optimizer, state: SavedState | None) -> None:
-        self.rule.forget_state()  # this optimizer continues another
+    def save_state(self, optimizer: Optimizer) -> SavedState | None:
+        return SavedState({"has_state": True}, {}) if self.rule.belongs_to(optimizer) else None
 
-    def _check_penalty(self) -> None:
-        penalty, self._penalty = self._penalty, None
-        if penalty is not None and not self._has_reported_penalty:
-            if 0 < abs(penalty.item()) < math.inf:  # it came to the host with the rows
-                self._has_reported_penalty = True
-                warn_of_result(
-                    _log,
-                    "the loss depends on the anchor of table %r, but a penalty on parameters() "
-                    "does not reach the rows: apply it to the table's output, and leave the "
-                    "anchor out",
-                    self.name,
-                )
+    def load_state(self, optimizer: Optimizer, state: SavedState | None) -> None:
+        if state is not None:
+            self.rule.add_heir(optimizer)
 
     def hide_anchor_gradient(self) -> None:
         """Make an optimizer pass over the anchor, until ``restore_anchor_gradient``."""
@@ -331,6 +419,11 @@ class TableGradient(StepListener):
         """Undo ``hide_anchor_gradient``, if it was called."""
         if self._hidden is not None:
             self.anchor.grad, self._hidden = self._hidden, None
+
+
+def _is_delayed(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer updates its parameters after its step, for ``cross_barrier``."""
+    return bool(getattr(optimizer, "_delayed", None))
 
 
 @untraced

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from gradsum.errors import UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.system.garbage import collect_garbage
 from gradsum.worker.calls.client import Client
 from gradsum.worker.embeddings.creation import START_HINT, Timings
@@ -18,6 +18,26 @@ from gradsum.worker.features.components import Resource
 from gradsum.worker.features.conflicts import TABLES, Use, require_compatible
 from gradsum.worker.network.table_connections import TableNetwork
 from gradsum.worker.tensors.anchors import describe_tables
+
+
+class LateFindings(Resource):
+    """An error that closing a table has found, which is raised once the rank has left the job."""
+
+    closes_last = True
+
+    def __init__(self) -> None:
+        self.error: MismatchError | None = None
+
+    def close(self) -> None:
+        """Raise the error, if there is one."""
+        error = self.error
+        self.error = None
+        if error is not None:
+            raise error
+
+    def abort(self) -> None:
+        """Forget the error, since the job has failed."""
+        self.error = None
 
 
 class JobTables(Resource):
@@ -49,6 +69,8 @@ class JobTables(Resource):
         """Close a table, if it is open."""
         if (table := self.open.pop(number, None)) is not None:
             table.close(wait=wait)
+            if wait:
+                _check_last_use(table)
 
     def claim_name(self, client: Client, name: str) -> None:
         """Free the tables whose modules are gone, and check a new name. All ranks must call this.
@@ -86,6 +108,14 @@ class JobTables(Resource):
         self.network.close()
 
 
+def _check_last_use(table: TableGradient) -> None:
+    try:
+        table.identity.check_saved()
+        table.identity.finish_checks(wait=True)
+    except MismatchError as error:
+        table.client.features.get(LateFindings).error = error
+
+
 def get_job_tables(client: Client, name: str) -> JobTables:
     """Return the job's tables, if it can have one more of this name. All ranks must call this."""
     session = client.session
@@ -99,5 +129,6 @@ def get_job_tables(client: Client, name: str) -> JobTables:
     require_compatible(TABLES, client.features, caller=f"the hosted table {name!r}")
     features = client.features
     tables = features.find(JobTables) or features.keep(JobTables(TableNetwork(session.settings)))
+    features.get(LateFindings)
     tables.claim_name(client, name)
     return tables

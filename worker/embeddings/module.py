@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from numbers import Real
 from pathlib import Path
-from typing import Any, Final, Literal, NoReturn
+from typing import Any, Literal, NoReturn
 
 import numpy as np
 import torch
@@ -27,13 +27,12 @@ from gradsum.worker.embeddings import checkpoint
 from gradsum.worker.embeddings.creation import create_table
 from gradsum.worker.embeddings.gradient import TableGradient
 from gradsum.worker.embeddings.job import JobTables, get_job_tables
+from gradsum.worker.embeddings.rule import apply_rule
 from gradsum.worker.features.conflicts import FSDP, TABLES, refuse
 from gradsum.worker.tensors.accelerators import has_streams
 from gradsum.worker.tensors.anchors import Anchored, describe_tables
 from gradsum.worker.tensors.shared_gpus import check_gpu
 from gradsum.worker.tensors.stream_copies import Download, upload
-
-_DEFAULT_EPS: Final = {"sgd": 0.0, "adagrad": 1e-10, "sparse_adam": 1e-8}
 
 PathLike = str | os.PathLike[str]
 
@@ -83,27 +82,24 @@ class HostedTable(Anchored):
         is_tuned = partitions == "auto"
         count = None if is_tuned else require_int(partitions, "partitions", replicas, SHARDS)
         self.anchor = nn.Parameter(torch.zeros(1, device=device, dtype=dtype))
-        given = {"optimizer": optimizer, "betas": betas, "eps": eps}
-        given["initial_accumulator_value"] = accumulator = initial_accumulator_value
-        betas = (0.9, 0.999) if betas is None else betas
-        first, second = (_require_number(beta, "betas", 1) for beta in betas)
-        accumulator = _require_number(accumulator or 0.0, "initial_accumulator_value")
+        chosen: dict[str, Any] = {} if optimizer is None else {"optimizer": kind}
+        if betas is not None:
+            chosen["betas"] = [_require_number(beta, "betas", 1) for beta in betas]
+        for key, value in ("eps", eps), ("initial_accumulator_value", initial_accumulator_value):
+            if value is not None:
+                chosen[key] = _require_number(value, key)
         spec = TableSpec(
             name,
             rows,
             self.embedding_dim,
             "float64" if self.anchor.dtype == torch.float64 else "float32",
-            kind,
-            _DEFAULT_EPS[kind] if eps is None else _require_number(eps, "eps"),
-            (first, second),
-            accumulator if kind == "adagrad" else 0.0,
-            _require_number(std, "std"),
-            require_int(seed, "seed", 0, 2**63 - 1),
-            -1 if padding_idx is None else padding_idx,
+            std=_require_number(std, "std"),
+            seed=require_int(seed, "seed", 0, 2**63 - 1),
+            padding_idx=-1 if padding_idx is None else padding_idx,
         )
+        spec = apply_rule(spec, kind, chosen)
         tables: JobTables = get_job_tables(client, name)
         self._table = create_table(client.session, tables.network, spec, replicas, count)
-        chosen = {key for key, value in given.items() if value is not None}
         timings = tables.timings if is_tuned else None
         self._gradient = TableGradient(client, self._table, lr, chosen, timings=timings)
         self._gradient.follow(self.anchor)
@@ -135,8 +131,8 @@ class HostedTable(Anchored):
         return f"{self.name!r}, {self.num_embeddings}, {self.embedding_dim}, {optimizer=}"
 
     def reset_parameters(self) -> None:
-        """Warn if the rows have changed, since only a new table has initial values."""
-        self._identity.warn_if_changed()
+        """Raise UsageError if the rows have changed, since only a new table has initial values."""
+        self._identity.check_initial()
 
     # -- lookups ------------------------------------------------------------------------------
 
@@ -174,7 +170,7 @@ class HostedTable(Anchored):
         self._check_anchor()
         check_gpu(self._session, self.anchor.device)
         self._identity.check_version()
-        self._identity.check_anchor(self.anchor, wait=False)
+        self._identity.read_anchor(self.anchor)
         ids, inverse = self._find_unique(input)
         rows = upload(torch.from_numpy(self._table.look_up(ids.numpy())), self.anchor.device)
         self._identity.finish_checks()
@@ -193,18 +189,18 @@ class HostedTable(Anchored):
     @overrides(CONVERT_TENSORS)
     def _convert(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> HostedTable:
         """Convert the anchor, whose stamp depends on its dtype."""
-        self._identity.check_anchor(self.anchor)
+        self._identity.read_anchor(self.anchor)
+        self._identity.judge_readings(wait=True)
+        self._gradient.note_changes()
         getattr(super(), CONVERT_TENSORS)(fn, recurse)
         self._identity.stamp_anchor(self.anchor)
+        self._gradient.watch_changes()
         return self
 
     def _check_rows(self) -> None:
         self._identity.check_version()
-        self._identity.check_anchor(self.anchor)
-
-    def _mark_saved(self) -> None:
-        self._identity.mark_saved()
-        self._gradient.is_used = True
+        self._identity.read_anchor(self.anchor)
+        self._identity.finish_checks(wait=True)
 
     # -- checkpoints --------------------------------------------------------------------------
 
@@ -215,13 +211,16 @@ class HostedTable(Anchored):
         """
         self._check_rows()
         checkpoint.save_table(self._table, Path(path).expanduser())
-        self._mark_saved()
+        self._identity.mark_saved()
+        self._gradient.is_used = True
 
     def load(self, source: PathLike | Tensor) -> None:
         """Overwrite the table from rank 0's file or weight. All ranks must call this.
 
         A file is verified before any row changes. A weight resets the optimizer state.
         """
+        rule = self._gradient.rule
+        self._identity.check_saved()
         if isinstance(source, Tensor):
             weight, dtype = source.detach(), getattr(torch, self._table.spec.dtype)
             shape = tuple(weight.shape)
@@ -229,16 +228,18 @@ class HostedTable(Anchored):
                 self._table, shape, lambda at: weight[at].to("cpu", dtype).numpy()
             )
         else:
-            checkpoint.load_table(self._table, Path(source).expanduser())
-        self._identity.stamp_anchor(self.anchor, self._table.updates)
-        self._gradient.rule.forget_state()
-        self._mark_saved()
+            take_rule = None if rule.is_chosen else rule.prepare_load
+            checkpoint.load_table(self._table, Path(source).expanduser(), take_rule)
+        self._identity.mark_loaded(self.anchor)
+        rule.mark_loaded()
+        self._gradient.is_used = True
 
     def fetch_weight(self) -> Tensor:
         """Return a CPU copy of all rows. Other ranks need not call this."""
         self._check_rows()
+        weight = torch.from_numpy(checkpoint.read_array(self._table))
         self._identity.mark_saved()
-        return torch.from_numpy(checkpoint.read_array(self._table))
+        return weight
 
     @staticmethod
     def read_weight(path: PathLike) -> Tensor:
@@ -251,9 +252,10 @@ class HostedTable(Anchored):
 
     @overrides(SAVE_TENSORS)
     def _save_tensors(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        self._identity.stop_watching()
         getattr(super(), SAVE_TENSORS)(destination, prefix, keep_vars)
-        version = self._identity.export_version()
-        destination[f"{prefix}version"] = torch.tensor(version, device=self.anchor.device)
+        version = self._identity.export_version(self.anchor.device, is_plain=keep_vars)
+        destination[f"{prefix}version"] = version
 
     @overrides(LOAD_TENSORS)
     def _load_tensors(self, state_dict: Any, prefix: str, *args: Any) -> None:
@@ -263,10 +265,13 @@ class HostedTable(Anchored):
             self._identity.require_version(None)
             state_dict[f"{prefix}anchor"] = self.anchor
         version = state_dict.pop(f"{prefix}version", None)
-        getattr(super(), LOAD_TENSORS)(state_dict, prefix, *args)
-        if version is not None:
-            self._identity.require_version(required := version.tolist())
+        required = None if version is None else version.tolist()
+        if required is not None:
             self._identity.check_loaded_anchor(state_dict.get(f"{prefix}anchor"), required[0])
+        self._identity.stop_watching()
+        getattr(super(), LOAD_TENSORS)(state_dict, prefix, *args)
+        if required is not None:
+            self._identity.require_version(required)
             self._identity.stamp_anchor(self.anchor)
 
     def __getstate__(self) -> NoReturn:

@@ -49,10 +49,10 @@ class Placement:
         network: TableNetwork,
         spec: TableSpec,
         key: str,
-        slots: Sequence[Server],
+        slots: Sequence[Server | None],
         copies: int,
     ) -> None:
-        self._session, self._network, self._spec, self._key = session, network, spec, key
+        self._session, self.network, self._spec, self._key = session, network, spec, key
         self.slots: list[Server | None] = list(slots)
         self.copies = copies
         self._calls = Calls(session, network.open_connections(), spec.name)
@@ -72,6 +72,12 @@ class Placement:
         """Create the table with its initial values."""
         self._open_or_lose(make_routes(self.replicas.holders), initialize=True)
         self._agree_on_losses([])  # a server cannot miss a rank that has never reached it
+
+    def drop_shards(self) -> None:
+        """Free all rows, and wait until the servers have their memory again."""
+        for server, mask in self.replicas.route()[1].items():
+            self._calls.start(server, Drop, tuple(np.flatnonzero(mask).tolist()))
+        self._calls.wait()
 
     def resize(self, slots: Sequence[Server]) -> None:
         """Start moving the table to some of its slots, if they can reserve the memory for that."""
@@ -97,7 +103,7 @@ class Placement:
         used |= self._calls.connected
         reports = [
             report
-            for report in self._network.poll_servers()
+            for report in self.network.poll_servers()
             if report.id not in used and self._retries.get(report.id, (-math.inf,))[0] < now
         ]
         nbytes = count_bytes(self._spec, len(self.slots), self.copies)

@@ -63,6 +63,8 @@ class Table:
         The low bits are a checksum of the rows that training started from, or of what determines
         them. The others are a checksum of all rows that the updates have written since.
         """
+        self._initial_history = self.history
+        self.is_closed = False
 
     @contextlib.contextmanager
     def _exclusive(self) -> Iterator[None]:
@@ -124,6 +126,18 @@ class Table:
         """The number of steps in which any rank had a gradient."""
         with self.settle():
             return self._updates
+
+    @property
+    def is_initial(self) -> bool:
+        """Whether the table has the rows that it was created with."""
+        return self.updates == 0 and self.history == self._initial_history
+
+    def move_to(self, placement: Placement) -> None:
+        """Use other copies of the rows from now on, and free the present ones."""
+        self._replicas.calls.close()
+        self.placement = placement
+        self._replicas = placement.replicas
+        self.spec = self._replicas.spec
 
     # -- rounds -------------------------------------------------------------------------------
 
@@ -225,6 +239,7 @@ class Table:
                 if wait and self._error is None:
                     self._finish_round()
             finally:
+                self.is_closed = True
                 self._error = UsageError(
                     f"table {self.spec.name!r} is closed",
                     tensor=self.spec.name,

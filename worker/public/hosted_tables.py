@@ -22,8 +22,8 @@ class HostedEmbedding(Embedding):
         name: Identifies the table within its model. A later model may use it again.
         num_embeddings: The number of rows.
         embedding_dim: The size of each row.
-        optimizer: "sgd", "adagrad" or "sparse_adam", as in ``torch.optim``. The default is "sgd".
-            Without it, a step raises UsageError if the anchor's optimizer has another rule.
+        optimizer: "sgd", "adagrad" or "sparse_adam", as in ``torch.optim``. By default the table
+            takes the rule of the anchor's optimizer, and a step raises UsageError if it cannot.
         lr: The learning rate, which may be assigned later. By default it is that of the anchor's
             parameter group, so it follows the optimizer's scheduler.
         padding_idx: A row that starts as zeros and is not updated.
@@ -33,8 +33,9 @@ class HostedEmbedding(Embedding):
         std: The standard deviation of the initial values.
         seed: Determines the initial values, together with ``name``.
         betas: The decay rates of "sparse_adam".
-        eps: As in ``torch.optim``, with the same defaults.
         initial_accumulator_value: The initial state of "adagrad".
+        eps: As in ``torch.optim``. These three options follow the anchor's optimizer by default,
+            unless the table has a rule of its own.
         device: The device of the output.
         dtype: The dtype of the output. Rows are stored as float32, unless this is float64.
 

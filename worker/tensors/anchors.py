@@ -45,10 +45,10 @@ def rewrite_gradients(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
     """Permit changes to the anchors' gradients, for code that applies them to the rows as well."""
     tables = find_tables(tensors)
     for table in tables:
-        table.warn_if_modified()
+        table.note_changes()
     yield
     for table in tables:
-        table.record_version()
+        table.watch_changes()
 
 
 def describe_tables(tables: Iterable[Any]) -> Use | None:

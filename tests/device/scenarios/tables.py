@@ -1,8 +1,6 @@
 """Hosted tables whose anchors and outputs are on the device."""
 
-import logging
-from unittest import mock
-
+import pytest
 import torch
 from torch import nn
 
@@ -53,17 +51,20 @@ def hosted(run, where=None, clips=False, scales=False, fused=None):
 
 
 @device_scenario()
-def hosted_warnings(run):
+def hosted_refusals(run):
     """The checks of the anchor do not wait for the device, but still notice."""
     table = gradsum.HostedEmbedding("items", 50, 4, partitions=1).to(run.device)
-    optimizer = gradsum.DistributedOptimizer(torch.optim.SGD(table.parameters(), 0.1), model=table)
-    with mock.patch.object(logging.getLogger("gradsum.worker"), "warning") as warn:
-        table.anchor.data.fill_(1)
-        (table(run.draw(0, 6, high=50, device="cpu")).sum() + table.anchor.sum()).backward()
+    optimizer = torch.optim.SGD(table.parameters(), 0.1)
+    ids = run.draw(0, 6, high=50, device="cpu")
+    table.anchor.data.fill_(1)
+    with pytest.raises(gradsum.GradsumError, match="was overwritten"):
+        table(ids).sum().backward()
         optimizer.step()
-    texts = [call.args[0] for call in warn.call_args_list]
-    for words in "was overwritten", "depends on the anchor":
-        assert sum(words in text for text in texts) == 1, texts
+    table.load(torch.ones(50, 4, device="cpu"))
+    optimizer.zero_grad()
+    (table(ids).sum() + table.anchor.sum()).backward()
+    with pytest.raises(gradsum.GradsumError, match="depends on the anchor"):
+        optimizer.step()
     results = [table.fetch_weight(), table(run.draw(0, 0, high=50))]
     table.close()
     return results

@@ -154,7 +154,7 @@ def test_an_invalid_index_of_safetensors_is_refused(tmp_path, text):
 
 
 def verify_table(path):
-    work = _verify(TableSpec("t", 2, 2, optimizer="adagrad"), path)
+    work = _verify(TableSpec("t", 2, 2, optimizer="adagrad"), path, takes_rule=False)
     while True:
         try:
             next(work)
@@ -180,7 +180,7 @@ def test_a_table_with_a_wrong_bit_is_refused_or_whole(tmp_path, save):
     refused = 0
     for _ in flip_bits(path, 600):
         try:
-            assert verify_table(path) == (5, 7, ("weight", "sum"))
+            assert verify_table(path) == (5, 7, ("weight", "sum"), "adagrad")
             assert np.array_equal(gradsum.HostedEmbedding.read_weight(path), weight)
         except (UsageError, MismatchError):
             refused += 1

@@ -122,34 +122,31 @@ def test_habits_of_training_loops(habit, caplog):
 
 @pytest.mark.parametrize("then", ["step", "unscale", "clip"])
 @pytest.mark.parametrize("in_place", [True, False])
-def test_manual_scaling_of_the_gradient_is_reported_once(in_place, then, caplog):
+def test_manual_scaling_of_the_gradient_is_refused(in_place, then):
     def work(client):
         model, optimizer = build(client)
         scaler = torch.amp.GradScaler("cpu", enabled=then == "unscale")
-        for step in range(3):
-            optimizer.zero_grad()
-            scaler.scale(model(draw_ids(client.session.rank, step))).backward()
-            optimizer.synchronize()
-            for parameter in model.parameters():
-                parameter.grad = parameter.grad.div_(4) if in_place else parameter.grad / 4
-            if then == "clip":
-                torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+        scaler.scale(model(draw_ids(client.session.rank, 0))).backward()
+        optimizer.synchronize()
+        for parameter in model.parameters():
+            parameter.grad = parameter.grad.div_(4) if in_place else parameter.grad / 4
+        if then == "clip":
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+        with pytest.raises(UsageError, match="gradient of table 'items' was modified"):
             scaler.step(optimizer)
-            scaler.update()
 
     World(1).run(2, work)
-    assert caplog.text.count("gradient of table 'items' was modified") == 2  # by each rank
 
 
-def test_manual_scaling_is_reported_with_an_unwrapped_optimizer(caplog):
+def test_manual_scaling_is_refused_with_an_unwrapped_optimizer():
     def work(client):
         table = make_table(client)
         table(torch.tensor([1])).sum().backward()
         table.anchor.grad /= 2
-        torch.optim.SGD(table.parameters(), 1).step()
+        with pytest.raises(UsageError, match="gradient of table 'items' was modified"):
+            torch.optim.SGD(table.parameters(), 1).step()
 
     World(1).run(1, work)
-    assert "gradient of table 'items' was modified" in caplog.text
 
 
 def test_zeroing_a_module_in_place_discards_the_gradient():
@@ -164,20 +161,17 @@ def test_zeroing_a_module_in_place_discards_the_gradient():
     World(1).run(1, work)
 
 
-def test_maximize_is_followed_and_a_missing_zero_grad_is_reported(caplog):
+def test_maximize_is_followed():
     def work(client):
         table = make_table(client, std=0)
         optimizer = torch.optim.SGD(table.parameters(), 1, maximize=True)
-        for step in range(3):
-            assert not caplog.text
+        for _ in range(3):
             table(torch.tensor([1])).sum().backward()
             optimizer.step()
-            if step == 0:
-                table.anchor.grad.zero_()
+            table.anchor.grad.zero_()
         assert table.fetch_weight()[1].eq(3).all()
 
     World(1).run(1, work)
-    assert "even though zero_grad() was not called" in caplog.text
 
 
 def test_an_unused_prefetch_expires():
@@ -271,7 +265,7 @@ def test_a_plain_state_dict_is_uploaded_and_a_hosted_one_needs_its_rows(tmp_path
         model.state_dict()
 
     World(2).run(2, work)
-    assert "state_dict() does not include the rows of table 'items'" in caplog.text
+    assert not caplog.text
 
 
 def test_a_state_dict_needs_the_pretrained_rows_of_a_frozen_table():

@@ -246,6 +246,7 @@ def test_a_table_moves_to_the_measured_number_of_partitions(monkeypatch):
         for step in range(8):
             table(draw_ids(client.session.rank, step)).square().sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
         weight = table.fetch_weight()
         client.session.barrier()
         used = sum(bool(engine.used) for engine in world.engines.values())
