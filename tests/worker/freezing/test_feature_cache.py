@@ -320,13 +320,23 @@ def test_unkeyed_state_gives_no_stale_batch(attach, warned, monkeypatch, way):
     warned("differ from recomputed ones;")
 
 
-def test_the_periodic_check_counts_the_stale_batches(attach, warned, monkeypatch):
+def test_stale_batches_that_the_periodic_check_finds_are_an_error(attach, monkeypatch):
     monkeypatch.setattr(sys.modules[FeatureCache.__module__], "_VERIFY_EVERY", 4)
     attach(model := Encoder(lambda _, x: x + torch.initial_seed()), ignore_padding=False)
-    for seed in 0, 0, 1, 1, 1, 1:
+    for seed in 0, 0, 1, 1, 1:
         torch.manual_seed(seed)
         model(**next(make_batches(0, 4)))
-    warned("up to 3 earlier batches had wrong features")
+    with pytest.raises(UsageError, match="up to 3 earlier batches had wrong features"):
+        model(**next(make_batches(0, 4)))
+
+
+def test_a_change_is_no_error_if_every_batch_was_verified(attach, warned, monkeypatch):
+    monkeypatch.setattr(sys.modules[FeatureCache.__module__], "_VERIFY_EVERY", 1)
+    attach(model := Encoder(lambda _, x: x + torch.initial_seed()), ignore_padding=False)
+    for seed in 0, 0, 0, 1, 1:
+        torch.manual_seed(seed)
+        model(**next(make_batches(0, 4)))
+    warned("differ from recomputed ones;")
 
 
 @pytest.mark.parametrize("way", ["frozen model", "no_grad"])
