@@ -499,3 +499,26 @@ def test_a_pipeline_may_get_its_cache_first(tmp_path, caplog):
     model.layers[0], model.layers[1] = nn.Linear(8, 4), nn.Linear(4, 8)
     assert any(run_ranks(script, model))
     assert "feature cache" not in caplog.text
+
+
+@pytest.mark.parametrize("blocks", [None, "towers"])
+def test_blocks_that_run_side_by_side_must_be_named(blocks):
+    class Towers(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.towers = nn.ModuleList(nn.Linear(4, 4) for _ in range(3))
+            self.head = nn.Linear(4, 1)
+
+        def forward(self, inputs):
+            return self.head(sum(tower(inputs) for tower in self.towers))
+
+    model = Towers()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    freezer = gradsum.AutoFreeze(model, optimizer, schedule={1: 1}, blocks=blocks)
+    model(torch.ones(2, 4)).sum().backward()
+    if blocks is None:
+        with pytest.raises(UsageError, match="do not run one after another"):
+            optimizer.step()
+    else:
+        optimizer.step()
+    assert freezer.frozen == (0 if blocks is None else 1)
