@@ -7,7 +7,6 @@ State of the parameter's shape is stored like the parameter, by rows.
 from __future__ import annotations
 
 import copy
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -16,7 +15,6 @@ import torch
 from torch.optim import Optimizer
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.strict import warn_of_result
 from gradsum.worker.checkpoint.lora_layout import is_lora_b
 from gradsum.worker.checkpoint.state_dict import Entry
 from gradsum.worker.checkpoint.storage import Item, Key, Reader, is_dense
@@ -120,11 +118,11 @@ class NamedOptimizer:
         if len(defaults) > len(self._groups):
             held = {entry.names[0] for entry in self._entries.values() if entry.is_held_by(rank)}
             if dropped := sorted(held.intersection(order).difference(self._order)):
-                warn_of_result(
-                    logging.getLogger("gradsum.worker"),
-                    "%r had more parameter groups when it was saved, so it no longer trains %r "
-                    "and %d other parameters: call add_param_group before loading",
-                    *(self.name, dropped[0], len(dropped) - 1),
+                raise MismatchError(
+                    f"{self.name!r} had more parameter groups when it was saved, so it would no "
+                    f"longer train {dropped[0]!r} and {len(dropped) - 1} other parameters",
+                    hint="call add_param_group before loading, or load the model without the "
+                    "optimizer",
                 )
         keys = [(self.name, KEY, SHARED)]
         if exact and order == self._order:

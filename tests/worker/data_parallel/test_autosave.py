@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import gradsum
-from gradsum.errors import UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.checkpoint import storage
 
 
@@ -119,8 +119,8 @@ def test_what_autosave_cannot_keep_is_named(tmp_path, caplog):
     for _ in state.epochs(1):
         state.optimizer.add_param_group({"params": [state.model.weight]})
     assert "autosave cannot save within an epoch" in caplog.text
-    build_state(tmp_path)
-    assert "no longer trains 'weight'" in caplog.text
+    with pytest.raises(MismatchError, match="would no longer train 'weight'"):
+        build_state(tmp_path)
 
 
 def test_tensors_of_a_stream_reach_loader_processes_without_descriptors():
