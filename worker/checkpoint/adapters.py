@@ -92,7 +92,7 @@ class Adapters:
             if name in layer.lora_magnitude_vector and is_fresh and not _is_trained(layer, name):
                 _initialize_magnitude(layer, name)
         if self._meta:
-            _log.warning(
+            _log.info(
                 "the adapters were on the meta device, and are newly initialized; to continue "
                 "from saved ones, call peft.set_peft_model_state_dict() now"
             )

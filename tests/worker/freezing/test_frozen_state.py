@@ -166,7 +166,7 @@ def test_blocks_that_are_unfrozen_after_train_leave_eval_mode(caplog):
     model.requires_grad_(True)(*make_batch(0)).backward()
     optimizer.step()
     assert all(module.training for module in model.modules())
-    assert "call model.train()" in caplog.text
+    assert not caplog.text
 
 
 @pytest.mark.usefixtures("gloo")
