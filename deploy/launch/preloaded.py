@@ -5,14 +5,12 @@ The module ``preload`` forks those in the workers.
 
 from __future__ import annotations
 
-import ast
 import json
 import os
 import re
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import IO, Final
 
 import psutil
@@ -24,9 +22,6 @@ from gradsum.errors import ConfigError
 
 _PYTHON: Final = re.compile(r"python[\d.]*t?")
 _NO_SITE: Final = re.compile(r"-[bBdiOPqRsuvx]*[EIS]")  # Python's options that skip sitecustomize
-_SETUP: Final = re.compile(
-    r"environ\[.*\] = |environ\.(setdefault|update)\(|putenv\(|load_dotenv\(|sys\.path\.insert\("
-)
 
 
 def validate_command(command: Sequence[str]) -> None:
@@ -44,55 +39,6 @@ def validate_command(command: Sequence[str]) -> None:
             raise ConfigError(
                 f"--preload cannot be combined with python {word}", hint="remove one of the two"
             )
-
-
-def describe_late_setup(command: Sequence[str]) -> str | None:
-    """Return a warning if the script sets variables or paths for imports that follow them.
-
-    The modules that it imports from its own directory are read too, but not their imports.
-    """
-    if script := find_script(command[1:]):
-        main = Path(script)
-        folder = main.parent
-    elif "-m" in command[:-1]:
-        folder = Path()
-        main = _find_module(folder, command[command.index("-m") + 1], "__main__.py")
-    else:
-        return None
-    nodes = _parse(main)
-    imports = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
-    last = max(map(_locate, imports), default=(0, 0))
-    early = [(main, node) for node in nodes if _locate(node) < last]
-    for node in imports:
-        names = [node.module] if isinstance(node, ast.ImportFrom) else [n.name for n in node.names]
-        for name in filter(None, names):
-            path = _find_module(folder, name, "__init__.py")
-            early += [(path, statement) for statement in _parse(path)]
-    for path, statement in early:
-        if isinstance(statement, ast.Assign | ast.Expr) and _SETUP.search(ast.unparse(statement)):
-            return (
-                f"line {statement.lineno} of {path} runs after the imports of --preload; if these "
-                "need what it sets, set that in the launcher's environment"
-            )
-    return None
-
-
-def _find_module(folder: Path, name: str, package_file: str) -> Path:
-    path = folder.joinpath(*name.split("."))
-    return path / package_file if path.is_dir() else Path(f"{path}.py")
-
-
-def _parse(path: Path) -> list[ast.stmt]:
-    """Return all statements of a file, also nested ones."""
-    try:
-        tree = ast.parse(path.read_bytes())
-    except (OSError, SyntaxError, ValueError):  # not a file of the user's, or Python reports it
-        return []
-    return [node for node in ast.walk(tree) if isinstance(node, ast.stmt)]
-
-
-def _locate(node: ast.stmt) -> tuple[int, int]:
-    return node.lineno, node.col_offset
 
 
 @dataclass(slots=True)

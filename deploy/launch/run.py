@@ -40,8 +40,6 @@ def run(launch: Launch, *notes: str) -> int:
         console.note(line)
     if launch.preload:
         preloaded.validate_command(launch.command)
-        if warning := preloaded.describe_late_setup(launch.command):
-            console.note(warning)
     if launch.site and (launch.servers or not (launch.serve or launch.coordinator)):
         launch = launch.without_site()  # the whole job is on this machine
     shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from gradsum.deploy.launch.preload import PROCESS_NAME
-from gradsum.deploy.launch.preloaded import describe_late_setup, validate_command
+from gradsum.deploy.launch.preloaded import validate_command
 from gradsum.errors import ConfigError
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.support.polling import until
@@ -197,34 +197,6 @@ def test_only_the_options_of_python_are_checked():
     validate_command(["python", "-m", "train", "-S"])
     with pytest.raises(ConfigError, match="python -E"):
         validate_command(["python", "-W", "error", "-E", "train.py"])
-
-
-@pytest.mark.parametrize(
-    ("text", "line"),
-    [
-        ("import os\nos.environ['HF_HOME']='cache'\nimport peft", 2),
-        ("\ufeffimport os\r\n\r\nif x: os.environ.setdefault('A', '1')\r\nfrom a import b", 3),
-        ("import sys\nsys.path.insert(0, 'fork')\nimport peft", 2),
-        ("import os; os.environ['HF_HOME'] = 'cache'; import peft", 1),
-        ("import os\nos.environ.update(A='1')\ndef main():\n    import peft", 2),
-        ("import os, peft\nos.environ['TOKENIZERS_PARALLELISM'] = '0'", None),
-        ("import os\nx = os.environ['RANK'] == '0'\nimport peft", None),
-        ("import (", None),
-    ],
-)
-def test_setup_that_would_come_too_late_is_reported(tmp_path, text, line):
-    (script := tmp_path / "train.py").write_bytes(text.encode())
-    warning = describe_late_setup(["python", "-u", str(script)])
-    assert warning.startswith(f"line {line} of {script}") if line else warning is None
-
-
-def test_setup_is_found_in_a_module_and_in_its_neighbours(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "app").mkdir()
-    (tmp_path / "app/__main__.py").write_text("import os\nfrom app.settings import LR\nimport peft")
-    assert describe_late_setup(["python", "-m", "app"]) is None
-    (tmp_path / "app/settings.py").write_text("import dotenv\ndotenv.load_dotenv()")
-    assert describe_late_setup(["python", "-m", "app"]).startswith("line 2 of app/settings.py")
 
 
 def test_a_failed_import_uses_no_restart(stubs):
