@@ -14,7 +14,14 @@ import gradsum.torch
 CASES = {
     "plain": {},
     "accumulation": {"gradient_accumulation_steps": 2, "gradient_checkpointing": True},
-    "balance_loss": {"average_tokens_across_devices": False, "max_grad_norm": 0},
+    "balance_loss": {"max_grad_norm": 0},
+    "balance_loss accumulated": {"gradient_accumulation_steps": 2},
+    "balance_loss replicated": {},
+    "balance_loss by rank": {"average_tokens_across_devices": False, "max_grad_norm": 0},
+    "balance_loss by rank accumulated": {
+        "average_tokens_across_devices": False,
+        "gradient_accumulation_steps": 2,
+    },
     "bf16": {"bf16": True},
 }
 
@@ -23,12 +30,15 @@ def train(directory, case):
     torch.manual_seed(0)
     sizes = {"vocab_size": 32, "hidden_size": 64, "intermediate_size": 16, "num_hidden_layers": 2}
     config = MixtralConfig(
-        **sizes, output_router_logits=case == "balance_loss", router_aux_loss_coef=0.1
+        **sizes, output_router_logits="balance_loss" in case, router_aux_loss_coef=0.1
     )
     model = MixtralForCausalLM(config)
     rows = [{"input_ids": row, "labels": row} for row in torch.randint(32, (32, 8))]
+    if "balance_loss" in case and "by rank" not in case:  # the ranks count unequal numbers
+        for index, row in enumerate(rows):
+            row["labels"] = row["labels"].masked_fill(torch.arange(8) <= index % 5, -100)
     if gradsum.size() > 1:
-        gradsum.moe.shard(model)
+        gradsum.moe.shard(model, replicas=gradsum.size() if "replicated" in case else 1)
     arguments = TrainingArguments(
         str(directory / case),
         use_cpu=True,

@@ -3,7 +3,6 @@
 import sys
 from pathlib import Path
 
-import pytest
 import torch
 import transformers
 import trl
@@ -93,16 +92,6 @@ def run_grpo():
     gradsum.assert_in_sync(trainer.model)
 
 
-def check_warning_of_scaled_balance_loss():
-    model = gradsum.moe.shard(make_model(output_router_logits=True))
-    arguments = transformers.TrainingArguments(
-        str(FOLDER), use_cpu=True, max_steps=1, save_strategy="no"
-    )
-    rows = [{"input_ids": row, "labels": row} for row in make_tokens(4, 4)]
-    with pytest.warns(UserWarning, match="multiplies the balance loss"):
-        transformers.Trainer(model, arguments, train_dataset=rows).train()
-
-
 def main():
     torch.distributed.init_process_group("gradsum")
     if gradsum.size() == 1:
@@ -119,7 +108,6 @@ def main():
         return
     torch.testing.assert_close(results, torch.load(FOLDER / "expected.pt"), atol=1e-5, rtol=0)
     run_grpo()
-    check_warning_of_scaled_balance_loss()
 
 
 if __name__ == "__main__":

@@ -48,7 +48,9 @@ from gradsum.worker.model_parallel.moe.placement import (
     list_expert_tensors,
     update_names,
 )
+from gradsum.worker.model_parallel.moe.whole_copies import watch_whole_copies
 from gradsum.worker.model_parallel.split.marking import mark_split
+from gradsum.worker.model_parallel.split.sharded_models import mark_sharded
 from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.tensors.holders import set_holders
 
@@ -111,10 +113,11 @@ def shard_model(
         elif machines.allows_two_hops:
             sharding = replace(sharding, advice=advice)
         _shard_layer(model, name, sharding)
-    if group.size > 1 and (isinstance(experts, ExpertList) or count < 2 * group.size):
-        _warn_of_whole_copies(client, kinds)
+    if group.size > 1:
+        watch_whole_copies(client, kinds, list(layers.values()))
     _finish_sharding(model)
     if world.size > 1:
+        mark_sharded(model)
         use_global_balance_loss(model, experts.sharding)
 
 

@@ -1,4 +1,4 @@
-"""Saves and resumes split models and hosted tables in the Hugging Face Trainer.
+"""Trains, saves and resumes split models and hosted tables in the Hugging Face Trainer.
 
 A checkpoint has the usual files of the whole model, and a subdirectory from ``save_checkpoint``
 with the weights, optimizer and scheduler. Trainer's own loader is not used for the weights: it
@@ -10,14 +10,12 @@ subdirectory of another name holds the optimizer with its parameters, without th
 
 from __future__ import annotations
 
-import warnings
 from pathlib import Path
 from typing import Any, Final
 
 from torch import Tensor, nn
 
 from gradsum.errors import UsageError
-from gradsum.strict import fail_if_strict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.checkpoint.state_dict import Entry, gather_state_dict, list_entries
@@ -25,6 +23,7 @@ from gradsum.worker.compat import patches
 from gradsum.worker.compat.huggingface import bind_save_model, get_model_writer, get_run_directory
 from gradsum.worker.compat.modules import get_buffer_dict, get_child_dict, get_parameter_dict
 from gradsum.worker.model_parallel.split.guards import is_split
+from gradsum.worker.model_parallel.split.sharded_models import is_sharded
 from gradsum.worker.steps.split_jobs import find_split_client
 from gradsum.worker.steps.split_state import is_partial
 from gradsum.worker.steps.tracker import parameters_of
@@ -42,30 +41,39 @@ def patch_trainer() -> None:
     patches.TRAINER_LOAD_MODEL.install(_load_model)
     patches.TRAINER_LOAD_BEST_MODEL.install(_load_best_model)
     patches.TRAINER_LOAD_OPTIMIZER.install(_load_optimizer)
-    patches.TRAINER_LOSS.install(_check_balance_loss)
+    patches.TRAINER_LOSS.install(_compute_loss)
 
 
 def _find_client() -> Client | None:
     return find_split_client() or next((table.client for table in list_tables()), None)
 
 
-def _check_balance_loss(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-    """Warn if Trainer is going to multiply the balance loss by the number of ranks."""
-    if (
-        type(trainer).compute_loss.__module__ == original.__module__  # subclasses may correct it
-        and kwargs.get("num_items_in_batch") is not None
-        and trainer.args.average_tokens_across_devices
-        and trainer.model_accepts_loss_kwargs
-        and getattr(getattr(trainer.model, "config", None), "output_router_logits", False)
-        and is_split(trainer.model)
-    ):
-        text = (
-            f"Trainer multiplies the balance loss by the number of ranks, {trainer.args.world_size}"
-            ": set average_tokens_across_devices=False, or divide router_aux_loss_coef by it"
-        )
-        fail_if_strict(text)
-        warnings.warn(text, stacklevel=1)
-    return original(trainer, *args, **kwargs)
+def _compute_loss(
+    original: Any,
+    trainer: Any,
+    model: Any,
+    inputs: Any,
+    return_outputs: bool = False,
+    num_items_in_batch: Any = None,
+) -> Any:
+    """Give the balance loss of a sharded model the weight that it has in one process.
+
+    Trainer divides a rank's sum over tokens by the tokens of all ranks, and then multiplies the
+    whole loss by the number of ranks, including the terms that are means. Dividing by a rank's
+    mean number of tokens instead needs no such factor.
+    """
+    args = trainer.args
+    takes_count = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func
+    is_counted = takes_count and num_items_in_batch is not None
+    is_multiplied = is_counted and args.average_tokens_across_devices
+    if not is_multiplied or not is_sharded(trainer.model):
+        return original(trainer, model, inputs, return_outputs, num_items_in_batch)
+    mean_items = num_items_in_batch / trainer.accelerator.num_processes
+    args.average_tokens_across_devices = False
+    try:
+        return original(trainer, model, inputs, return_outputs, mean_items)
+    finally:
+        args.average_tokens_across_devices = True
 
 
 def _saves_split_state(trainer: Any) -> bool:
