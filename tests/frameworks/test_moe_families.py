@@ -12,6 +12,8 @@ from torch.testing import assert_close
 from gradsum.errors import UsageError
 from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.model_parallel.moe.balance import BiasBalancer
+from gradsum.worker.model_parallel.moe.families import find_experts
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from tests.frameworks.tiny_moe import UNUSUAL, make_model, make_tokens
 from tests.worker.sharded_experts import run_ranks
@@ -40,6 +42,50 @@ def test_unusual_families_train_and_generate(family, replicas):
 
     for rank, tokens in enumerate(run_ranks(3, work)):
         assert torch.equal(tokens, whole.generate(x[rank], max_new_tokens=1 + rank))
+
+
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+@pytest.mark.parametrize("family", UNUSUAL)
+def test_an_unusual_family_whose_code_has_changed_is_refused(monkeypatch, family, device):
+    model = make_model(family, **UNUSUAL[family]).to(device)
+    cls = type(next(iter(find_experts(model).values())))
+    forward = cls.forward
+
+    def divide_by_size(self, hidden_states, top_k_index=None, top_k_weights=None):
+        routing = () if top_k_index is None else (top_k_index, top_k_weights)
+        return forward(self, hidden_states, *routing) / len(next(self.parameters()))
+
+    def work(client):
+        with pytest.raises(UsageError, match="outputs of its shards differ"):
+            shard_model(client, copy.deepcopy(model))
+
+    monkeypatch.setattr(cls, "forward", divide_by_size)
+    run_ranks(2, work)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_block_of_llama_4_with_its_own_code_is_refused(replicas):
+    model = make_model("llama4_text", **UNUSUAL["llama4_text"])
+    block = model.model.layers[1].feed_forward
+
+    class Residual(type(block)):
+        def forward(self, hidden_states):
+            output, logits = super().forward(hidden_states)
+            return output + hidden_states.view_as(output), logits
+
+    def work(client):
+        with pytest.raises(UsageError, match="layers.1.* outputs of its shards differ"):
+            shard_model(client, copy.deepcopy(model), replicas)
+
+    block.__class__ = Residual
+    run_ranks(2, work)
+
+
+def test_the_bias_of_identity_experts_is_not_balanced():
+    model = make_model("longcat_flash", **UNUSUAL["longcat_flash"])
+    optimizer = torch.optim.SGD(model.parameters())
+    with pytest.raises(UsageError, match="has no MoE layer|the load of only 2"):
+        run_ranks(1, lambda client: BiasBalancer(client, model, optimizer, 0.1))
 
 
 @pytest.mark.parametrize(

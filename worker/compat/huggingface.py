@@ -11,11 +11,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from gradsum.worker.compat.import_hooks import call_on_import  # noqa: TID251
-from gradsum.worker.compat.missing import (
-    make_getter,
-    report_missing_names,
-    warn_of_missing_name,
-)
+from gradsum.worker.compat.missing import make_getter, report_missing_names
 from gradsum.worker.compat.patches import BALANCE_LOSS
 
 IS_INITIALIZED: Final = "_is_hf_initialized"  # of modules and tensors
@@ -106,29 +102,23 @@ def import_weight_conversion() -> tuple[Any, Any]:
     return loading, get_model_conversion_mapping
 
 
-def check_balance_loss(model: Any) -> None:
-    """Warn if a model of transformers has a balance loss, but not the function to patch."""
-    names = [k.__module__ for k in type(model).__mro__]
-    is_stock = any(name.startswith("transformers.models.") for name in names)
-    is_found = any(hasattr(sys.modules.get(name), BALANCE_LOSS.name) for name in names)
-    if is_stock and not is_found and getattr(model, "router_aux_loss_coef", None):
-        feature = f"the balance loss of {type(model).__name__} over the global batch"
-        warn_of_missing_name("transformers", BALANCE_LOSS.name, feature)
-
-
 def get_dtype_plan(model: Any, dtype: Any) -> dict[str, Any]:
     """Return the dtypes of the tensors that are not loaded in ``dtype``, by name pattern."""
     return model._get_dtype_plan(dtype) if hasattr(model, "_get_dtype_plan") else {}
 
 
 def is_default_kernel(experts: Any, forward: Any) -> bool:
-    """Return whether the ``forward`` of ``experts`` runs transformers' ``grouped_mm`` kernel."""
+    """Return whether ``forward`` trains ``experts`` with transformers' ``grouped_mm`` kernel.
+
+    ``"auto"`` takes another one only without gradients, for the same result.
+    """
     kernels = getattr(forward, "__globals__", {})
     if kernels.get("__name__") != _KERNELS or "_grouped_linear" not in kernels:
         return False
     chosen = getattr(experts.config, "_experts_implementation", None)
     kernel = kernels.get("ALL_EXPERTS_FUNCTIONS", {}).get(chosen)
-    return kernel is not None and kernel is kernels.get("grouped_mm_experts_forward")
+    defaults = kernels.get("grouped_mm_experts_forward"), kernels.get("auto_experts_forward")
+    return kernel is not None and kernel in defaults
 
 
 def grouped_linear(rows: Any, weight: Any, bias: Any, ends: Any) -> Any:
@@ -149,26 +139,25 @@ def redirect_balance_losses(around: Callable[..., Any], is_usual: Callable[[Any]
 
 def redirect_balance_loss(
     around: Callable[..., Any], is_usual: Callable[[Any], bool], source: Any
-) -> bool:
-    """Make a modeling file's loss call ``around`` if it is the usual one, and return whether it is.
+) -> None:
+    """Make a modeling file's loss call ``around``, if it has one and that is the usual one.
 
     The function object itself is changed, because libraries import it by name, at any time, and
     also for models of other families.
     """
     if (function := vars(source).get(BALANCE_LOSS.name)) is None:
-        return False
+        return
     function = inspect.unwrap(function)
     if type(function) is not FunctionType or function.__closure__:
-        return False
+        return
     if list(inspect.signature(function).parameters) != _LOSS_ARGUMENTS:
-        return False
-    if (code := function.__code__) is not _call_around.__code__:
-        if not is_usual(function):
-            return False
-        original = FunctionType(code, function.__globals__)
-        function.__globals__["_gradsum_balance_loss"] = functools.partial(around, original)
-        function.__code__ = _call_around.__code__
-    return True
+        return
+    code = function.__code__  # read once, since another thread may patch it meanwhile
+    if code is _call_around.__code__ or not is_usual(function):
+        return
+    original = FunctionType(code, function.__globals__)
+    function.__globals__["_gradsum_balance_loss"] = functools.partial(around, original)
+    function.__code__ = _call_around.__code__
 
 
 def _call_around(gate_logits: Any, num_experts: int, top_k: int, attention_mask: Any) -> Any:

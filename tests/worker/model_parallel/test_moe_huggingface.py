@@ -72,6 +72,11 @@ def test_replicated_experts_equal_one_process():
     compare_training(make_model("mixtral"), 4, 2, replicas=2)
 
 
+def test_the_default_implementation_takes_the_fast_path():
+    experts = make_model("mixtral").model.layers[0].mlp.experts
+    assert uses_grouped_mm(experts, type(experts).forward)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("implementation", ["eager", "batched_mm", "grouped_mm"])
 def test_experts_implementations(implementation):
@@ -177,8 +182,7 @@ def test_a_balance_loss_with_another_formula_is_kept(formula, monkeypatch):
         return compute(part, client.session.rank)
 
     expected = [compute(model, rank) for rank in range(2)]
-    with pytest.warns(UserWarning, match="edited_model.* differs from the usual balance loss"):
-        assert run_ranks(2, work) == pytest.approx(expected, abs=1e-5)
+    assert run_ranks(2, work) == pytest.approx(expected, abs=1e-5)
 
 
 def test_the_trial_of_a_loss_draws_no_random_numbers():

@@ -1,6 +1,7 @@
 """Sharded experts against a single process. Ranks are threads."""
 
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch.utils.checkpoint import checkpoint
 from gradsum.errors import MismatchError, UsageError
 from gradsum.moe import stats
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.model_parallel.moe import whole_copies
 from gradsum.worker.model_parallel.moe.layer_trial import compare_layers
 from gradsum.worker.model_parallel.moe.placement import list_expert_tensors
 from gradsum.worker.model_parallel.moe.shard import shard_model
@@ -158,9 +160,9 @@ def test_random_experts_are_judged_by_their_shapes(shape):
     state = torch.get_rng_state()
     if len(shape) == 1:
         with pytest.raises(UsageError, match="whether its experts share"):
-            compare_layers({"experts": model[0].experts}, 2)
+            compare_layers({"experts": model[0].experts}, {"experts": model[0]}, 2)
     else:
-        compare_layers({"experts": model[0].experts}, 2)
+        compare_layers({"experts": model[0].experts}, {"experts": model[0]}, 2)
         assert "post_expert_norm.weight" in dict(list_expert_tensors(model[0].experts))
     assert torch.equal(torch.get_rng_state(), state)
 
@@ -310,3 +312,31 @@ def test_backward_passes_of_different_batches():
 
     with pytest.raises(MismatchError, match="backward pass of '1.experts'"):
         run_ranks(2, work)
+
+
+UPDATES = {
+    "lerp": (lambda average, own: average.lerp_(own, 0.01), True),
+    "data": (lambda average, own: average.data.mul_(0.9).add_(own.data, alpha=0.1), True),
+    "formula": (lambda average, own: average.copy_(0.9 * average + 0.1 * own), True),
+    "copy": (lambda average, own: average.copy_(own), True),
+    "reference": (lambda average, own: None, False),
+    "decay": (lambda average, own: average.mul_(0.9), False),
+    "training": (lambda average, own: average.add_(average.square()), False),
+    "rounding": (lambda average, own: average.copy_(average.bfloat16()), False),
+    "zeros": (lambda average, own: average.zero_(), False),
+}
+
+
+@pytest.mark.parametrize("update, is_wrong", UPDATES.values(), ids=UPDATES)
+def test_a_whole_copy_is_refused_only_if_it_follows_one_expert(update, is_wrong, caplog):
+    whole = make_model(experts=2)
+    x = torch.randn(3, WIDTH)
+    parts = [copy.deepcopy(whole) for _ in range(2)]
+    run_ranks(2, lambda client: shard_model(client, parts[client.session.rank]))
+    holder = whole_copies._watches[whole[0].experts].sharded[0]()  # of either thread
+    with torch.no_grad():
+        update(whole[0].experts.weight, holder.weight)
+    for use in whole.state_dict, lambda: whole(x):
+        with pytest.raises(UsageError, match="moved toward") if is_wrong else nullcontext():
+            use()
+    assert "another model" not in caplog.text

@@ -18,6 +18,7 @@ from gradsum.worker.model_parallel.moe.experts import count_assignments
 from gradsum.worker.model_parallel.moe.global_batch import GlobalBatch
 from gradsum.worker.model_parallel.moe.history import ForwardHistory
 from gradsum.worker.model_parallel.moe.layer import MoELayer, require_positive
+from gradsum.worker.model_parallel.moe.placement import get_sharding
 from gradsum.worker.model_parallel.moe.statistics import is_recomputing
 from gradsum.worker.steps.tracker import Step, StepListener, StepTracker
 
@@ -97,6 +98,17 @@ class _LoadCounter:
         bias: Tensor = getattr(self.router, _BIAS)
         return bias
 
+    def require_all_choices(self) -> None:
+        """Raise UsageError if the router has choices that never reach the experts module."""
+        sharding = get_sharding(self.experts)
+        count = self.experts.num_experts if sharding is None else sharding.num_experts
+        if self.bias.numel() != count:
+            raise UsageError(
+                f"{type(self.router).__name__} chooses among {self.bias.numel()} experts, but the "
+                f"load of only {count} can be counted",
+                hint="update the bias of such a router yourself, without LossFreeBalancer",
+            )
+
     @untraced
     def capture_mask(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         """Remember the padding mask of the model's forward pass."""
@@ -147,6 +159,8 @@ class BiasBalancer(StepListener, Component):
                 f"{type(model).__name__} has no MoE layer and no router with {_BIAS}",
                 hint="use the model's balance loss instead: output_router_logits=True",
             )
+        for counter in self._counters:
+            counter.require_all_choices()
         routers = {counter.router for counter in self._counters}
         for other in [balancer for balancers in list(_active.values()) for balancer in balancers]:
             if any(counter.router in routers for counter in other._counters):

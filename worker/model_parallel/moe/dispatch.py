@@ -66,10 +66,10 @@ def run_experts(
     rows, row_weights = _dispatch(route, hidden, index, weights, anchor)
     if not route.assignments:
         output = rows
-    elif takes_sorted:
-        output = forward(experts, rows, route.loads) * row_weights
     else:
-        output = run_local_experts(experts, forward, rows, route.loads, row_weights)
+        output = run_local_experts(
+            experts, forward, rows, route.loads, row_weights, takes_sorted=takes_sorted
+        )
     output, idle = output.to(hidden.dtype), [] if route.assignments else trainable
     anchor = hidden.new_empty(0, requires_grad=route.needs_grad)
     result: Tensor = _combine(route, _attach(output, anchor, row_weights, *idle))
@@ -82,8 +82,12 @@ def run_local_experts(
     rows: Tensor,
     loads: list[int],
     row_weights: Tensor,
+    *,
+    takes_sorted: bool = False,
 ) -> Tensor:
     """Return the weighted output for each of ``rows``, which are sorted by local expert."""
+    if takes_sorted:
+        return forward(experts, rows, loads) * row_weights
     if forward_sorted := getattr(experts, "forward_sorted", None):
         output: Tensor = forward_sorted(rows, loads)
         return output * row_weights

@@ -10,7 +10,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from gradsum.errors import UsageError
 from gradsum.worker.compat.library_versions import require_version
 from gradsum.worker.model_parallel.moe.adapters import is_from_peft
-from gradsum.worker.model_parallel.moe.dispatch import run_experts
 from gradsum.worker.model_parallel.moe.statistics import exclude_padding
 
 _EXPERTS_NAME: Final = re.compile(
@@ -26,12 +25,27 @@ _EXPERTS_NAME: Final = re.compile(
 )
 
 
+Forward: TypeAlias = Callable[..., Tensor]
+Dispatch: TypeAlias = Callable[..., Tensor]
+"""Gives tokens to their experts. It has the arguments of ``run_experts`` from ``forward`` on."""
+
+
 class Family:
-    """The usual interface."""
+    """The usual interface.
+
+    Attributes:
+        changes_block: Whether ``adapt_block`` replaces code of the module that calls the experts.
+    """
+
+    changes_block = False
 
     def count_experts(self, experts: Any) -> int:
         """Return the number of experts that have weights."""
         return int(experts.num_experts)
+
+    def count_choices(self, experts: Any) -> int:
+        """Return the number of indices that the unsharded experts accept."""
+        return self.count_experts(experts)
 
     def count_rows(self, experts: Any) -> int:
         """Return how many rows of a stacked tensor belong to one expert."""
@@ -41,13 +55,21 @@ class Family:
         """Return whether ``tensor`` has the rows of all experts."""
         return tensor.shape[:1] == (self.count_experts(experts) * self.count_rows(experts),)
 
-    def adapt_modules(self, block: nn.Module, experts: Any, count: int) -> None:
-        """Prepare the experts and their parent for ``count`` local experts."""
+    def adapt_experts(self, experts: Any, count: int) -> None:
+        """Prepare the experts module for ``count`` local experts."""
         experts.num_experts = count
 
-    def run(self, experts: Any, forward: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
+    def adapt_block(self, block: nn.Module) -> None:
+        """Prepare the module that calls the experts."""
+
+    def call_layer(self, layer: Any, hidden: Tensor, index: Tensor, weights: Tensor) -> Tensor:
+        """Call the experts as their model does, or their block if the family changes that."""
+        output: Tensor = layer.forward(hidden, index, weights)
+        return output
+
+    def run(self, experts: Any, dispatch: Dispatch, forward: Forward, *inputs: Tensor) -> Tensor:
         """Run the sharded experts. ``forward`` is their original method."""
-        return run_experts(experts, experts.sharding, forward, *inputs)
+        return dispatch(forward, *inputs)
 
 
 class _Dbrx(Family):
@@ -56,11 +78,13 @@ class _Dbrx(Family):
     def count_rows(self, experts: Any) -> int:
         return int(experts.ffn_hidden_size)
 
-    def run(self, experts: Any, forward: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
+    def call_layer(self, layer: Any, hidden: Tensor, index: Tensor, weights: Tensor) -> Tensor:
+        return super().call_layer(layer, hidden[None], index, weights)[0]
+
+    def run(self, experts: Any, dispatch: Dispatch, forward: Forward, *inputs: Tensor) -> Tensor:
         hidden, *routing = inputs
-        output = super().run(
-            experts, lambda *args: forward(*args).flatten(0, 1), hidden.flatten(0, -2), *routing
-        )
+        rows = hidden.flatten(0, -2)
+        output = dispatch(lambda *args: forward(*args).flatten(0, 1), rows, *routing)
         return output.view_as(hidden)
 
 
@@ -70,14 +94,20 @@ class _LongCat(Family):
     def count_experts(self, experts: Any) -> int:
         return int(experts.num_routed_experts)
 
+    def count_choices(self, experts: Any) -> int:
+        return int(experts.total_experts)
+
     def is_stack(self, experts: Any, tensor: Tensor) -> bool:
         return len(tensor) in (experts.num_routed_experts, experts.total_experts)
 
-    def adapt_modules(self, block: nn.Module, experts: Any, count: int) -> None:
-        experts.num_routed_experts, experts.total_experts = count, count + 1
+    def adapt_experts(self, experts: Any, count: int) -> None:
+        experts.first_identity_expert = experts.num_routed_experts
+        experts.num_routed_experts = count
+        experts.total_experts = count + 1
 
-    def run(self, experts: Any, forward: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
-        (hidden, index, weights), count = inputs, experts.sharding.num_experts
+    def run(self, experts: Any, dispatch: Dispatch, forward: Forward, *inputs: Tensor) -> Tensor:
+        hidden, index, weights = inputs
+        count = experts.first_identity_expert
         is_identity = index >= count
         exclude_padding(experts, is_identity.sum())
         routing = index.clamp(max=count), weights.masked_fill(is_identity, 0)
@@ -89,20 +119,23 @@ class _LongCat(Family):
             index = pad(index, (0, 1), value=experts.num_routed_experts)
             return forward(experts, rows, index, pad(weights, (0, 1)))
 
-        return super().run(experts, run_local, hidden, *routing) + kept.to(hidden.dtype)
+        return dispatch(run_local, hidden, *routing) + kept.to(hidden.dtype)
 
 
 class _Llama4(Family):
     """The block gives every token to every expert, scaled by a score that is mostly zero."""
 
-    def adapt_modules(self, block: Any, experts: Any, count: int) -> None:
-        experts.num_experts = count
+    changes_block = True
+
+    def adapt_block(self, block: Any) -> None:
         block.__class__ = _make_sparse_block(block.__class__)
 
-    def run(self, experts: Any, forward: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
-        return run_experts(
-            experts, experts.sharding, _run_llama4_experts, *inputs, takes_sorted=True
-        )
+    def call_layer(self, layer: Any, hidden: Tensor, index: Tensor, weights: Tensor) -> Tensor:
+        output: Tensor = layer.forward(hidden[None])[0]
+        return output
+
+    def run(self, experts: Any, dispatch: Dispatch, forward: Forward, *inputs: Tensor) -> Tensor:
+        return dispatch(_run_llama4_experts, *inputs, takes_sorted=True)
 
 
 @functools.cache
@@ -138,15 +171,20 @@ _FAMILIES: Final = {
 }
 
 
-def get_family(cls: type) -> Family:
-    """Return the family of a class of experts."""
-    is_known = cls.__module__.startswith("transformers.")
-    return _FAMILIES.get(cls.__name__, _USUAL) if is_known else _USUAL
+def get_family(experts: nn.Module) -> Family:
+    """Return the family of an unsharded experts module."""
+    cls = type(experts)
+    if not cls.__module__.startswith("transformers."):
+        return _USUAL
+    family = _FAMILIES.get(cls.__name__, _USUAL)
+    if isinstance(family, _LongCat) and not hasattr(experts, "num_routed_experts"):
+        return _USUAL  # in newer releases, its block computes the identity experts
+    return family
 
 
 def is_usual(experts: nn.Module) -> bool:
     """Return whether an experts module needs no adaptation."""
-    return get_family(type(experts)) is _USUAL
+    return get_family(experts) is _USUAL
 
 
 def find_experts(model: nn.Module) -> dict[str, Any]:
@@ -177,7 +215,7 @@ def _list_arguments(module: nn.Module) -> list[str]:
 
 
 def _has_interface(name: str, module: nn.Module) -> bool:
-    if (family := get_family(type(module))) is not _USUAL:
+    if (family := get_family(module)) is not _USUAL:
         return family.count_experts(module) > 0
     if not isinstance(getattr(module, "num_experts", None), int):
         return False

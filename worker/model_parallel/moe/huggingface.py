@@ -9,17 +9,13 @@ from __future__ import annotations
 
 import functools
 import sys
-import warnings
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from gradsum.strict import fail_if_strict
-from gradsum.worker.compat import patches
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.huggingface import (
-    check_balance_loss,
     get_gate_function,
     grouped_linear,
     is_default_kernel,
@@ -105,19 +101,9 @@ def use_global_balance_loss(model: nn.Module, sharding: Sharding) -> None:
             continue
         module.register_forward_hook(functools.partial(_mark_logits, sharding))
         redirect_balance_losses(_choose_loss, _has_usual_formula)
-        check_balance_loss(module)
         for cls in type(module).__mro__:
-            source = sys.modules.get(cls.__module__)
-            name = patches.BALANCE_LOSS.name
-            if not hasattr(source, name):
-                continue
-            if not redirect_balance_loss(_choose_loss, _has_usual_formula, source):
-                text = (
-                    f"{cls.__module__}.{name} differs from the usual balance loss, so it is kept, "
-                    "and covers each rank's own tokens instead of the global batch"
-                )
-                fail_if_strict(text)
-                warnings.warn(text, stacklevel=4)
+            if source := sys.modules.get(cls.__module__):
+                redirect_balance_loss(_choose_loss, _has_usual_formula, source)
 
 
 @untraced

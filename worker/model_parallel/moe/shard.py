@@ -34,8 +34,9 @@ from gradsum.worker.model_parallel.moe.adapters import (
     patch_peft,
     shard_adapters,
 )
+from gradsum.worker.model_parallel.moe.dispatch import run_experts
 from gradsum.worker.model_parallel.moe.experts import ExpertList
-from gradsum.worker.model_parallel.moe.families import find_experts, get_family
+from gradsum.worker.model_parallel.moe.families import Family, find_experts, get_family
 from gradsum.worker.model_parallel.moe.generation import patch_generate
 from gradsum.worker.model_parallel.moe.huggingface import use_global_balance_loss
 from gradsum.worker.model_parallel.moe.layer import MoELayer
@@ -106,7 +107,7 @@ def shard_model(
     machines = Machines(hosts[start : start + size], group.index)
     advice = Advice(machines) if world.index == 0 else None
     for name, experts in layers.items():
-        count = get_family(type(experts)).count_experts(experts)
+        count = get_family(experts).count_experts(experts)
         sharding = Sharding(name, count, group, world, client.session.notes)
         if machines.allows_two_hops and name in two_hops:
             sharding = replace(sharding, machines=machines)
@@ -128,7 +129,7 @@ def _asks_for_two_hops(model: nn.Module, name: str) -> bool:
 
 def _shard_layer(model: nn.Module, name: str, sharding: Sharding) -> None:
     experts: Any = model.get_submodule(name)
-    local, family = sharding.local_experts, get_family(type(experts))
+    local, family = sharding.local_experts, get_family(experts)
     is_list = isinstance(experts, ExpertList)
     if is_list:
         experts.had_adapters = any(map(is_from_peft, experts.modules()))
@@ -141,18 +142,10 @@ def _shard_layer(model: nn.Module, name: str, sharding: Sharding) -> None:
             set_holders(owner, attribute, sharding.make_holders(None))
         else:
             keep_local_rows(owner, attribute, sharding, family.count_rows(experts))
-    family.adapt_modules(_get_block(model, name), experts, len(local))
+    family.adapt_experts(experts, len(local))
+    family.adapt_block(_get_block(model, name))
     experts.sharding = sharding
-    experts.__class__ = _make_sharded_class(experts.__class__)
-
-
-def _warn_of_whole_copies(client: Client, kinds: set[type]) -> None:
-    """Warn of unsharded experts, whose shapes would not reveal that they are paired wrongly."""
-    if any(type(referrer) in kinds for referrer in gc.get_referrers(*kinds)):
-        client.warn_of_result_once(
-            "another model has experts that are not sharded. If it is a moving average of this "
-            "one, shard it too, or its experts would follow the wrong ones"
-        )
+    experts.__class__ = _make_sharded_class(experts.__class__, family)
 
 
 def _finish_sharding(model: nn.Module) -> None:
@@ -169,9 +162,8 @@ def _get_block(model: nn.Module, name: str) -> nn.Module:
 
 
 @functools.cache
-def _make_sharded_class(cls: Any) -> type:
+def _make_sharded_class(cls: Any, family: Family) -> type:
     """Derive a class whose ``forward`` takes global expert indices."""
-    family = get_family(cls)
 
     @untraced
     def forward(self: Any, *args: Any, **kwargs: Any) -> Tensor:
@@ -183,7 +175,8 @@ def _make_sharded_class(cls: Any) -> type:
             )
         if kwargs:
             args = inspect.signature(cls.forward).bind(self, *args, **kwargs).args[1:]
-        return family.run(self, cls.forward, *args)
+        dispatch = functools.partial(run_experts, self, self.sharding)
+        return family.run(self, dispatch, cls.forward, *args)
 
     return type(cls.__name__, (cls,), {"forward": forward})
 
@@ -205,7 +198,7 @@ def _shard_reference(original: Any, callback: Any, *args: Any, **kwargs: Any) ->
 def _prepare_layers(model: nn.Module, layers: dict[str, Any], size: int) -> None:
     """Find the tensors to split over ``size`` ranks, or raise an error if outputs would change."""
     _check_layers(model, layers)
-    compare_layers(layers, size)
+    compare_layers(layers, {name: _get_block(model, name) for name in layers}, size)
     _check_layers(model, layers)  # the comparison may have found more stacks
 
 
@@ -214,9 +207,9 @@ def _check_layers(model: nn.Module, layers: dict[str, Any]) -> None:
     require_compatible(EXPERT_SHARDS, None, model.parameters())
     uses = Counter(id(tensor) for _, tensor in list_expert_tensors(model))
     for name, experts in layers.items():
-        family, stacked = get_family(type(experts)), not isinstance(experts, ExpertList)
+        family, stacked = get_family(experts), not isinstance(experts, ExpertList)
         count, block = family.count_experts(experts), _get_block(model, name)
-        choices = getattr(experts, "total_experts", count)
+        choices = family.count_choices(experts) + getattr(block, "zero_expert_num", 0)
         for router in (block, *block.children()):
             if isinstance(top_k := getattr(router, "top_k", None), int) and top_k > choices:
                 raise UsageError(f"top_k={top_k} exceeds the {choices} experts of {name!r}")
@@ -287,5 +280,5 @@ def _describe(name: str, experts: Any) -> str:
     tensors = [tensor for _, tensor in list_expert_tensors(experts)]
     dtypes = ", ".join(sorted({str(tensor.dtype) for tensor in tensors}))
     elements = sum(tensor.numel() for tensor in tensors)
-    count = get_family(type(experts)).count_experts(experts)
+    count = get_family(experts).count_experts(experts)
     return f"{name!r} with {count} experts ({elements} elements of {dtypes})"
