@@ -6,14 +6,13 @@ import copy
 from contextlib import nullcontext
 from typing import Any
 
-from transformers import PrinterCallback, ProgressCallback, TrainerControl
+from transformers import ProgressCallback, TrainerControl
 from transformers.trainer_callback import CallbackHandler
 
 from gradsum.errors import GradsumError
 from gradsum.huggingface.accumulation import set_temporarily
-from gradsum.huggingface.trackers import log_guess, may_call_collectives
+from gradsum.huggingface.trackers import is_reporter, reports_on_node
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel.elastic.arrival import Received
 from gradsum.worker.data_parallel.elastic.leader import find_leader
 from gradsum.worker.features.nodes import Node
@@ -33,16 +32,10 @@ class _WatchedFalse(int):
         return self.was_tested or any(value is self for value in vars(callback).values())
 
 
-def _is_reporter(callback: Any) -> bool:
-    modules = (base.__module__ for base in type(callback).__mro__)
-    is_tracker = any(name.startswith("transformers.integrations") for name in modules)
-    return is_tracker or type(callback) in (PrinterCallback, ProgressCallback)
-
-
 class Callbacks(CallbackHandler):  # type: ignore[misc]
     """Runs the progress bar and trackers on the leader only, and passes all events to the run.
 
-    A subclass of a tracker that calls collectives runs on all ranks of the leader's node.
+    A subclass of a tracker runs on all ranks of the leader's node, since it may call collectives.
     A node that comes to lead repeats ``on_train_begin`` for these callbacks, and for each one that
     asked there whether it is on process zero: it has yet to open its files.
     """
@@ -52,7 +45,6 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         self._client, self._node, self._trainer = client, node, trainer
         self._waiting: list[Any] = []
         self._leader: int | None = None
-        self._collectives: dict[int, tuple[Any, bool]] = {}  # by the ID of a reporter
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         run, writer = self._trainer.elastic_run, self._trainer.leadership.writer
@@ -110,33 +102,20 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         """
         if self._node.size == 1 or self._trainer.elastic_run is None:
             return False
-        if any(map(self._reports_on_node, self.callbacks)):
+        if any(map(reports_on_node, self.callbacks)):
             return True
-        return not all(map(_is_reporter, self._waiting))
-
-    def _reports_on_node(self, callback: Any) -> bool:
-        """Return whether a callback is a tracker that needs the other ranks of its node."""
-        if not _is_reporter(callback):
-            return False
-        if id(callback) not in self._collectives:
-            modules = self._trainer.model.modules()
-            is_sharded = self._trainer.is_fsdp_enabled or any(map(is_fsdp_module, modules))
-            calls = may_call_collectives(callback, is_sharded=is_sharded)
-            self._collectives[id(callback)] = callback, calls
-            if self._node.size > 1 and not self._node.local_rank:
-                log_guess(callback, calls)
-        return self._collectives[id(callback)][1]
+        return not all(map(is_reporter, self._waiting))
 
     def _runs_here(self, callback: Any) -> bool:
-        if _is_reporter(callback) and not self._reports_on_node(callback):
+        if is_reporter(callback) and not reports_on_node(callback):
             return self._leader == self._node.rank
-        return self._leader in self._node.ranks or not _is_reporter(callback)
+        return self._leader in self._node.ranks or not is_reporter(callback)
 
     def _begin_on_standby(
         self, callback: Any, args: Any, state: Any, control: Any, **kwargs: Any
     ) -> Any:
         """Call ``on_train_begin`` on a node that does not lead, and note whether to repeat it."""
-        if _is_reporter(callback):
+        if is_reporter(callback):
             self._waiting.append(callback)
             return control
         zero = _WatchedFalse()
@@ -148,7 +127,7 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
     def _start_waiting(self, *, reporters: bool) -> None:
         waiting, self._waiting = self._waiting, []
         for callback in waiting:
-            if _is_reporter(callback) and not reporters:
+            if is_reporter(callback) and not reporters:
                 self._waiting.append(callback)
             elif self._runs_here(callback):
                 self._start_late(callback)
@@ -156,7 +135,7 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
     def _start_late(self, callback: Any) -> None:
         """Repeat ``on_train_begin``, and undo what it resets of the training so far."""
         trainer = self._trainer
-        kept = {} if _is_reporter(callback) else dict(vars(callback))
+        kept = {} if is_reporter(callback) else dict(vars(callback))
         trained = [(p, p.requires_grad) for p in trainer.model.parameters()]
         parts = Parts({n: getattr(trainer, n) for n in ("model", "optimizer", "lr_scheduler")})
         before = Received(parts)
@@ -209,4 +188,4 @@ class Callbacks(CallbackHandler):  # type: ignore[misc]
         """Return whether a subclass may have used a tracker that only the leader has opened."""
         if isinstance(error, GradsumError | RuntimeError):  # of the job, a device or a collective
             return False
-        return bool(self._node.local_rank) and self._reports_on_node(callback)
+        return bool(self._node.local_rank) and reports_on_node(callback)
