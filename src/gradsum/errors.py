@@ -100,7 +100,7 @@ class NonFinite(GradsumError, FloatingPointError):
 
 
 class StrictError(GradsumError):
-    """A result is wrong, as the setting ``verify`` has found, or probably wrong.
+    """A result is wrong, as an exact check or ``verify`` has found, or probably wrong.
 
     Without the setting ``strict``, the latter is a warning.
     """
@@ -109,6 +109,9 @@ class StrictError(GradsumError):
     """Begins the message. The coordinator recognizes it in a worker's report of its failure."""
 
     HINT: Final = "correct the cause; without the setting strict, this is only a warning"
+
+    CERTAIN_PREFIX: Final = "the result would be wrong: "
+    CERTAIN_HINT: Final = "correct the cause; the output of the rank that has found it says how"
 
     UNFINISHED_PREFIX: Final = "--verify could not finish: "
     UNFINISHED_HINT: Final = (
@@ -129,4 +132,6 @@ class StrictError(GradsumError):
             return cls.VERIFY_HINT
         if cls.UNFINISHED_PREFIX in report:
             return cls.UNFINISHED_HINT
+        if cls.CERTAIN_PREFIX in report:
+            return cls.CERTAIN_HINT
         return cls.HINT if cls.PREFIX in report else None

@@ -81,8 +81,7 @@ def follow_session(session: _Session) -> None:
     """Apply the settings of a new session, also to a warning that has preceded it."""
     _process.settings, _process.session = session.settings, weakref.ref(session)
     early, _process.early_warning, _process.error = _process.early_warning, "", None
-    if session.settings.strict or session.settings.verify:
-        _add_exit_handler()  # before the session's own, so that it runs after that
+    _add_exit_handler()  # before the session's own, so that it runs after that
     if session.settings.strict and early:
         fail_job(StrictError.PREFIX + early, StrictError.HINT)
 
@@ -108,6 +107,8 @@ def describe_ending(settings: Settings | None, text: str, *, is_unverified: bool
         return StrictError(StrictError.UNFINISHED_PREFIX + text, hint=StrictError.UNFINISHED_HINT)
     if settings is not None and settings.verify and not settings.strict:
         return StrictError(StrictError.VERIFY_PREFIX + text, hint=StrictError.VERIFY_HINT)
+    if settings is not None and not settings.strict:
+        return StrictError(StrictError.CERTAIN_PREFIX + text, hint=StrictError.CERTAIN_HINT)
     return StrictError(StrictError.PREFIX + text, hint=StrictError.HINT)
 
 

@@ -181,8 +181,12 @@ class Penalized(Trainer):
         if self.habit == "only":
             (loss := model(**inputs).loss).backward()
             return loss.detach()
-        if self.habit == "assigned":
-            (weight.grad,) = torch.autograd.grad(model(**inputs).loss, weight)
+        if self.habit in ("assigned", "only assigned"):
+            (weight.grad,) = torch.autograd.grad(loss := model(**inputs).loss, weight)
+        if self.habit == "only assigned":
+            return loss.detach()
+        if self.habit == "function":
+            torch.autograd.backward([model(**inputs).loss])
         if self.habit in ("before", "cleared", "zeroed"):
             weight.square().sum().backward()
         if self.habit in ("cleared", "zeroed"):
@@ -195,6 +199,11 @@ class Penalized(Trainer):
             weight.square().sum().backward()
         if self.habit == "masked":
             weight.grad[0] = 0
+        if self.habit == "put aside":
+            kept = self.model.model.norm.weight.grad
+            self.model.model.norm.weight.grad = None
+            self.accelerator.backward(weight.square().sum())
+            self.model.model.norm.weight.grad = kept
         return loss
 
 
@@ -205,18 +214,35 @@ class Penalty(transformers.TrainerCallback):
 
 @pytest.mark.parametrize(
     ("habit", "step"),
-    [
-        *[("only", 1), ("assigned", 1), ("before", 1), ("after", 2), ("callback", 1)],
-        *[("cleared", None), ("zeroed", None), ("twice", None), ("masked", None)],
-    ],
+    [("only", 1), ("only assigned", 1), ("function", 1), ("before", 1), ("after", 2)],
 )
-def test_gradients_that_bypass_the_accelerator_warn_once(node, caplog, habit, step):
-    callbacks = [Penalty] if habit == "callback" else []
-    trainer = build(elastic(Penalized, workers=2), *callbacks, max_steps=3, save_strategy="no")
+def test_gradients_that_bypass_the_accelerator_are_never_applied(node, habit, step):
+    class Weights(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, model, **_):
+            begun.append(flatten(model))
+
+    begun = []
+    trainer = build(elastic(Penalized, workers=2), Weights, max_steps=3, save_strategy="no")
     trainer.habit = habit
-    trainer.train()
-    found = [text.split()[1] for text in caplog.messages if "accelerator.backward()" in text]
-    assert found == ([str(step)] if step else [])
+    with pytest.raises(UsageError, match=f"step {step} has gradients that did not come through"):
+        trainer.train()
+    assert len(begun) == step and torch.equal(flatten(trainer.model), begun[-1])
+
+
+@pytest.mark.parametrize("habit", ["cleared", "zeroed", "twice", "masked", "assigned", "put aside"])
+def test_only_an_assigned_gradient_is_doubted(node, caplog, habit):
+    trainer = build(elastic(Penalized, workers=2), max_steps=3, save_strategy="no")
+    trainer.habit = habit
+    assert trainer.train().global_step == 3
+    assert caplog.text.count("has assigned the gradient") == (habit in ("assigned", "put aside"))
+
+
+def test_a_callback_may_run_its_own_backward_pass(node):
+    stock = build(Trainer, Penalty, gradient_accumulation_steps=2, max_steps=2)
+    own = build(elastic(Trainer, workers=2), Penalty, max_steps=2)
+    for trainer in stock, own:
+        trainer.train()
+    torch.testing.assert_close(flatten(own.model), flatten(stock.model))
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
@@ -269,11 +295,6 @@ def test_a_newer_transformers_warns_once(node, monkeypatch, caplog):
     assert text.startswith("transformers 5.100.0.dev0")
 
 
-class OwnBackward(Trainer):
-    def training_step(self, model, inputs, num_items_in_batch=None):
-        model(**inputs).loss.backward()
-
-
 class OwnSampler(Trainer):
     def _get_train_sampler(self, dataset):
         return torch.utils.data.WeightedRandomSampler([1.0] * 29, 29)
@@ -285,7 +306,6 @@ class OwnSampler(Trainer):
         (trl.GRPOTrainer, {}, "GRPOTrainer, whose get_train_dataloader"),
         (lightning.Trainer, {}, "Lightning"),
         (dict, {}, "dict"),
-        (OwnBackward, {}, r"loss.backward\(\) in OwnBackward"),
         (OwnSampler, {}, "WeightedRandomSampler"),
         (Trainer, {"train_sampling_strategy": "batch_rebalance"}, "BatchRebalanceSampler"),
         (Trainer, {"auto_find_batch_size": True}, "auto_find_batch_size"),

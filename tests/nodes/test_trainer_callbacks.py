@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from tests.e2e.nodes import LIMIT, run_nodes
 from tests.nodes.trainers import require_equal, run_trainers
 from tests.support import ROOT
 
@@ -75,3 +76,12 @@ def test_jit_checkpoints_leave_sigterm_to_the_job(tmp_path, reentrant):
         ends = run.finish()
     assert [end["step"] for end in ends] == [12]
     require_equal(ends, run.train_stock(2))
+
+
+def test_a_backward_pass_of_one_rank_without_the_accelerator_ends_the_whole_job(tmp_path):
+    with run_nodes(tmp_path, [ROOT / "tests/nodes/strict_worker.py", "trainer"], 2, 1) as job:
+        for launcher in job.launchers:
+            assert launcher.wait(LIMIT) == 1, job.describe()
+            assert "step 3 has gradients that did not come through" in launcher.err, job.describe()
+        assert len(job.read(event="start")) == 2, job.describe()
+    assert not list(tmp_path.glob("run/checkpoint-*"))  # the survivors must not save this state

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import sys
 from typing import Any, Final, NoReturn
@@ -34,13 +33,9 @@ def require_supported_class(cls: Any) -> None:
             continue
         for name in filter(vars(base).__contains__, _LOADING):
             refuse(f"{cls.__name__}, whose {name}() has its own sampler or batches", _RESTART)
-        if step := vars(base).get("training_step"):
-            what = f"{base.__name__}.training_step()"
-            if hasattr(base, "elastic_workers"):
-                refuse(f"{what} on top of it", "subclass the stock trainer, and pass that class")
-            names = inspect.unwrap(step).__code__.co_names
-            if "backward" in names and "accelerator" not in names:
-                refuse(f"loss.backward() in {what}", "call self.accelerator.backward(loss)")
+        if "training_step" in vars(base) and hasattr(base, "elastic_workers"):
+            hint = "subclass the stock trainer, and pass that class"
+            refuse(f"{base.__name__}.training_step() on top of it", hint)
 
 
 def require_supported_arguments(args: Any) -> None:
