@@ -18,9 +18,10 @@ from torch.nn.utils import parameters_to_vector
 from transformers import Trainer, TrainingArguments
 
 import gradsum
-from gradsum.errors import UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.huggingface import elastic
 from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates
+from gradsum.huggingface.progress import digest_dataset
 from gradsum.worker.compat.library_versions import TESTED
 from tests.promises.models import flatten
 from tests.samples.v0_4_0 import make_trainer, make_trainer_stream
@@ -90,12 +91,28 @@ def test_a_loss_that_ignores_the_token_count_keeps_its_scale(node):
     assert own.train().training_loss == pytest.approx(stock.train().training_loss)
 
 
-def test_resuming_with_another_split_warns(node, caplog):
-    for order in 1, 1, -1:
-        trainer = build(elastic(Trainer), max_steps=1)
+def test_other_data_may_be_resumed_but_not_mixed_with_that_of_the_job(node, caplog):
+    class Receiver(transformers.TrainerCallback):
+        def on_step_begin(self, *_, **__):
+            progress = trainer.elastic_run.progress
+            sent.append(progress.state_dict())
+            with pytest.raises(MismatchError, match="other samples here than in the job"):
+                progress.load_state_dict(sent[-1] | {"data": "of a node without a seed"})
+
+    sent = []
+    for steps, order in (1, 1), (2, -1):
+        trainer = build(elastic(Trainer), Receiver, max_steps=steps)
         trainer.train_dataset = datasets.Dataset.from_list(trainer.train_dataset[::order])
-        trainer.train(True)
-        assert ("other samples here than in the checkpoint" in caplog.text) == (order < 0)
+        assert trainer.train(True).global_step == steps
+    assert sent[0]["data"] != sent[1]["data"] and "other samples" not in caplog.text
+
+
+def test_samples_that_differ_at_each_read_are_not_compared():
+    class Noisy(list):
+        def __getitem__(self, index):
+            return torch.rand(4)
+
+    assert digest_dataset([1, 2]) and not digest_dataset(Noisy([1, 2]))
 
 
 def test_without_averaging_each_rank_of_the_full_job_counts_its_own_tokens(node):

@@ -17,6 +17,7 @@ import trl
 from torch.nn.utils import parameters_to_vector
 from transformers import EarlyStoppingCallback, Trainer
 
+from gradsum.errors import UsageError
 from gradsum.huggingface import elastic
 from gradsum.huggingface.integrity import find_damage
 from gradsum.huggingface.resuming import describe_entry
@@ -81,10 +82,13 @@ def test_a_job_whose_epochs_are_cut_short_ends_as_without_the_resume():
     assert resumed.model.seen == whole.model.seen[32:] and resumed.state.global_step == 10
 
 
-def test_a_checkpoint_beyond_the_new_last_step_warns(caplog):
+def test_epochs_that_hold_no_further_step_are_refused_unless_they_are_trained():
     build(False).train()
-    assert build(False, size=4).train("run/checkpoint-16").global_step == 16
-    assert "so no step is trained" in caplog.text
+    for change in {"size": 4}, {"rows": 24}:
+        with pytest.raises(UsageError, match="so no step would be trained"):
+            build(False, **change).train("run/checkpoint-16")
+    assert build(False, num_train_epochs=1).train("run/checkpoint-16").global_step == 16
+    assert build(False, size=4).train("run/checkpoint-24").global_step == 24
 
 
 def test_grouping_by_length_repeats_no_sample_with_other_accumulation(caplog):
@@ -99,8 +103,7 @@ def test_grouping_by_length_repeats_no_sample_with_other_accumulation(caplog):
     assert [run.model.seen[:36] for run in runs[1:]] == [first[12:], first[24:], first[12:]]
     assert "repeated or skipped" not in caplog.text
     build(True, **options).train()
-    build(False, **options).train("run/checkpoint-3")
-    assert "an order that it has not saved" in caplog.text
+    assert build(False, **options).train("run/checkpoint-3").global_step == 12
 
 
 def make_llama():
@@ -208,7 +211,7 @@ def test_the_arguments_tell_a_half_written_checkpoint_from_a_whole_one():
     assert find_damage(folder) == "optimizer.pt is missing"
 
 
-def test_a_damaged_checkpoint_is_skipped_unless_it_is_the_only_one(caplog):
+def test_a_damaged_checkpoint_is_skipped_or_else_refused(caplog):
     (whole := build(False)).train()
     os.unlink("run/checkpoint-24/optimizer.pt")
     os.truncate("run/checkpoint-16/model.safetensors", 20)
@@ -218,40 +221,69 @@ def test_a_damaged_checkpoint_is_skipped_unless_it_is_the_only_one(caplog):
         "24 is incomplete (optimizer.pt is missing): starting from run/checkpoint-8" in caplog.text
     )
     shutil.rmtree("run/checkpoint-8")
-    build(False).train(True)
-    assert "goes on from run/checkpoint-24, although optimizer.pt is missing" in caplog.text
+    with pytest.raises(UsageError, match=r"24 is incomplete \(optimizer.pt is missing\)"):
+        build(False).train(True)
     shutil.rmtree("run/checkpoint-24")
-    with pytest.raises(Exception, match="header"):
+    with pytest.raises(UsageError, match="16 is incomplete .model.safetensors"):
         build(False).train(True)
 
 
-def test_a_best_model_that_no_node_has_is_a_warning(caplog):
+def test_a_best_model_that_no_node_has_is_an_error_that_loses_no_step():
     options = {"eval_strategy": "steps", "eval_steps": 8, "load_best_model_at_end": True}
     options |= {"metric_for_best_model": "score", "metrics": lambda _: {"score": 1}}
+    (whole := build(False, output_dir="whole")).train()
     build(False, **options).train()
-    shutil.rmtree("run/checkpoint-8")
-    build(False, **options).train("run/checkpoint-16")
-    assert "no remaining node has run/checkpoint-8" in caplog.text
+    for step in 8, 24:
+        shutil.rmtree(f"run/checkpoint-{step}")
+    with pytest.raises(UsageError, match="has the best checkpoint, run/checkpoint-8"):
+        build(False, Unsaved(), **options).train(True)
+    (last := build(False, **options | {"load_best_model_at_end": False})).train(True)
+    assert not last.steps.rates and last.model.weight.item() == whole.model.weight.item()
 
 
-def test_a_count_of_early_stopping_that_starts_anew_is_a_warning(caplog):
-    options = {"eval_strategy": "steps", "eval_steps": 8, "metric_for_best_model": "score"}
-    options["metrics"] = lambda _: {"score": 1}
-    for path in None, "run/checkpoint-8", "run/checkpoint-16":
-        assert "starts anew" not in caplog.text
-        build(False, EarlyStoppingCallback(5), **options).train(path)
-    assert "early_stopping_patience_counter starts anew" in caplog.text
+class Unsaved(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_save = False
 
 
-def test_an_automatic_restart_that_discards_progress_warns(monkeypatch, caplog):
+class Stop(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 18:
+            raise InterruptedError
+
+
+def test_a_restart_without_a_launcher_warns_of_progress_that_it_may_discard(monkeypatch, caplog):
+    for path in None, True, None:
+        build(False, save_only_model=True).train(path)
+    assert "although" not in caplog.text
     session = default.client.session
     monkeypatch.setattr(session, "settings", dataclasses.replace(session.settings, restart_count=1))
-    for path in None, True:
-        build(False, save_only_model=True).train(path)
-    assert "the job restarts" not in caplog.text
     build(False).train("run/checkpoint-8")
-    assert "checkpoint-8 although run/checkpoint-24 exists" in caplog.text
-    assert "so the schedule starts again" in caplog.text
+    assert "at step 8 although run/checkpoint-24 exists" in caplog.text
+    assert "the schedule starts again" in caplog.text
+
+
+def test_a_restart_never_begins_the_schedule_again(monkeypatch, tmp_path):
+    (whole := build(False, output_dir="whole")).train()
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    with pytest.raises(InterruptedError):
+        build(False, Stop(), save_only_model=True).train(True)
+    launcher.restart()
+    with pytest.raises(UsageError, match="checkpoint-16, which has only the model"):
+        build(False, save_only_model=True).train(True)
+    launcher.restart()
+    (trainer := build(False, save_only_model=True)).train()
+    assert trainer.steps.rates == whole.steps.rates
+
+
+def test_a_restart_may_begin_again_from_the_model_that_the_launch_began_from(monkeypatch, tmp_path):
+    build(False, save_only_model=True, max_steps=16).train()
+    launcher = Launcher(monkeypatch, tmp_path, failover=False)
+    with pytest.raises(InterruptedError):
+        build(False, Stop()).train(True)
+    launcher.restart()
+    (trainer := build(False)).train(True)
+    assert len(trainer.steps.rates) == 8
 
 
 class Lost(Exception):
@@ -316,15 +348,11 @@ def test_what_was_due_at_an_unplanned_save_is_made_up(strategy, best, step, is_b
     assert train("run") == expected
 
 
+@pytest.mark.parametrize("failover", [False, True])
 @pytest.mark.parametrize("wanted", [None, "run/checkpoint-8"])
-def test_a_failover_continues_where_the_call_had_come_to(monkeypatch, tmp_path, wanted):
-    class Stop(transformers.TrainerCallback):
-        def on_step_end(self, args, state, control, **_):
-            if state.global_step == 18:
-                raise InterruptedError
-
+def test_a_restart_continues_where_the_call_had_come_to(monkeypatch, tmp_path, wanted, failover):
     build(False).train()  # whose checkpoint-24 is of a run that the script takes back
-    launcher = Launcher(monkeypatch, tmp_path)
+    launcher = Launcher(monkeypatch, tmp_path, failover)
     with pytest.raises(InterruptedError):
         build(False, Stop()).train(wanted)
     launcher.restart()

@@ -5,7 +5,8 @@ import shutil
 
 import pytest
 
-from tests.e2e.nodes import NodeJob
+from tests.e2e.nodes import LIMIT, NodeJob
+from tests.nodes import survivors
 from tests.nodes.trainers import OFFLINE, Trainers, require_equal, run_trainers
 
 ARGUMENTS = {
@@ -57,3 +58,15 @@ def test_one_disk_gives_all_nodes_the_step_the_size_and_the_best_model(tmp_path,
     assert "checkpoint-12 is incomplete (optimizer.pt is truncated or damaged)" in holder
     for text in "step 0", "does not exist anymore", "no remaining node":
         assert text not in damaged + holder + new
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_the_best_model_outlives_the_disk_of_the_leader(tmp_path, size):
+    arguments = ARGUMENTS | {"eval_steps": 2, "save_steps": 2, "max_steps": 8}
+    with survivors.run_trainers(tmp_path, "save_model", "abb", "step 5", size, 1, arguments) as job:
+        job.wait_for(event="stopped")
+        assert survivors.list_disk(tmp_path / "b") == ["checkpoint-2"]
+        best = (tmp_path / "a/checkpoint-2/model.safetensors").read_bytes()
+        survivors.kill_victim(job)
+        assert [each.wait(LIMIT) for each in job.launchers[1:]] == [0, 0], job.describe()
+    assert (tmp_path / "b/model.safetensors").read_bytes() == best

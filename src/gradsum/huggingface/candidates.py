@@ -6,11 +6,11 @@ import os
 from pathlib import Path
 from typing import Any
 
-from gradsum.huggingface.checkpoints import list_candidates
+from gradsum.huggingface.checkpoints import list_candidates, read_entry
 from gradsum.huggingface.disk import describe_checkpoint, has_state
-from gradsum.huggingface.integrity import is_whole
+from gradsum.huggingface.integrity import has_optimizer, is_whole, read_state
 from gradsum.settings.node_files import FAILOVER_VARIABLE
-from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, is_related
+from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, decode_stamp, is_related
 from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 
 
@@ -29,11 +29,9 @@ class Candidates:
         """Return the value of ``resume_from_checkpoint`` that continues the run on this disk."""
         if wanted is True:
             return True
-        if has_failover():
-            for path in list_candidates(self._output_dir, True, joins=False):
-                if self._find_stage(describe_checkpoint(path)) == self._tracker.stage:
-                    if is_whole(path):
-                        return str(path)
+        for path in list_candidates(self._output_dir, True, joins=False):
+            if self.is_own(path) and is_whole(path) and _can_continue(path):
+                return str(path)
         if wanted and has_state(Path(wanted)) and not self._admits(Path(wanted)):
             return True  # the script may have taken the last one that it has found
         return wanted
@@ -58,7 +56,15 @@ class Candidates:
         found = map(describe_checkpoint, list_candidates(self._output_dir, True, joins=False))
         return any(self._tracker.is_in_past(it) and is_related(checkpoint, it) for it in found)
 
-    def _find_stage(self, checkpoint: Checkpoint) -> int | None:
-        """Return which call has saved a checkpoint, or None if it is of another run."""
-        stamp = checkpoint.stamp
-        return stamp.stage if stamp and stamp.run == self._tracker.run else None
+    def is_own(self, path: str | Path) -> bool:
+        """Return whether this call of ``train()`` has saved a checkpoint, before a restart."""
+        stamp = decode_stamp((read_entry(path) or {}).get("stamp"))
+        if stamp is None:
+            return False
+        return stamp.run == self._tracker.run and stamp.stage == self._tracker.stage
+
+
+def _can_continue(path: Path) -> bool:
+    """Return False for a checkpoint that lacks the optimizer for its remaining steps."""
+    state = read_state(path) or {}
+    return has_optimizer(path) or state.get("global_step", 0) >= state.get("max_steps", 0)

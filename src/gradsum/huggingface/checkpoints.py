@@ -6,12 +6,12 @@ Trainer ignores it. ``best_model_checkpoint`` is the same on all nodes, also whe
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from gradsum.errors import MismatchError, UsageError
 from gradsum.huggingface.integrity import ENTRY as ENTRY
 from gradsum.huggingface.integrity import STATE_FILE as STATE_FILE
 from gradsum.huggingface.integrity import (
@@ -21,7 +21,6 @@ from gradsum.huggingface.integrity import (
     is_whole,
     read_state,
 )
-from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import compute_checksums, digest_checksums, gather_nodes
 from gradsum.worker.compat.fsdp import get_local_shard
@@ -30,8 +29,6 @@ from gradsum.worker.data_parallel.elastic.run_tracker import KEPT
 from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Resumed
-
-_LOG = logging.getLogger("gradsum.worker")
 
 SPARE: Final = "_replaced-"  # before the name of a copy that is kept while a step is saved again
 # Before the number of the last step, while the script's ending may be repeated. The Trainer uploads
@@ -125,7 +122,12 @@ def _find_kept_best(trainer: Any, name: str) -> str | None:
 
 
 def load_best_model(client: Client, node: Node, trainer: Any, load: Callable[[], None]) -> None:
-    """Load the best checkpoint, and send its weights to nodes that cannot see it. Collective."""
+    """Load the best checkpoint, and send its weights to nodes that cannot see it. Collective.
+
+    Raises:
+        UsageError: If no node has it. The last step is saved first.
+        MismatchError: If its nodes are lost before they have sent it.
+    """
     path = trainer.state.best_model_checkpoint = locate_best(trainer)
     model = trainer.model
     reshard(model)
@@ -141,19 +143,23 @@ def load_best_model(client: Client, node: Node, trainer: Any, load: Callable[[],
     digests = gather_nodes(client, node, "Trainer's best model", digest)
     best = {each for each in digests.values() if each is not None}
     if not best:
-        text = "no remaining node has %s, so the model keeps its last weights; %s"
-        warn_of_result(_LOG, text, path, "share output_dir, or set save_on_each_node")
-        trainer.state.best_model_checkpoint = None
-    elif None in digests.values():
+        trainer.elastic_run.saver.save_step()
+        raise UsageError(
+            f"no remaining node has the best checkpoint, {path}. The last step is saved",
+            hint="restore that directory and resume, or resume with load_best_model_at_end=False "
+            "to keep the last weights",
+        )
+    if None in digests.values():
         client.features.get(Resumed).position = int(has_loaded), 0
         named = (*model.named_parameters(), *model.named_buffers())
         local = [(name, get_local_shard(tensor).detach()) for name, tensor in named]
         align_weights(client, node, "best model", [local], sharded=trainer.is_fsdp_enabled)
         if _digest_weights(client, model) not in best:
-            text = (
-                "the nodes with %s were lost while they sent it, so the model is not the best one"
+            raise MismatchError(
+                f"the nodes with {path} were lost while they sent it, so the model is not the "
+                "best one",
+                hint="resume the job on a machine that has that checkpoint",
             )
-            warn_of_result(_LOG, text, path)
 
 
 def _digest_weights(client: Client, model: Any) -> bytes:

@@ -18,6 +18,7 @@ class Leadership:
 
     Attributes:
         writer: The rank that writes the current checkpoint, if one is being written.
+        writes_copy: Whether this node writes the current checkpoint too, on another disk.
         gates: Can deny ``should_save`` to the stock methods that delete checkpoints, which have no
             other hook. Their keys are those of ``find_trainer_phase``, so no user code meets them.
     """
@@ -25,6 +26,7 @@ class Leadership:
     def __init__(self, client: Client) -> None:
         self._client = client
         self.writer: int | None = None
+        self.writes_copy = False
         self.gates: dict[str, Callable[[], bool]] = {}
         self._answer: Any = None
 
@@ -64,7 +66,8 @@ def _derive_arguments(stock: Any) -> type:
         @property
         def should_save(self) -> Any:
             leadership = self.gradsum_leadership
-            is_writer = self.save_on_each_node or leadership.is_process_zero()
+            writes_too = self.save_on_each_node or leadership.writes_copy
+            is_writer = writes_too or leadership.is_process_zero()
             answer = is_writer and super().should_save
             if leadership.gates and (gate := leadership.gates.get(find_trainer_phase())):
                 return answer and gate()

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import logging
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator
 from typing import Any, cast
 
 import torch
@@ -15,11 +13,7 @@ from transformers.trainer_callback import ExportableState
 
 from gradsum.errors import MismatchError
 from gradsum.huggingface.resizing import adopt_size
-from gradsum.strict import warn_of_result
-from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.data_parallel.elastic.sample_stream import digest_samples
-
-_LOG = logging.getLogger("gradsum.worker")
 
 
 def _require_same(name: str, here: Any, there: Any) -> None:
@@ -35,7 +29,10 @@ def digest_dataset(data: Any) -> str:
     """Return a hash of the first samples, or "" if reading them might run random transforms."""
     data = [data.with_format(None)[:4]] if hasattr(data, "train_test_split") else data
     data = data.indices if isinstance(data, torch.utils.data.Subset) else data
-    return digest_samples(data[:4]) if isinstance(data, list) else ""
+    if not isinstance(data, list):
+        return ""
+    digest = digest_samples(data[:4])
+    return digest if digest == digest_samples(data[:4]) else ""  # a subclass may transform
 
 
 class Progress:
@@ -55,16 +52,14 @@ class Progress:
         self.due: list[str] | None = None
         self._has_own_scheduler = trainer.lr_scheduler is not None
         self.data = digest_dataset(trainer.train_dataset)
-        self._initial: dict[str, Any] | None = None
 
-    def compare_data(self, digest: str, where: str) -> None:
-        """Warn if the training data began with other samples elsewhere."""
-        if digest != self.data:
-            warn_of_result(
-                _LOG,
-                "train_dataset begins with other samples here than in %s, so samples may be "
-                "repeated or skipped: give shuffle() and train_test_split() a seed",
-                where,
+    def _require_same_data(self, digest: str) -> None:
+        if digest and self.data and digest != self.data:
+            raise MismatchError(
+                "train_dataset begins with other samples here than in the job, so samples would "
+                "be repeated or skipped",
+                hint="give all ranks the whole dataset, and give a seed to shuffle(), "
+                "train_test_split() and whatever else builds it at random",
             )
 
     def _group_exportable(self) -> dict[str, list[Any]]:
@@ -85,31 +80,14 @@ class Progress:
             description["args"] = _read_arguments(callback)  # which may be a checkpoint's
         return description
 
-    def _pair_attributes(self, states: dict[str, Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
+    def restore_callbacks(self, states: dict[str, Any]) -> None:
+        """Give the callbacks their attributes, from states by class as in a checkpoint."""
         for name, group in self._group_exportable().items():
             found = states.get(name, [])
             # For several callbacks of one class, each save appends to a list.
             found = found[-len(group) :] if isinstance(found, list) else [found]
             for callback, state in zip(group, found, strict=False):
-                yield callback, state.get("attributes", {})
-
-    def restore_callbacks(self, states: dict[str, Any]) -> None:
-        """Give the callbacks their attributes, from states by class as in a checkpoint."""
-        for callback, attributes in self._pair_attributes(states):
-            vars(callback).update(attributes)
-
-    def warn_of_unrestored(self, states: dict[str, Any]) -> None:
-        """Name the callbacks' numbers that differ from those of a checkpoint."""
-        names = [
-            f"{type(callback).__name__}.{name}"
-            for callback, attributes in self._pair_attributes(states)
-            for name, value in attributes.items()
-            if isinstance(value, int | float)
-            and repr(getattr(callback, name, value)) != repr(value)
-        ]
-        if names and not self._trainer.args.process_index:
-            text = "%s starts anew; to continue it, set restore_callback_states_from_checkpoint"
-            _LOG.warning(text, ", ".join(names))
+                vars(callback).update(state.get("attributes", {}))
 
     def _receive_callbacks(self, states: dict[str, list[dict[str, Any]]]) -> None:
         groups = self._group_exportable()
@@ -124,42 +102,12 @@ class Progress:
                         setattr(callback, key, value)
         self.restore_callbacks(states)
 
-    def _receive_size(self, workers: int, initial: dict[str, Any]) -> None:
+    def _receive_size(self, workers: int) -> None:
         trainer = self._trainer
         if trainer.elastic_workers or workers == trainer.elastic_run.workers:
             return
         steps = adopt_size(trainer, workers, has_own_scheduler=self._has_own_scheduler)
         self.layout |= {"elastic(workers=)": workers, "max_steps": steps}
-        differing = [
-            key for key, value in (self._initial or {}).items() if initial.get(key) != value
-        ]
-        if differing and not trainer.args.process_index:
-            text = (
-                "this node has learned only after on_train_begin that the job's size is %d. If %s "
-                "depends on the size or on max_steps, call elastic(cls, workers=%d)"
-            )
-            _LOG.warning(text, workers, ", ".join(differing), workers)
-
-    def list_unsent(self) -> list[str]:
-        """Return the callbacks' attributes that are not sent, but may have changed in training."""
-        values = {
-            f"{type(callback).__name__}.{name}": value
-            for callback in self._trainer.callback_handler.callbacks
-            if not isinstance(callback, ExportableState)
-            and not type(callback).__module__.startswith("transformers.")
-            for name, value in vars(callback).items()
-            if all(
-                value is not getattr(self._trainer, part, ...) for part in ("model", "ref_model")
-            )
-        }
-        numbers = {n: float(value) for n, value in values.items() if isinstance(value, int | float)}
-        initial = self._initial = numbers if self._initial is None else self._initial
-        return [
-            name
-            for name, value in values.items()
-            if numbers.get(name) != initial.get(name)
-            or any(isinstance(leaf, torch.Tensor | torch.nn.Module) for leaf in tree_leaves(value))
-        ]
 
     def state_dict(self) -> dict[str, Any]:
         state = {k: v for k, v in vars(self._trainer.state).items() if not k.startswith("is_")}
@@ -169,18 +117,17 @@ class Progress:
             "trained": [p.requires_grad for p in self._trainer.model.parameters()],
             "state": json.dumps(state, default=lambda x: getattr(x, "tolist", x.__str__)()),
             "callbacks": self._describe_callbacks(),
-            "size": (self._trainer.elastic_run.workers, self._initial or {}),
+            "size": self._trainer.elastic_run.workers,
             "grouping": self._trainer.elastic_run.batches.describe_grouping(),
             "due": self.due,
-            "unsent": self.list_unsent() if self.sums["steps"] else [],
             "own": (self.name, time.time() - self.start, self.sums),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._receive_size(*state_dict["size"])
+        self._receive_size(state_dict["size"])
         for name, value in self.layout.items():
             _require_same(name, value, state_dict["layout"][name])
-        self.compare_data(state_dict["data"], "the job")
+        self._require_same_data(state_dict["data"])
         for p, trains in zip(self._trainer.model.parameters(), state_dict["trained"], strict=True):
             p.requires_grad_(trains)
         vars(self._trainer.state).update(json.loads(state_dict["state"]))
@@ -189,13 +136,6 @@ class Progress:
         self.due = state_dict["due"]
         self.name, seconds, sums = state_dict["own"]
         self.start, self.sums = time.time() - seconds, cast(dict[str, float], Counter(sums))
-        if state_dict["unsent"] and not self._trainer.args.process_index:
-            warn_of_result(
-                _LOG,
-                "this node has joined without the job's %s; a callback that needs its state must "
-                "implement transformers.trainer_callback.ExportableState",
-                ", ".join(state_dict["unsent"]),
-            )
 
 
 def _read_arguments(callback: Any) -> dict[str, Any]:

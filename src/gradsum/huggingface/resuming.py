@@ -14,7 +14,6 @@ from typing import Any
 from transformers.trainer_utils import has_length
 
 from gradsum.huggingface.integrity import ENTRY, get_entry
-from gradsum.strict import warn_of_result
 from gradsum.worker.tensors.serialization import decode, encode
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -101,18 +100,15 @@ def restore_progress(trainer: Any, saved: dict[str, Any], *, speaks: bool) -> No
     progress.due = entry.get("due")
     if "on_epoch_end" not in entry.get("due", ()):
         progress.sums["epoch ended"] = state.global_step
-    if not trainer.args.restore_callback_states_from_checkpoint:
-        callbacks = saved.get("stateful_callbacks") or {}
-        if progress.due is not None and not entry.get("stopped"):
-            progress.restore_callbacks(callbacks)
-        elif speaks and state.global_step < state.max_steps:
-            progress.warn_of_unrestored(callbacks)
+    is_interrupted = progress.due is not None and not entry.get("stopped")
+    if is_interrupted and not trainer.args.restore_callback_states_from_checkpoint:
+        progress.restore_callbacks(saved.get("stateful_callbacks") or {})
     if trainer.args.load_best_model_at_end:  # the Trainer forgets one that this disk lacks
         state.best_model_checkpoint = saved.get("best_model_checkpoint")
     if entry:
         progress.name, progress.sums["unpadded"] = entry["run"], entry["tokens"]
-    if speaks:
-        _warn_of_changes(trainer, saved)
+    if speaks and entry:
+        _warn_of_other_batch(trainer, entry)
     position = _read_position(trainer, saved)
     if _is_changed(trainer, saved) and not _holds_all_steps(trainer, position):
         if speaks:
@@ -210,23 +206,9 @@ def _warn_of_position(trainer: Any, position: Position) -> None:
     _LOG.warning(text, state.num_train_epochs, state.max_steps, step, step // length, remedy)
 
 
-def _warn_of_changes(trainer: Any, saved: dict[str, Any]) -> None:
-    state, entry = trainer.state, get_entry(saved)
-    if entry:
-        trainer.elastic_run.progress.compare_data(entry["data"], "the checkpoint")
-        before, now = _count_samples(trainer, entry)
-        if before != now and state.global_step < state.max_steps:
-            text = "the global batch changes from %d to %d, and training goes on at step %d of %d"
-            _LOG.warning(text, before, now, state.global_step, state.max_steps)
-    elif trainer.elastic_run.batches.is_grouped and state.epoch % 1:
-        text = (
-            "the stock Trainer has grouped epoch %d by length in an order that it has not saved, "
-            "so samples may be repeated or skipped: resume a checkpoint from the end of an epoch"
-        )
-        warn_of_result(_LOG, text, state.epoch)
-    if state.max_steps <= state.global_step < saved["max_steps"] and trainer.args.max_steps < 0:
-        text = (
-            "the checkpoint is of step %d of %d, but the epochs now have only %d steps, so no step "
-            "is trained: keep the global batch and the data, or set max_steps"
-        )
-        warn_of_result(_LOG, text, state.global_step, saved["max_steps"], state.max_steps)
+def _warn_of_other_batch(trainer: Any, entry: dict[str, Any]) -> None:
+    state = trainer.state
+    before, now = _count_samples(trainer, entry)
+    if before != now and state.global_step < state.max_steps:
+        text = "the global batch changes from %d to %d, and training goes on at step %d of %d"
+        _LOG.warning(text, before, now, state.global_step, state.max_steps)

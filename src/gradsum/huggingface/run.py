@@ -172,7 +172,6 @@ class Run(ExitStack):
         trainer, client, session = self._trainer, self._client, self._client.session
         args, state, data = trainer.args, trainer.state, trainer.train_dataset
         self._start.restore()
-        self.progress.list_unsent()
         self.progress.layout = {
             "the call of train()": client.turn("Trainer") + 1,
             **{name: str(getattr(args, name, None)) for name in _COMPARED},

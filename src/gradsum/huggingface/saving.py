@@ -26,6 +26,7 @@ from gradsum.huggingface.checkpoints import HIDDEN, list_candidates, locate_best
 from gradsum.huggingface.disk import describe_checkpoint
 from gradsum.huggingface.integrity import ENTRY, STATE_FILE, has_optimizer, is_whole
 from gradsum.huggingface.replacing import copy_spare, hide_copy, move_checkpoint, remove_spares
+from gradsum.huggingface.shared_disks import is_first_on_disk
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.system.durability import sync_tree
 from gradsum.worker.calls.agreement import Failure, describe_error, rebuild_error, run_on_all
@@ -156,8 +157,30 @@ class Saver:
                 if failure is not None:
                     failures.setdefault(rank - rank % node.size, failure)
             if root in outcomes and root not in failures:
+                if self._needs_copies():
+                    self._save_on_other_disks(save, directory, root, first not in failures)
                 state.best_model_checkpoint = outcomes[root][1]
                 return root
+
+    def _needs_copies(self) -> bool:
+        """Return whether the end of the training may need this checkpoint from another disk."""
+        args = self._trainer.args
+        state = self._trainer.state
+        is_best = args.load_best_model_at_end and state.best_global_step == state.global_step
+        if not is_best or args.save_on_each_node:
+            return False
+        return self._is_planned and self._client.session.elastic
+
+    def _save_on_other_disks(
+        self, save: Callable[[], None], directory: Path, root: int, is_able: bool
+    ) -> None:
+        """Have one node on each disk but that of ``root`` write the checkpoint too. Collective."""
+        trainer = self._trainer
+        name = trainer.state.stateful_callbacks[ENTRY]["save"]
+        if is_first_on_disk(self._client, self._node, directory.parent, name, root, is_able):
+            with set_temporarily(trainer.leadership, "writes_copy", True):
+                self._try_to_save(save, directory, root)
+        self._client.session.gather("Trainer's copies", None)
 
     def _try_to_save(
         self, save: Callable[[], None], directory: Path, root: int
@@ -266,10 +289,12 @@ class Saver:
             raise OSError(f"rank {self._node.ranks[0]} cannot save the model: {failure[1]}")
 
     def save(self) -> None:
+        if self._client.session.elastic:
+            self.save_step()
+
+    def save_step(self) -> None:
         """Save a checkpoint that the Trainer has not asked for, unless a node has this step."""
         trainer, session = self._trainer, self._client.session
-        if not session.elastic:
-            return
         newest = None if self._node.local_rank else self.find_newest()
         step = trainer.state.global_step
         if not step or any(session.gather("Trainer's disks", newest == (step, 0)).values()):

@@ -8,10 +8,11 @@ start announced.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from gradsum.errors import UsageError
 from gradsum.huggingface.candidates import Candidates, has_failover
@@ -30,12 +31,15 @@ from gradsum.huggingface.progress import digest_dataset
 from gradsum.huggingface.replacing import remove_own_endings
 from gradsum.huggingface.resuming import describe_batch, restore_progress
 from gradsum.strict import warn_of_result
+from gradsum.system.run_notes import RunNotes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
 from gradsum.worker.data_parallel.elastic.lineage import Checkpoint
 from gradsum.worker.features.nodes import Node
 
 _LOG = logging.getLogger("gradsum.worker")
+
+_EPOCH_ROUNDING: Final = 1e-6
 
 
 class Offer(NamedTuple):
@@ -49,6 +53,9 @@ class Offer(NamedTuple):
         family: The name of its training.
         regular: The step and path of the node's last one that the Trainer had asked for.
         weights: A fingerprint of its weights.
+        is_own: Whether this call of ``train()`` has saved it, before a restart.
+        epochs: The epochs that it has trained.
+        last_step: The step at which its training would have ended.
     """
 
     path: str
@@ -61,6 +68,9 @@ class Offer(NamedTuple):
     family: str | None
     regular: tuple[int, str] | None
     weights: str
+    is_own: bool
+    epochs: float
+    last_step: int
 
     def is_copy_of(self, other: Offer) -> bool:
         """Return whether two nodes have saved the same state of one training."""
@@ -92,8 +102,7 @@ class Start:
         self._candidates = Candidates(self.tracker, trainer.args.output_dir)
         if self._speaks:
             self._wanted = self._candidates.correct_request(wanted)
-        self._is_corrected = self._wanted is not wanted
-        if wanted and self._is_corrected and self._wanted is True:
+        if wanted and wanted is not True and self._wanted is True:
             _LOG.warning("%s is not a checkpoint of this run, so it is not resumed", wanted)
         self._is_restart = client.session.settings.restart_count > 0 or self.tracker.is_restart
         self._offers: dict[int, Offer] = {}  # by node
@@ -115,7 +124,14 @@ class Start:
             self.tracker.is_replaced = not own.is_copy_of(best)
         elif own and own.damage and Path(own.path).exists():
             self._skip(Path(own.path))
-        if self._speaks and best and best.damage:
+        if best and best.damage and best.step:
+            raise UsageError(
+                f"{self._name_best()} is incomplete ({best.damage}), and no node has a whole "
+                "checkpoint",
+                hint="restore that file, or delete the checkpoint to start at step 0. If you have "
+                "deleted the optimizer on purpose, pass the path as resume_from_checkpoint",
+            )
+        if self._speaks and best and best.damage:  # the Trainer loads only the weights, if any
             text = "%s is incomplete (%s), but no node has a whole checkpoint"
             _LOG.warning(text, self._name_best(), best.damage)
 
@@ -155,7 +171,6 @@ class Start:
         step = state.get("global_step", 0)
         damage = find_damage(path)
         if damage and is_pruned(path, is_named=Path(path) == Path(str(wanted))):
-            warn_of_result(_LOG, "training goes on from %s, although %s", path, damage)
             damage = None
         is_unplanned, family = "due" in entry, entry.get("run")
         return Offer(
@@ -164,6 +179,9 @@ class Start:
             family=family,
             regular=_find_regular(candidates, family),
             weights=compute_fingerprint(Path(path), weights_only=True),
+            is_own=self._candidates.is_own(path),
+            epochs=state.get("epoch") or 0,
+            last_step=state.get("max_steps", 0),
         )
 
     def _name_best(self) -> str:
@@ -172,20 +190,40 @@ class Start:
         return f"{self._offers[self._source].path} of node {self._source}"
 
     def restore(self) -> None:
-        """Restore what the Trainer has not loaded of this node's checkpoint."""
+        """Restore what the Trainer has not loaded of this node's checkpoint.
+
+        Raises:
+            UsageError: On all ranks that start the job, if its training cannot be continued.
+        """
+        if self._best is not None:
+            self._require_optimizer(self._best)
+            self._require_steps(self._best)
         if self.path is not None and self._trainer.state.global_step:
             restore_progress(self._trainer, read_state(self.path) or {}, speaks=self._is_newest)
             self.tracker.loaded = describe_checkpoint(self.path)
-        if self._speaks:
-            self._review_unused()
+        if self._speaks and self._is_restart and RunNotes.find(os.environ).read_identity() is None:
+            self._warn_of_setback()
 
-    def _review_unused(self) -> None:
-        """Treat the checkpoints that are not resumed, before the first sync sets any aside."""
-        best = self._best
-        if not (self._wanted or best):
-            self._warn_of_unused()
-        elif self._is_restart and self._wanted and best:
-            self._warn_of_setback(best)
+    def _require_optimizer(self, best: Offer) -> None:
+        """Raise an error if a restart, which nobody has chosen, would begin the schedule again."""
+        if best.is_own and not best.has_optimizer and best.step < self._trainer.state.max_steps:
+            raise UsageError(
+                f"the job would restart from {self._name_best()}, which has only the model, so "
+                "the optimizer and the schedule would start again",
+                hint="unset save_only_model. To go on from that model anyway, launch the job again",
+            )
+
+    def _require_steps(self, best: Offer) -> None:
+        """Raise an error if the script asks for more epochs, but they hold no further step."""
+        args = self._trainer.args
+        last_step = self._trainer.state.max_steps
+        lacks_epochs = args.max_steps < 0 and best.epochs + _EPOCH_ROUNDING < args.num_train_epochs
+        if lacks_epochs and last_step <= best.step < best.last_step:
+            raise UsageError(
+                f"{self._name_best()} is of step {best.step} of {best.last_step}, but the epochs "
+                f"now have only {last_step} steps, so no step would be trained",
+                hint="keep the global batch and the data, or set max_steps",
+            )
 
     def announce(self) -> None:
         """Log where the job starts, now that all nodes have its state.
@@ -205,8 +243,6 @@ class Start:
         where = self._name_best() if best and not is_lost else f"step {step}"
         if best and is_lost:
             _LOG.warning("%s was lost with that node: starting from %s", self._name_best(), where)
-        elif best and best.damage:
-            warn_of_result(_LOG, "training goes on from %s, although %s", where, best.damage)
         elif best and not best.has_optimizer:
             where += ", with a new optimizer and schedule"
         elif not best and self._wanted and not self._skipped:
@@ -251,25 +287,19 @@ class Start:
             fallback,
         )
 
-    def _warn_of_setback(self, best: Offer) -> None:
-        """Warn if an automatic restart, which nobody has chosen, has discarded progress."""
-        if not best.has_optimizer and best.step < self._trainer.state.max_steps:
-            text = (
-                "the job restarts from %s, which has only the model, so the schedule starts again"
-            )
+    def _warn_of_setback(self) -> None:
+        """Warn of progress that may be lost at a restart for which no launcher knows the run."""
+        best = self._best
+        step = best.step if best else 0
+        if best and not best.has_optimizer and 0 < step < self._trainer.state.max_steps:
+            text = "the job restarts from %s, which has only the model: the schedule starts again"
             warn_of_result(_LOG, text, self._name_best())
         path = find_checkpoint(self._candidates.list_paths(True), True)
-        if self._wanted is True or self._is_corrected or path is None or find_damage(path):
+        if path is None or find_damage(path):
             return
-        if (read_state(path) or {}).get("global_step", 0) > best.step:
-            text = "the job restarts from %s although %s exists; if that is this run, call %s"
-            call = "trainer.train(resume_from_checkpoint=True)"
-            warn_of_result(_LOG, text, self._name_best(), path, call)
-
-    def _warn_of_unused(self) -> None:
-        if path := find_checkpoint(self._candidates.list_paths(True), True):
-            text = "training starts at step 0 although %s exists; if that is this run, call %s"
-            warn_of_result(_LOG, text, path, "trainer.train(resume_from_checkpoint=True)")
+        if (read_state(path) or {}).get("global_step", 0) > step:
+            text = "the job restarts at step %d although %s exists; if that is this run, call %s"
+            warn_of_result(_LOG, text, step, path, "trainer.train(resume_from_checkpoint=True)")
 
     @contextmanager
     def hide_false_warnings(self) -> Iterator[None]:
