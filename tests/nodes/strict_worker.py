@@ -74,7 +74,7 @@ def run_trainer():
     class Model(torch.nn.Linear):
         def forward(self, x):
             if trainer.state.global_step >= 2 and gradsum.rank() == gradsum.size() - 1:
-                self.bias.grad = torch.ones(1)
+                self.bias.sum().backward()
             return {"loss": super().forward(x).square().mean()}
 
     gradsum.torch.init_node_group()

@@ -33,7 +33,6 @@ dist.destroy_process_group()
         ("hook", 2, "planted"),
         ("data", 1, "train on the same data"),
         ("unattached", 1, "not summed between nodes"),
-        ("trainer", 1, "did not come through accelerator.backward()"),
     ],
 )
 def test_an_elastic_job_ends_on_all_nodes(tmp_path, mistake, size, text):

@@ -168,7 +168,7 @@ TRAINER_SAVE_OPTIMIZER = Patch(f"{_TRAINER}._save_optimizer_and_scheduler", On.P
 TRAINER_LOAD_MODEL = Patch(f"{_TRAINER}._load_from_checkpoint", On.PARTS, _WHOLE)
 TRAINER_LOAD_BEST_MODEL = Patch(f"{_TRAINER}._load_best_model", On.PARTS, _WHOLE)
 TRAINER_LOAD_OPTIMIZER = Patch(f"{_TRAINER}._load_optimizer_and_scheduler", On.PARTS, _WHOLE)
-TRAINER_LOSS = Patch(f"{_TRAINER}.compute_loss", On.PARTS, "warns of a multiplied balance loss")
+TRAINER_LOSS = Patch(f"{_TRAINER}.compute_loss", On.PARTS, "would multiply the balance loss")
 SAVE_PRETRAINED = Patch(
     "transformers.modeling_utils:PreTrainedModel.save_pretrained",
     On.PARTS,

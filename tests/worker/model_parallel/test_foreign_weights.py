@@ -417,4 +417,4 @@ def test_an_average_made_before_sharding_keeps_each_expert(options, caplog):
 
     for found in run_ranks(2, work):
         assert_close(found, whole.state_dict())
-    assert "If it is a moving average of this one, shard it too" in caplog.text
+    assert ("If it is a moving average of this one, shard it too" in caplog.text) == bool(options)
