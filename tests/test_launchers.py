@@ -138,9 +138,7 @@ def test_one_of_several_does_not_train_alone(title: str) -> None:
 def test_a_process_that_may_be_one_of_several_says_so() -> None:
     assert launchers.multiprocess_hint({}) == ""
     assert launchers.multiprocess_hint(SAMPLES["sbatch: the script itself"][1]) == ""
-    assert "allocated 5 tasks" in launchers.multiprocess_hint(
-        SAMPLES["sbatch -n5: the script itself"][1]
-    )
+    assert launchers.multiprocess_hint(SAMPLES["sbatch -n5: the script itself"][1]) == ""
     assert "JOB_COMPLETION_INDEX is 0" in launchers.multiprocess_hint({"JOB_COMPLETION_INDEX": "0"})
     alone = {"RANK": "0", "WORLD_SIZE": "1"}  # left over from a notebook, perhaps
     _, mpirun = SAMPLES["mpirun of Open MPI, in salloc"]

@@ -17,10 +17,9 @@ from types import TracebackType
 from typing import Final
 
 from gradsum import log
-from gradsum.errors import GradsumError, MismatchError, Refused, UsageError
+from gradsum.errors import ConfigError, GradsumError, MismatchError, Refused, UsageError
 from gradsum.settings.leader_notes import LeaderNotes, Stage
 from gradsum.settings.table import Settings
-from gradsum.strict import warn_of_result
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.library_versions import warn_if_torch_is_untested
 from gradsum.worker.features.ignored_settings import describe_misplaced
@@ -123,7 +122,7 @@ class GlobalSession:
         """Leave the job, if this process has joined one.
 
         Raises:
-            MismatchError: With ``drift="error"``, if replicas differ and no call has raised that.
+            MismatchError: If replicas have drifted apart, and no call has raised that.
         """
         if self.client is not None:
             client, self.client = self.client, None
@@ -137,7 +136,11 @@ class GlobalSession:
             from gradsum.worker.session.local_session import LocalSession
 
             if settings.company:
-                warn_of_result(logging.getLogger("gradsum"), "training alone: %s", settings.company)
+                raise ConfigError(
+                    f"this process would train alone, although {settings.company}",
+                    hint="start all workers with gradsum launch, or set GRADSUM_COORDINATOR and "
+                    "each worker's rank and world size; to train alone, set GRADSUM_WORLD_SIZE=1",
+                )
             return LocalSession(settings)
         from gradsum.worker.session.session import Session as Networked
         from gradsum.worker.session.signals import leave_on_sigterm, write_on_sigterm

@@ -163,9 +163,7 @@ def read_ranks(env: Mapping[str, str]) -> EnvValues:
 
 def multiprocess_hint(env: Mapping[str, str]) -> str:
     """Describe why the environment suggests a multi-process job, or return "" if it does not."""
-    found, tasks = read_ranks(env), env.get("SLURM_NTASKS", "1")
-    if "rank" not in found and env.get("SLURM_JOB_ID") and tasks != "1":
-        return f"Slurm allocated {tasks} tasks, but srun did not start this process"
+    found = read_ranks(env)
     if "rank" in found and "world_size" not in found:
         return f"{found['rank'].variable} is {found['rank'].text}, but no world size is set"
     if env.get("TORCHELASTIC_RUN_ID") or env.get("GRADSUM_LAUNCHER"):

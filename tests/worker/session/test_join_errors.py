@@ -11,6 +11,7 @@ import pytest
 
 from gradsum.config import load
 from gradsum.errors import ConfigError, Refused
+from gradsum.worker.session.global_session import GlobalSession
 from gradsum.worker.session.join_errors import not_initialized_error, with_launcher_hint
 from tests.support import PROCESS_LIMIT
 
@@ -90,3 +91,11 @@ def test_a_spawned_loader_that_asks_for_its_rank_is_told_to_be_given_it(
     assert str(not_initialized_error()) == "gradsum is not initialized: call gradsum.init()"
     monkeypatch.setattr(multiprocessing, "parent_process", multiprocessing.current_process)
     assert "give its dataset what it needs" in str(not_initialized_error())
+
+
+def test_the_first_of_several_processes_trains_alone_only_if_it_says_so():
+    env = {"JOB_COMPLETION_INDEX": "0"}
+    with pytest.raises(ConfigError, match="(?s)would train alone.*GRADSUM_WORLD_SIZE=1"):
+        GlobalSession()._session(load({}, env, Path("/dev/null")))
+    for allowed in env | {"GRADSUM_WORLD_SIZE": "1"}, {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "5"}:
+        assert GlobalSession()._session(load({}, allowed, Path("/dev/null"))).alone
