@@ -18,6 +18,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.local_sgd.fragment import Fragment
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps, wrap_stale
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.session.local_session import LocalSession
 from tests.worker.models import assert_close, assert_equal, weights
 from tests.worker.naive import NaiveCluster
@@ -251,16 +252,17 @@ def test_ranks_that_freeze_different_parameters_are_told():
         NaiveCluster(2).run(work)
 
 
-@pytest.mark.parametrize("difference", [0, 0.1])
-def test_a_flush_warns_of_outer_optimizers_that_differ(difference, caplog):
-    def work(client):
+def test_a_flush_averages_the_results_of_outer_optimizers_that_differ():
+    def work(client, rates):
         run = Run(client)
         with run.block():
-            run.outer.param_groups[0]["lr"] += difference * run.rank
-            run.train(2)
+            run.outer.param_groups[0]["lr"] = rates[run.rank]
+            run.train(1)
+        return weights(run.model)
 
-    NaiveCluster(2).run(work)
-    assert ("global parameters differ" in caplog.text) == bool(difference)
+    first, second = NaiveCluster(2).run(lambda client: work(client, (0.6, 0.8)))
+    assert_equal(first, second)
+    assert_close(first, NaiveCluster(2).run(lambda client: work(client, (0.7, 0.7)))[0])
 
 
 def test_skipped_steps_count():
@@ -384,17 +386,26 @@ def test_nans_in_the_outer_momentum_do_not_undo_a_load(more_steps):
     assert_equal(run_ranks(lambda c: work(c, True)), run_ranks(lambda c: work(c, False)))
 
 
-def test_a_last_load_on_one_rank_is_reported(caplog):
+def test_a_last_load_on_one_rank_is_refused_on_all():
     def work(client):
         run = Run(client)
-        with run.block():
+        with pytest.raises(UsageError, match="only some ranks have loaded weights"), run.block():
             run.train(3)
             if run.rank == 0:
                 run.model.load_state_dict(Run(client, seed=5).model.state_dict())
-        return run
 
-    run_ranks(work)
-    assert "only some ranks have loaded weights" in caplog.text
+    NaiveCluster(2).run(work)
+
+
+def test_a_load_directly_before_join_is_refused():
+    def work(client):
+        run = Run(client)
+        with pytest.raises(UsageError, match="load them after join"), run.block():
+            run.train(1)
+            run.model.load_state_dict(Run(client, seed=5).model.state_dict())
+            client.features.select(LocalStepper)[0].leave()
+
+    NaiveCluster(2).run(work)
 
 
 def split_optimizer(run):

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.strict import warn_of_result
+from gradsum.worker.calls.counterparts import compute_checksums, digest_checksums
 from gradsum.worker.compat.modules import get_unsaved_buffers
 from gradsum.worker.data_parallel.local_sgd.fragment import Fragment
 from gradsum.worker.data_parallel.local_sgd.outer_optimizer import OuterOptimizer
@@ -24,7 +24,7 @@ from gradsum.worker.steps.optimizer_wrappers import map_groups
 from gradsum.worker.steps.parts import Resumed
 from gradsum.worker.steps.state_entry import in_transit
 from gradsum.worker.steps.tracker import Step, parameters_of
-from gradsum.worker.steps.weights import sample_weights, to_local
+from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.layouts import place_state
 from gradsum.worker.tensors.saved_state import SavedState
@@ -255,10 +255,10 @@ class RoundSynchronizer(Synchronizer):
         steps, loads, announced = zip(*self.group.gather("last step", mine), strict=True)
         loaded = self._loaded.intersection(*loads)
         if any(announced) and not loaded:
-            warn_of_result(
-                _LOG,
-                "only some ranks have loaded weights since the last step, so these count as a "
-                "local update and do not stay: load them on all ranks, or after the block",
+            raise UsageError(
+                "only some ranks have loaded weights since the last local step, so these would be "
+                "averaged with the others' and not stay",
+                hint="load them on all ranks, or after the block",
             )
         proposals = self._votes.state_dict()
         if loaded:  # ranks that are further ahead have voted on the skipped steps without them
@@ -286,19 +286,24 @@ class RoundSynchronizer(Synchronizer):
         self._sync_now([fragment for fragment in self._fragments if fragment.trained])
         # What is left are residuals, and edits since the last round.
         own = [index for fragment in self._fragments for index in fragment.find_unsent()]
-        common = digest(repr(_hash_rows(sample_weights(c for _, c in self.shared()))).encode())
+        values = [("", value) for _, value in self.shared()]
+        common = digest_checksums(compute_checksums(self.group.client, values, own=True))
         seen = self.group.gather("unsent parameters", (own, self.group.shard, common))
-        if any(shard == self.group.shard and other != common for _, shard, other in seen):
-            warn_of_result(
-                _LOG,
-                "the global parameters differ between ranks: give the outer optimizer the same "
-                "learning rate, state and type of device on all ranks, and load one checkpoint",
-            )
         unsent = {index for indices, *_ in seen for index in indices}
         for fragment in self._fragments:
             fragment.trained = unsent.intersection(fragment.parameters)
         self._sync_now([fragment for fragment in self._fragments if fragment.trained], plain=True)
+        if any(shard == self.group.shard and other != common for _, shard, other in seen):
+            self._average_common()
         self._step = 0
+
+    def _average_common(self) -> None:
+        """Make the global values equal, which the ranks' outer optimizers have left different."""
+        for fragment in self._fragments:
+            for index, parameter in fragment.parameters.items():
+                if (common := to_local(fragment.common[index])).numel():
+                    common.copy_(self._votes.average(index, copy_to_host(common)))
+                    to_local(parameter).copy_(common)
 
     def compare_replicas(self) -> None:
         self.drift.compare_now(self._votes.count, self.windows, always=True)
@@ -318,10 +323,9 @@ class RoundSynchronizer(Synchronizer):
             )
         self.inspect_parameters()
         if self._load_was_announced:
-            warn_of_result(
-                _LOG,
-                "weights were loaded directly before join(), whose last round may still change "
-                "them: load them after join()",
+            raise UsageError(
+                "weights were loaded directly before join(), whose last round may change them",
+                hint="load them after join()",
             )
         waiting = [fragment for fragment in self._fragments if fragment.trained]
         while waiting:

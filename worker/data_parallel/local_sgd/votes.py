@@ -113,9 +113,9 @@ class Votes:
             if index in equal and (changed or index in self._added):
                 yield index, equal[index]
             elif announced == voters or mostly_equal or index in self._added:
-                yield index, self._average(index, values[-1])
+                yield index, self.average(index, values[-1])
 
-    def _average(self, index: int, value: torch.Tensor) -> torch.Tensor:
+    def average(self, index: int, value: torch.Tensor) -> torch.Tensor:
         """Return the mean of a tensor over the ranks that are still training.
 
         Each rank appends a 1 to the tensor, so that the sum also contains the divisor.
