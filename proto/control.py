@@ -227,8 +227,8 @@ class Firings(NamedTuple):
 
 
 Fingerprint: TypeAlias = tuple[str, str, int, int]
-"""A parameter's name; its device type, dtype, shape and shard; its checksum; and, at the end of
-training, the number of writes to it since the last step."""
+"""A parameter's name; its device type, dtype, shape and shard, which a measure may follow
+(rounding.py); its checksum; and, at the end of training, the writes to it since the last step."""
 
 
 class Outcome(StrEnum):
@@ -245,7 +245,7 @@ class Fingerprints(NamedTuple):
     point: str
     model: str  # a model's drift is reported once
     step: int
-    fatal: bool  # whether a difference fails the job
+    fatal: bool  # whether a difference fails the job even if it is not certain
     parameters: tuple[Fingerprint, ...]
 
 

@@ -2,7 +2,8 @@
 
 - A fingerprint is compared with the first one of the same parameter at the same point. Nothing
   waits for a rank that does not report, and a lost report only postpones the finding.
-- Each model's first difference is the only one that is reported.
+- A difference is fatal if a worker asks for that, or if the measures of both ranks make it certain
+  (rounding.py). Of the others, only each model's first is reported.
 - Learning rates, optimizer states and the owners of data are compared in the same way.
 - Nothing is journaled: drift persists, so a restarted coordinator finds it at the next point.
 """
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple
 
 from gradsum.proto.control import Drift, Fingerprints, Outcome
 from gradsum.proto.limits import MAX_NAME
+from gradsum.proto.rounding import DRIFT_HINT, SEPARATOR, Verdict, decode_measure, judge_difference
 
 MAX_KEPT: Final = 65_536
 """Fingerprints that a job keeps for comparison. The oldest are dropped."""
@@ -23,17 +25,11 @@ MAX_EXTRA: Final = 1 << 19
 """Further ones for a model whose fingerprints fill many messages. If one rank's did not fit, each
 would be dropped just before that of the next rank arrives."""
 
-_HINT: Final = (
-    "likely causes are an optimizer that is not wrapped, a parameter that was unfrozen after the "
-    "model was wrapped (as by peft's disable_adapter()), nn.Embedding(max_norm=), weights that "
-    "were not broadcast, a write that only some ranks make or, after a join, other code or an "
-    "object that is missing from the State; if ranks are meant to differ, list "
-    "the parameter in model._ddp_params_and_buffers_to_ignore or set GRADSUM_DRIFT=off"
-)
 _DATA_HINT: Final = (
     "likely causes are a DistributedSampler or dist.get_rank(), which see only one node after "
     "init_node_group(), or one seed for the data of all ranks; use gradsum.ElasticSampler with "
-    "state.batches(), or divide the data by gradsum.rank()"
+    "state.batches(), or divide the data by gradsum.rank(); if nodes are meant to have the same "
+    "data, set GRADSUM_DRIFT=off"
 )
 _RATES_HINT: Final = (
     "likely causes are a scheduler that is missing from the State, a rate computed from the job's "
@@ -50,6 +46,7 @@ class _Report(NamedTuple):
     rank: int
     checksum: int
     writes: int
+    measure: str
 
 
 class DriftDetector:
@@ -60,63 +57,66 @@ class DriftDetector:
         self._drifted: set[int] = set()
         self._latest: dict[int, tuple[int, int]] = {}  # by rank: a point, and its fingerprints
         self._extra = 0
+        self._has_failed = False
 
     def compare(self, rank: int, message: Fingerprints) -> Drift | None:
         """Record a rank's fingerprints, and return the difference that they reveal, if any."""
-        model = hash(message.model)
-        if model in self._drifted or len(self._drifted) >= MAX_KEPT:
+        if self._has_failed:
             return None
-        different: list[tuple[str, int]] = []
-        for name, part, checksum, writes in message.parameters:
+        different: dict[bool, list[tuple[str, _Report, _Report]]] = {False: [], True: []}
+        for name, description, checksum, writes in message.parameters:
+            part, _, measure = description.partition(SEPARATOR)
             key = hash((message.point, name, part))
             if (first := self._first.get(key)) is not None and first.checksum == checksum:
                 continue
-            own = _Report(rank, checksum, writes)
-            first = self._first.setdefault(key, own)
-            if _is_drift(*sorted((first, own))):
-                if found := _describe_outcome(message, name[:MAX_NAME], *sorted((first, own))):
-                    self._drifted.add(model)
-                    return found
-                different.append((name, first.rank))
+            own = _Report(rank, checksum, writes, measure)
+            low, high = sorted((self._first.setdefault(key, own), own))
+            if not _is_drift(low, high):
+                continue
+            verdict = judge_difference(decode_measure(low.measure), decode_measure(high.measure))
+            if verdict is not Verdict.ROUNDING:
+                is_fatal = message.fatal or verdict is Verdict.CERTAIN
+                different[is_fatal].append((name[:MAX_NAME], low, high))
+        self._forget_oldest(rank, message)
+        if different[True]:
+            self._has_failed = True
+            return _describe(message, different[True])._replace(fatal=True)
+        model = hash(message.model)
+        if not different[False] or model in self._drifted or len(self._drifted) >= MAX_KEPT:
+            return None
+        self._drifted.add(model)
+        return _describe(message, different[False])
+
+    def _forget_oldest(self, rank: int, message: Fingerprints) -> None:
         point, count = self._latest.get(rank, (0, 0))
         count = count if point == hash(message.point) else 0
         self._latest[rank] = hash(message.point), count + len(message.parameters)
         self._extra = min(max(self._extra, 2 * count), MAX_EXTRA)  # a rank may be a point ahead
         while len(self._first) > MAX_KEPT + self._extra:
             self._first.popitem(last=False)
-        if not different:
-            return None
-        self._drifted.add(model)
-        names = [name[:MAX_NAME] for name, _ in different]
-        low, high = sorted((rank, different[0][1]))
-        text = (
-            f"replicas have drifted apart: parameter {names[0]!r} differs between ranks {low} and "
-            f"{high} after step {message.step}"
-        )
-        if len(names) > 1:
-            listed = ", ".join(map(repr, names[1:4])) + (", ..." if len(names) > 4 else "")
-            text += f", as well as {len(names) - 1} more ({listed})"
-        return Drift(text, names[0], _HINT, message.fatal)
 
 
-def _describe_outcome(
-    message: Fingerprints, name: str, low: _Report, high: _Report
-) -> Drift | None:
-    """Return the warning for two reports that differ, or None if they are about weights."""
-    ranks, step = f"ranks {low.rank} and {high.rank}", f"step {message.step}"
+def _describe(message: Fingerprints, different: list[tuple[str, _Report, _Report]]) -> Drift:
+    """Return the warning for pairs of reports that differ."""
+    name, low, high = different[0]
+    ranks = f"ranks {low.rank} and {high.rank}"
+    step = f"step {message.step}"
     match message.model:
         case Outcome.DATA:
             text = f"{ranks} train on the same data: their models had identical {name}"
-            return Drift(text, name, _DATA_HINT, message.fatal)
+            return Drift(text, name, _DATA_HINT, False)
         case Outcome.RATES:
             one, other = (_decode_rate(report.checksum) for report in (low, high))
-            when = f"in {step}: {name} has {one} and {other}" if name else f"before {step}"
-            text = f"learning rates differ between {ranks} {when}"
-            return Drift(text, name, _RATES_HINT, message.fatal)
+            when = f"in {step}: {name} has {one:.7g} and {other:.7g}" if name else f"before {step}"
+            return Drift(f"learning rates differ between {ranks} {when}", name, _RATES_HINT, False)
         case Outcome.STATE:
             text = f"optimizer states differ between {ranks} after {step}: {name}"
-            return Drift(text, name, _STATE_HINT, message.fatal)
-    return None
+            return Drift(text, name, _STATE_HINT, False)
+    text = f"replicas have drifted apart: parameter {name!r} differs between {ranks} after {step}"
+    if others := [repr(other) for other, _, _ in different[1:]]:
+        listed = ", ".join(others[:3]) + (", ..." if len(others) > 3 else "")
+        text += f", as well as {len(others)} more ({listed})"
+    return Drift(text, name, DRIFT_HINT, False)
 
 
 def _decode_rate(bits: int) -> float:

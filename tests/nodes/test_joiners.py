@@ -28,7 +28,9 @@ def test_a_joiner_becomes_like_the_others_without_receiving_the_base(tmp_path, m
 
 @pytest.mark.long
 def test_unlike_workers_fail_alone(tmp_path):
-    with run_nodes(tmp_path, [WORKER, "workers"], 1, 1, places=3, restarts=0) as job:
+    with run_nodes(
+        tmp_path, [WORKER, "workers"], 1, 1, places=3, restarts=0, GRADSUM_DRIFT="warn"
+    ) as job:
 
         def require_failure(launcher, text):
             assert launcher.wait(LIMIT) == 1 and text in launcher.err, job.describe()

@@ -1,6 +1,11 @@
 """The coordinator's comparison of fingerprints."""
 
+import math
+
+import pytest
+
 from gradsum.proto.control import Fingerprints
+from gradsum.proto.rounding import Measure, compute_tolerance
 from gradsum.scheduler.coordinator import drift
 from gradsum.scheduler.coordinator.drift import DriftDetector
 
@@ -48,3 +53,46 @@ def test_a_model_with_more_fingerprints_than_are_usually_kept_is_compared(monkey
     for part in "abcde":
         detector.compare(0, report(1, 2, part=part))
     assert detector.compare(1, report(1, 3, part="a")).tensor == "p1"
+
+
+def measured(checksum, total, *, norm=10.0, processor=0, is_settled=True, point="1"):
+    measure = Measure(total, norm, compute_tolerance(2**-23, 100), processor, is_settled)
+    return report(checksum, part="cpu" + measure.encode(), point=point)
+
+
+@pytest.mark.parametrize(
+    ("other", "is_fatal"),
+    [
+        (measured(2, 3.1), True),
+        (measured(2, 3.0, norm=10.1), True),
+        (measured(2, math.nan, norm=math.nan), True),
+        (measured(2, 5.0, processor=1), True),
+        (measured(2, 3.0001), False),
+        (measured(2, 3.1, processor=1), False),
+        (measured(2, 5.0, is_settled=False), False),
+        (report(2, part="cpu"), False),
+        (report(2, part="cpu\njunk"), False),
+        (measured(2, 3.0001, processor=1), None),
+        (measured(1, 5.0), None),
+    ],
+)
+def test_only_a_difference_beyond_rounding_is_fatal(other, is_fatal):
+    detector = DriftDetector()
+    detector.compare(0, measured(1, 3.0))
+    found = detector.compare(1, other)
+    assert (found and found.fatal) == is_fatal
+
+
+def test_values_near_zero_keep_their_earlier_rounding_errors():
+    detector = DriftDetector()
+    detector.compare(0, measured(1, 1e-7, norm=1e-7))
+    assert detector.compare(1, measured(2, -3e-7, norm=3e-7, processor=1)) is None
+
+
+def test_a_warning_does_not_hide_a_later_error():
+    detector = DriftDetector()
+    found = []
+    for point, total in enumerate((3.0001, 3.0002, 4.0)):
+        detector.compare(0, measured(1, 3.0, point=str(point)))
+        found.append(detector.compare(1, measured(2, total, point=str(point))))
+    assert [each and each.fatal for each in found] == [False, None, True]

@@ -28,7 +28,7 @@ UNBOUNDED_SLACK: Final = Feature("slack=None")
 _IS_REQUESTED: Final[dict[str, Callable[[Settings], bool]]] = {
     "checksum": lambda s: s.checksum and not (s.keys and s.encrypt),
     "compression": lambda s: s.compression != "none",
-    "drift": lambda s: s.drift == "error" or (s.drift == "warn" and s.origin("drift") != "default"),
+    "drift": lambda s: s.drift in ("error", "warn"),
     "local": lambda s: s.local == "group",  # launchers choose "relay" on their own
     "schedule": lambda s: s.schedule != "gradsum",
     "share_gradients": lambda s: s.share_gradients,

@@ -7,6 +7,10 @@ tells it where each of its synchronized steps begins and ends.
   operations, which ranks agree on even if they have taken different numbers of steps.
 - They are taken when a step begins. By then all optimizers have finished the previous one, and
   weights that were swapped for an evaluation are back.
+- With ``drift="auto"``, those of summed parameters (summed.py) carry a measure, by which the
+  coordinator tells drift from rounding. Such a difference is certain if it is found at an
+  optimizer's step. The step of a DDP or FSDP2 model begins earlier, when each rank may have added
+  its own noise to the weights, so its summed parameters are read right after their update instead.
 - A step reads one section of a large parameter, since it may itself use only a few rows. The
   comparison continues in the next steps until it has covered all sections.
 - The last ones are taken when the process leaves the job, or when the front end is freed. They say
@@ -23,20 +27,24 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import torch
 from torch.nn.parameter import is_lazy
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from gradsum.proto.control import Fingerprints
 from gradsum.proto.limits import MAX_NAME
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.ddp import get_ignored_names, is_ignored_by_ddp
+from gradsum.worker.compat.ddp import is_ignored_by_ddp
 from gradsum.worker.compat.modules import plain_name
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.polling import poll
+from gradsum.worker.steps.measures import Measures
+from gradsum.worker.steps.optimizer_wrappers import parameters_of
+from gradsum.worker.steps.summed import Replicas, find_own, find_summed
 from gradsum.worker.steps.weights import WriteProbe, to_local
 from gradsum.worker.tensors import accelerators
 from gradsum.worker.tensors.anchors import list_tables
@@ -62,6 +70,17 @@ class _Sample(NamedTuple):
     parameters: list[tuple[str, str, int]]  # name, part and writes
     checksums: Checksums  # one more at the end, if it says whether the weights were overwritten
     sections: int  # of the largest parameter
+    measures: Measures  # of the summed parameters
+
+
+@dataclass
+class _Updates:
+    """A comparison of the parameters that optimizers have just updated."""
+
+    covered: int = 0  # the steps that it has taken
+    sections: int = 0  # the steps that it needs
+    taken: set[int] = field(default_factory=set)  # the parameters of this step, by ID
+    seen: weakref.WeakSet[Optimizer] = field(default_factory=weakref.WeakSet)
 
 
 class _Reporter(Resource):
@@ -74,20 +93,36 @@ class _Reporter(Resource):
         self.models: weakref.WeakKeyDictionary[torch.nn.Module, str] = weakref.WeakKeyDictionary()
         """The name of each model's first check, so that all its checks give one warning."""
         self.probes: weakref.WeakValueDictionary[str, WriteProbe] = weakref.WeakValueDictionary()
+        self.followers: weakref.WeakValueDictionary[int, DriftCheck] = weakref.WeakValueDictionary()
+        """The checks that read their summed parameters after an optimizer's step, by ID."""
         self.started = 0
         """The number of checks that have begun a step."""
         self.queue: deque[tuple[str, str, int, _Sample]] = deque()  # point, model and step
-        self._session = client.session
+        self.session = client.session
+        self._summed: set[int] | None = None
         settings = client.session.settings
         self._fatal = settings.drift == "error" or settings.strict
         self._timeout = settings.shutdown_timeout
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
-    def _after_update(self, *_: object) -> None:
-        if not torch.compiler.is_dynamo_compiling():
-            for reference in self.probes.valuerefs():
-                if (probe := reference()) is not None:
-                    probe.mark()
+    def find_summed(self) -> set[int]:
+        """Return the IDs of the parameters that get a measure. They are found once for a step."""
+        if self._summed is None:
+            client = self.client()
+            is_judged = self.session.settings.drift == "auto"
+            self._summed = find_summed(client) if client and is_judged else set()
+        return self._summed
+
+    def _after_update(self, optimizer: Optimizer, *_: object) -> None:
+        if torch.compiler.is_dynamo_compiling():
+            return
+        self._summed = None
+        for reference in self.probes.valuerefs():
+            if (probe := reference()) is not None:
+                probe.mark()
+        for follower in self.followers.valuerefs():
+            if (check := follower()) is not None:
+                check.inspect_update(optimizer)
 
     def send(self) -> None:
         """Send the queued fingerprints that are ready."""
@@ -96,17 +131,20 @@ class _Reporter(Resource):
                 point, model, step, sample = entry = self.queue.popleft()
             except IndexError:  # autograd's threads send, too
                 return
-            if not sample.checksums.done():
+            if not (sample.checksums.done() and sample.measures.done()):
                 self.queue.appendleft(entry)
                 return
             totals = sample.checksums.read()
             loaded = totals.pop() if len(totals) > len(sample.parameters) else 0
-            pairs = zip(sample.parameters, totals, strict=True)
-            prints = tuple((name, part, total, n + loaded) for (name, part, n), total in pairs)
+            texts = {index: each.encode() for index, each in sample.measures.read().items()}
+            prints = tuple(
+                (name, part + texts.get(index, ""), totals[index], writes + loaded)
+                for index, (name, part, writes) in enumerate(sample.parameters)
+            )
             for start in range(0, len(prints), _PER_MESSAGE):
                 batch = prints[start : start + _PER_MESSAGE]
                 message = Fingerprints(point, model, step, self._fatal, batch)
-                self._session.report_fingerprints(message)
+                self.session.report_fingerprints(message)
 
     def close(self) -> None:
         """Send the last fingerprints, before the process leaves the job."""
@@ -174,6 +212,10 @@ class DriftCheck:
         self._versions: list[int] = []
         self._listed: Named | None = None  # the trainable parameters when the sample was taken
         self._probe: WriteProbe | None = None
+        self._follows_optimizers = False
+        self._measured: set[int] = set()  # IDs, for the last comparison, when no front end is left
+        self._updates: _Updates | None = None
+        self._updated: set[int] = set()  # the IDs of the parameters that this comparison has read
         if is_enabled(client):
             reporter = client.features.find(_Reporter) or client.features.keep(_Reporter(client))
             self._reporter = reporter
@@ -185,6 +227,12 @@ class DriftCheck:
     def model(self) -> torch.nn.Module | None:
         """The module whose parameters are compared, if it is known and alive."""
         return None if self._model is None else self._model()
+
+    def follow_optimizers(self) -> None:
+        """Read the summed parameters after their update, since a step begins before its passes."""
+        self._follows_optimizers = True
+        if self._reporter is not None:
+            self._reporter.followers[id(self)] = self
 
     def begin_step(self, *, accumulates: bool = False) -> None:
         """Take the fingerprints if a comparison is due. A rank may call this alone, or repeatedly.
@@ -203,7 +251,12 @@ class DriftCheck:
                     self._listed = _select_trainable(named)
                 else:  # a DTensor counts as a whole here
                     named = [(n, p) for n, p in named if p.numel() * p.element_size() > CPU_SECTION]
-                self._sample = self._take_sample(named, in_sections=True)
+                self._sample = self._take_sample(
+                    reporter,
+                    [(name, p) for name, p in named if id(p) not in self._updated],
+                    covered=self._covered,
+                    is_settled=not self._follows_optimizers,
+                )
         self._keeps_sample = accumulates
 
     def end_step(self, clock: int, step: int) -> None:
@@ -227,12 +280,54 @@ class DriftCheck:
         self._due = self._is_due(clock)
         if self._due:  # about the step's number, so an unfinished comparison is continued
             self._first_section, self._covered = clock // (clock - self._clock) - 1, 0
+            self._updates = _Updates() if self._follows_optimizers else None
+            self._updated = set()
+        elif (updates := self._updates) is not None and updates.taken:
+            is_complete = updates.covered + 1 >= updates.sections
+            self._updates = None if is_complete else _Updates(updates.covered + 1)
         self._sample = self._listed = None
         self._keeps_sample, self._started = False, reporter.started
         self._clock, self._step, self._steps = clock, step, self._steps + 1
         self._versions = [get_version(parameter) for _, parameter in self._trained]
         if reporter.queue:
             reporter.send()
+
+    def inspect_update(self, optimizer: Optimizer) -> None:
+        """Send fingerprints of the summed parameters that an optimizer has updated, if due."""
+        if (reporter := self._reporter) is None:
+            return
+        if self._keeps_sample:
+            self._note_local_step(reporter, optimizer)
+            return
+        if (updates := self._updates) is None or optimizer in updates.seen:
+            return
+        updates.seen.add(optimizer)
+        if not (summed := reporter.find_summed()):
+            self._updates = None
+            return
+        with defer_collection(len(self._trained)):
+            wanted = summed.intersection(map(id, parameters_of(optimizer))) - updates.taken
+            # A script that divides the updates among its ranks drops the others' gradients.
+            named = [
+                (name, p)
+                for name, p in self._list_parameters()
+                if id(p) in wanted and p.grad is not None
+            ]
+            sample = self._take_sample(reporter, named, covered=updates.covered, is_settled=True)
+        updates.taken.update(id(p) for _, p in named)
+        updates.sections = max(updates.sections, sample.sections)
+        self._updated |= updates.taken
+        if sample.parameters:
+            point = f"{self._name} {self._clock} updated"
+            reporter.queue.append((point, self._subject, self._step, sample))
+            reporter.send()
+
+    def _note_local_step(self, reporter: _Reporter, optimizer: Optimizer) -> None:
+        """Record a step inside ``no_sync()``, after which the replicas differ on purpose."""
+        firsts = [p for group in optimizer.param_groups for p in group["params"][:1]]
+        if any(id(p) in self._holders for p in firsts):
+            if (client := reporter.client()) is not None and (model := self.model) is not None:
+                client.features.get(Replicas).stepped_locally.add(model)
 
     def _hold(self, reporter: _Reporter, trained: Named) -> None:
         """Keep the trainable parameters for the last comparison."""
@@ -261,7 +356,7 @@ class DriftCheck:
         if not self._started:
             self._started = reporter.started = reporter.started + 1
         if always or self._is_due(clock):
-            sample = self._take_sample(self._list_parameters())
+            sample = self._take_sample(reporter, self._list_parameters())
             reporter.queue.append((f"{self._name} {clock}", self._subject, step, sample))
         self._clock = clock
         reporter.send()
@@ -276,7 +371,7 @@ class DriftCheck:
                 current = [] if is_freed else _select_trainable(self._list_parameters())
                 named = list({id(p): (name, p) for name, p in (*self._trained, *current)}.values())
                 probes = [self._probe.detect_change()] if self._probe else []
-                sample = self._take_sample(named, self._count_writes(), probes)
+                sample = self._take_sample(reporter, named, self._count_writes(), probes)
             point = f"{self._name} {self._clock} end"
             if self._reporter is not None:  # a garbage collection may have canceled it meanwhile
                 reporter.queue.append((point, self._subject, self._step, sample))
@@ -316,11 +411,7 @@ class DriftCheck:
         """Return the parameters, without those that the model declares to be each rank's own."""
         model = self.model
         named: Named = [] if model is None else list(model.named_parameters())
-        ignored = get_ignored_names(model)
-        aliases = model.named_parameters(remove_duplicate=False) if model and ignored else ()
-        own = [p for name, p in aliases if name in ignored or f".{name}" in ignored]
-        # Split tensors are hidden from DDP in the same way, and gradsum keeps them equal.
-        left_out = {id(p) for p, held in zip(own, find_holders(own), strict=True) if not held}
+        left_out = set() if model is None else find_own(model)
         by_id = {id(p): (name, p) for name, p in self._parameters()}
         for name, parameter in _select_trainable(named) if self._trainable_only else named:
             by_id[id(parameter)] = plain_name(name), parameter
@@ -328,14 +419,20 @@ class DriftCheck:
 
     def _take_sample(
         self,
+        reporter: _Reporter,
         named: Named,
         writes: dict[int, int] | None = None,
         probes: Iterable[torch.Tensor] = (),
         *,
-        in_sections: bool = False,
+        covered: int | None = None,
+        is_settled: bool = False,
     ) -> _Sample:
-        client = self._reporter.client() if self._reporter else None
-        parameters, tensors = [], []
+        """Read whole parameters or, after ``covered`` steps of a comparison, their next section."""
+        client = reporter.client()
+        parameters = []
+        tensors: list[torch.Tensor] = []
+        measured = {}
+        summed = reporter.find_summed() if writes is None else self._measured
         skipped = {id(table.anchor) for table in list_tables()} | set(map(id, self._pending()))
         for steps in client.features.select(LocalStepper) if client else ():
             if steps.drift is not self:
@@ -347,25 +444,34 @@ class DriftCheck:
             holders = recorded or self._holders.get(id(p))
             if id(p) in skipped or is_ignored_by_ddp(p):
                 continue
-            if holders and (rank not in holders.ranks or len(holders.ranks) == 1):
+            if not is_replica(holders, rank):
                 continue
             if can_checksum(local := to_local(p)):
                 label = holders.label if holders else name
                 part = describe_part(name, p, local, holders)
-                if in_sections:
+                if covered is not None:
                     sections = count_sections(local)
                     most = max(most, sections)
-                    if sections <= self._covered:
+                    if sections <= covered:
                         continue
                     if sections > 1:
-                        index = (self._first_section + self._covered) % sections
+                        index = (self._first_section + covered) % sections
                         local = select_section(local, index, sections)
                         part += f" {index}/{sections}"
                 written = writes.get(id(p), 0) if writes else 0
                 counts[label, part] = count = counts.get((label, part), 0) + 1  # several models
                 parameters.append((label[-MAX_NAME:], f"{part} #{count}", written))
+                if id(p) in summed:
+                    measured[len(tensors)] = local
+                    self._measured.add(id(p))
                 tensors.append(local)
-        return _Sample(parameters, Checksums([*tensors, *probes]), most)
+        measures = Measures(reporter.session, measured, is_settled=is_settled)
+        return _Sample(parameters, Checksums([*tensors, *probes]), most, measures)
+
+
+def is_replica(holders: Holders | None, rank: int) -> bool:
+    """Return whether this rank and another one hold a tensor."""
+    return holders is None or (rank in holders.ranks and len(holders.ranks) > 1)
 
 
 def _select_trainable(named: Named) -> Named:

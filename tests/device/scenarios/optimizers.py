@@ -109,6 +109,7 @@ def horovod(run):
 @device_scenario()
 def drift(run):
     model = nn.Sequential(nn.Embedding(16, 32, max_norm=1.0), make_mlp()).to(run.device)
+    model[0].requires_grad_(False)  # the drift of a summed parameter would end the job
     wrapped = gradsum.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model=model)
     with run.stage.listening():
         run.train(wrapped, lambda step: model(run.draw(step, 2, high=16)).float().square().mean())

@@ -1,9 +1,10 @@
-"""Replicas that drift apart give one warning, and those that differ for a reason give none."""
+"""Drift is an error where it is certain, and else one warning. Other differences give neither."""
 
 import contextlib
 import copy
 import gc
 import itertools
+import math
 import weakref
 from unittest import mock
 
@@ -51,8 +52,10 @@ def train(stage, forward, optimizers, steps=4):
 
 
 @contextlib.contextmanager
-def expect(stage, *words, backend=None):
+def expect(stage, *words, backend=None, **settings):
     """Run a job that must log one drift warning with these words or, without any, none."""
+    if settings:
+        stage.again(**settings)
     stage.notices.clear()
     with stage.listening(), contextlib.ExitStack() as stack:
         if backend:
@@ -94,7 +97,7 @@ def drift_of_a_second_optimizer_is_found(stage):
 @scenario()
 def drift_of_max_norm_is_found(stage):
     for backend, wrap in WAYS.values():
-        with expect(stage, "'table.weight'", "max_norm", backend=backend):
+        with expect(stage, "'table.weight'", "max_norm", backend=backend, drift="warn"):
             model = Net(max_norm=0.1)
             forward, optimizer = wrap(model, sgd(model))
             train(stage, forward, [optimizer])
@@ -103,7 +106,7 @@ def drift_of_max_norm_is_found(stage):
 @scenario()
 def drift_of_an_unfrozen_parameter_is_found(stage):
     for backend, wrap in map(WAYS.get, TORCH_DDP):
-        with expect(stage, "'head.weight'", "unfrozen", backend=backend):
+        with expect(stage, "'head.weight'", "unfrozen", backend=backend, drift="warn"):
             model = Net()
             model.head.requires_grad_(False)
             forward, optimizer = wrap(model, sgd(model))
@@ -239,7 +242,7 @@ def drift_is_found_in_all_models_of_an_elastic_state(stage):
 @scenario(ranks=(4,), long=True, limit=60.0)
 def drift_is_found_between_the_holders_of_a_stage(stage):
     for in_flight, drifts in itertools.product((None, 2), (False, True)):
-        with expect(stage, *["between ranks"] * drifts):
+        with expect(stage, *["between ranks"] * drifts, drift="warn" if drifts else "auto"):
             (batch,) = make_texts([12])
             options = {"example": batch, "device": "cpu", "stages": 2, "in_flight": in_flight}
             pipe = gradsum.Pipeline(LanguageModel(), make_sgd, **options)
@@ -256,7 +259,8 @@ def drift_is_found_between_replicas_of_shards(stage):
     from torch.distributed.fsdp import fully_shard
 
     for backend, drifts in itertools.product(("gloo", "gradsum"), (False, True)):
-        with expect(stage, *["'body.bias'"] * drifts, backend=backend):
+        setting = "warn" if drifts else "auto"
+        with expect(stage, *["'body.bias'"] * drifts, backend=backend, drift=setting):
             mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("node", "gpu"))
             mesh, model = mesh["gpu"] if backend == "gloo" else mesh, Net()
             fully_shard(model.body, mesh=mesh)
@@ -310,3 +314,138 @@ def drift_of_a_large_parameter_is_found_section_by_section(stage):
                 train(stage, forward, [optimizer], 1)
                 assert sum(call.args[0].nbytes for call in read.call_args_list) < 1.1 * size
             assert not read.called  # the comparison that began after step 8 is complete
+
+
+def shard_and_attach(model, _optimizer):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("node", "gpu"))["gpu"]
+    return gradsum.torch.attach(fully_shard(model, mesh=mesh)), sgd(model)
+
+
+OWN_WAYS = {way: WAYS[way] for way in WAYS if way != "backend"} | {
+    "fsdp": ("gloo", shard_and_attach)
+}
+
+
+def shift_bias(model, amount):
+    bias = model.body.bias.detach()
+    (bias.to_local() if hasattr(bias, "to_local") else bias).add_(amount)
+
+
+@contextlib.contextmanager
+def open_group(stage, backend):
+    store = dist.FileStore(str(stage.folder / f"group.{stage._jobs}"), stage.size)
+    with process_group(backend or "gloo", store, stage.rank, stage.size):
+        yield
+
+
+@scenario(fails_job=True, limit=60.0)
+def drift_of_a_summed_parameter_fails_the_job(stage):
+    for way, (backend, wrap) in OWN_WAYS.items():
+        with open_group(stage, backend):
+            forward, optimizer = wrap(model := Net(), sgd(model))
+            if way in OPTIMIZERS:
+                train(stage, forward, [optimizer], 1)
+                gradsum.flush()
+            shift_bias(model, 0.01 * stage.rank)
+            with pytest.raises(MismatchError, match="'body.bias' differs .* after step 1"):
+                train(stage, forward, [optimizer], 1)
+                until(stage.session.check, 60.0, "the error")
+            stage.again()
+
+
+@scenario(limit=60.0)
+def drift_of_an_unedited_script_only_warns(stage):
+    with expect(stage, "'table.weight'", backend="gradsum"):
+        forward = DistributedDataParallel(Net(max_norm=0.1))
+        train(stage, forward, [sgd(forward)])
+        gradsum.save_checkpoint(stage.folder / "unedited", forward)
+
+
+@scenario(limit=60.0)
+def noise_for_a_pass_is_no_drift(stage):
+    for backend, wrap in map(WAYS.get, ("model", "gradsum's DDP", "attach")):
+        with expect(stage, backend=backend):
+            forward, optimizer = wrap(model := Net(), sgd(model))
+            for _ in range(4):
+                clean = model.body.bias.detach().clone()
+                model.body.bias.data.add_(stage.rank)
+                optimizer.zero_grad()
+                forward(torch.tensor([stage.rank])).backward()
+                model.body.bias.data.copy_(clean)
+                optimizer.step()
+
+
+@scenario(limit=60.0)
+def rounding_of_unlike_processors_is_no_drift(stage):
+    kernels = mock.patch.object(
+        torch.backends.cpu, "get_cpu_capability", return_value=stage.mine("AVX2", "DEFAULT")
+    )
+    for backend, wrap in map(WAYS.get, ("model", "attach")):
+        with kernels, expect(stage, backend=backend):
+            forward, optimizer = wrap(model := Net(), sgd(model))
+            for _ in range(5):
+                train(stage, forward, [optimizer], 1)
+                model.body.weight.data.mul_(1 + 2**-23 * stage.rank)
+            del model, forward, optimizer
+            gc.collect()
+
+
+@scenario(limit=60.0)
+def local_steps_by_hand_are_not_refused(stage):
+    with expect(stage, "differs", backend="gloo"):
+        forward, optimizer = WAYS["attach"][1](model := Net(), sgd(model))
+        for _ in range(4):
+            train(stage, forward, [optimizer], 1)
+            with forward.no_sync():
+                train(stage, forward, [optimizer], 1)
+        gradsum.save_checkpoint(stage.folder / "local", model)
+
+
+@scenario(limit=60.0)
+def drifted_replicas_are_not_saved(stage):
+    for way in "model", "cross_barrier", "gradsum's DDP", "attach":
+        backend, wrap = OWN_WAYS[way]
+        folder = stage.folder / f"saved {way}"
+        with open_group(stage, backend):
+            forward, optimizer = wrap(model := Net(), sgd(model))
+            train(stage, forward, [optimizer], 3)
+            gradsum.flush()
+            shift_bias(model, 0.01 * stage.rank)
+            with pytest.raises(MismatchError, match="nothing is saved.*body.bias.* ranks 0 and 1"):
+                gradsum.save_checkpoint(folder, model)
+            assert not folder.exists()
+            stage.again()
+
+
+@scenario(limit=60.0)
+def rounding_and_own_parameters_are_saved(stage):
+    model, folder = Net(), stage.folder / "rounded"
+    _, optimizer = wrap_optimizer(model, sgd(model.table, model.body))
+    train(stage, model, [optimizer, sgd(model.head)], 3)
+    weight = model.table.weight.detach()
+    if stage.rank:
+        weight.copy_(weight.nextafter(torch.tensor(math.inf)))
+    gradsum.save_checkpoint(folder, model)
+    loaded = Net()
+    gradsum.load_checkpoint(folder, loaded)
+    torch.testing.assert_close(loaded.table.weight, weight)
+
+
+@scenario(services=("keys elastic",), limit=60.0)
+def autosave_keeps_the_checkpoint_from_before_a_drift(stage):
+    model, optimizer = wrap_optimizer(model := Net(), sgd(model))
+    state = gradsum.State(model=model, optimizer=optimizer)
+    state.autosave(stage.folder / "autosave", every=3)
+    with pytest.raises(MismatchError, match="nothing is saved"):
+        for step in state.steps(9):
+            train(stage, model, [optimizer], 1)
+            shift_bias(model, stage.rank * (step == 5))
+    assert state.step == 6
+    stage.again()
+    model, optimizer = wrap_optimizer(model := Net(), sgd(model))
+    state = gradsum.State(model=model, optimizer=optimizer)
+    state.autosave(stage.folder / "autosave")
+    assert state.step == 3

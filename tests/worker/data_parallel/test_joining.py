@@ -1,5 +1,6 @@
 """A rank that joins becomes like the others, or fails alone."""
 
+import contextlib
 import threading
 
 import numpy as np
@@ -14,6 +15,7 @@ from gradsum.worker.data_parallel.elastic.handover import Handover, History, Sta
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.steps.parts import Parts
 from tests.worker.naive import NaiveCluster, NaiveSession
 from tests.worker.naive_nodes import run_nodes
@@ -133,6 +135,20 @@ def test_a_drifted_node_leaves_or_is_refilled(run, left, biases, since, least, e
     assert run(len(expected), work) == expected
 
 
+@pytest.mark.parametrize(("bias", "expected"), [(2.0, [1]), (1.000001, [])])
+def test_a_needed_node_leaves_if_its_drift_is_certain(left, bias, expected):
+    def work(client, rank):
+        client.session.min_workers = 2
+        model = torch.nn.Module()
+        model.bias = torch.nn.Parameter(torch.tensor(bias if rank else 1.0))
+        client.features.get(ParallelModels).models.add(model)
+        with contextlib.suppress(MismatchError):
+            Handover(client, Node(rank, 1, 2), Parts({"model": model}), print).evict_drifted()
+
+    run_nodes(2, work)
+    assert left == expected
+
+
 def describe(size=4, shuffle=True):
     sampler = ElasticSampler(range(16), shuffle=shuffle)
     return describe_loader(DataLoader(range(16), size, sampler=sampler), Parts({"s": sampler}))
@@ -233,4 +249,4 @@ def test_a_node_that_may_round_differently_stays_and_is_refilled(
     cluster = NaiveCluster(4, drift="off" if reason == "setting" else "warn")
     assert run_nodes(4, work, cluster) == [(1.0, False)] * 4
     assert not left
-    assert caplog.text.count("DEFAULT kernels, unlike the job's") == (reason == "processor")
+    assert not caplog.text

@@ -90,6 +90,7 @@ class Parallel(torch.nn.Module):
             by_machine=self._by_machine,
         )
         self._gradients.module = weakref.ref(self)
+        self._gradients.drift.follow_optimizers()
         self._prefix = f"{self._gradients.group}/"
         self._closing = False
         self._expecting = False

@@ -85,6 +85,7 @@ class GroupChecks:
                 and _keeps_replicas_equal(ddp)
             ):
                 model.check = DriftCheck(self._client, self._next_name(), ddp.module)
+                model.check.follow_optimizers()
                 model.check.begin_step()
             if model.check is not None:
                 model.check.end_step(self._clock, model.steps)
@@ -100,6 +101,7 @@ class GroupChecks:
             named = list_shards(owner)
             name, subject = self._next_name(), f"{self._name} shards"
             model.check = DriftCheck(self._client, name, None, named.copy, subject=subject)
+            model.check.follow_optimizers()
         model.steps += 1
         model.check.begin_step()
         model.check.end_step(model.steps, model.steps)

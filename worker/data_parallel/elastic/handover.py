@@ -7,8 +7,8 @@
   sender begins anew.
 - A node that cannot take the state leaves the job with the error, and the others go on.
 - The job's weights are those of most nodes or, in a tie, of the one that has been there longest.
-  A node with other weights leaves too, or receives the state if the job is too small without it.
-  One that may just round differently always stays, and receives the state at a join.
+  A node with other weights leaves too. It stays, and receives the state at a join, if it may just
+  round differently, or if the job is too small without it and its drift is not certain.
 - A single worker counts as a node of one rank, and so does each rank of a split model. At the
   start, each keeps its own shards, and an error is raised as it is, on the rank that meets it.
 """
@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -44,13 +44,9 @@ from gradsum.worker.data_parallel.elastic.standings import (
 )
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.measures import describe_processor
 from gradsum.worker.steps.parts import Parts
-from gradsum.worker.tensors import accelerators
-
-_ROUNDS: Final = (
-    "%s. This %s runs %s, unlike the job's, and may round differently: it stays, and gets the "
-    "job's state at each join. Set GRADSUM_DRIFT=off to accept that"
-)
+from gradsum.worker.steps.saved_replicas import find_drift
 
 
 @dataclass
@@ -304,27 +300,21 @@ class Handover:
             leaving = [number for number in wrong if number in waiting and sender in right]
             if (len(right) + len(drifted) - len(faulty)) * node.size >= self._session.min_workers:
                 leaving += faulty
+            elif faulty:
+                is_trained = node.number in right + faulty and node.number not in waiting
+                models = self._parts.modules.values() if is_trained else ()
+                if find_drift(client, f"replicas at fence {self._fence}", models):
+                    leaving += faulty
             if node.number in leaving:
                 leave_job(self._session, error)
-            if node.number in faulty:
-                text = "%s. This %s stays, since the job needs it, and gets its state at each join"
-                client.warn_of_result_once(text, error.message, self._noun)
-            elif node.number in drifted and not is_allowed:
-                client.warn_of_result_once(_ROUNDS, error.message, self._noun, processor)
             self._ranks = tuple(rank for rank in self._ranks if rank // node.size not in leaving)
         return [number for number in right if number in waiting], drifted
 
 
 def _describe_processor(named: list[tuple[str, torch.Tensor]]) -> str:
     """Return the version of torch, and the kind of processor that updates the parameters."""
-    device = next((p.device for _, p in named if not (p.is_cpu or p.is_meta)), None)
-    if device is None:
-        kind = f"a CPU with {torch.backends.cpu.get_cpu_capability()} kernels"
-    elif get_name := getattr(accelerators.get_module(device.type), "get_device_name", None):
-        kind = get_name(device)
-    else:
-        kind = device.type
-    return f"torch {torch.__version__} on {kind}"
+    devices = (p.device for _, p in named if not (p.is_cpu or p.is_meta))
+    return describe_processor(next(devices, torch.device("cpu")))
 
 
 def _choose_reference(node: Node, outcomes: dict[int, _Outcome], waiting: list[int]) -> int:

@@ -45,6 +45,7 @@ from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.events import observe_scalers
 from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.steps.outcomes import OutcomeCheck
+from gradsum.worker.steps.summed import Replicas
 from gradsum.worker.tensors.accelerators import get_module
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.lanes import lanes_of
@@ -251,6 +252,7 @@ class ShardSums:
                 self._deferred.add_sum(module, gradient, partial(self._finish, started), conversion)
 
         module.set_all_reduce_hook(hook)
+        self._client.features.get(Replicas).sharded.add(module)
 
     def _finish(self, started: Sum) -> None:
         started.handle.wait(self._client.session.settings.stall_timeout)
