@@ -30,8 +30,7 @@ def train_nodes():
     if os.environ.get("WARNS_BEFORE_ENTERING"):
         warn()
     model = DistributedDataParallel(torch.nn.Linear(64, 64))
-    if MISTAKE != "unattached":
-        gradsum.torch.attach(model)
+    gradsum.torch.attach(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     state = gradsum.State(model=model, optimizer=optimizer)
     for step in state.steps(10**9):

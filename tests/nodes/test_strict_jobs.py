@@ -32,11 +32,10 @@ dist.destroy_process_group()
     [
         ("hook", 2, "planted"),
         ("data", 1, "train on the same data"),
-        ("unattached", 1, "not summed between nodes"),
     ],
 )
 def test_an_elastic_job_ends_on_all_nodes(tmp_path, mistake, size, text):
-    options = ["--strict", "--drift", "off" if mistake == "unattached" else "warn"]
+    options = ["--strict", "--drift", "warn"]
     with run_nodes(tmp_path, [WORKER, mistake], 2, size, options=options) as job:
         for launcher in job.launchers:
             assert launcher.wait(LIMIT) == 1, job.describe()

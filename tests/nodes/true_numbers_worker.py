@@ -50,7 +50,7 @@ def train(model, *steps, passes=1):
 
 
 @contextlib.contextmanager
-def expect(warning=None, share=""):
+def expect(warning=None, share="", broadcasts=True):
     """Yield a model, and watch the block as if it were a job of its own."""
     client, records = default.get(), logging.handlers.BufferingHandler(100)
     records.addFilter(lambda record: record.module == "bypass")
@@ -58,7 +58,8 @@ def expect(warning=None, share=""):
     client.features.announced.clear()
     progress._counters[:] = [counter := client.features.keep(progress.StepCounter(client))]
     model = torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.Linear(16, 16))
-    gradsum.broadcast_parameters(model.state_dict(), root_rank=0)
+    if broadcasts:
+        gradsum.broadcast_parameters(model.state_dict(), root_rank=0)
     yield model
     counter.close()
     assert client.session.job.notes["trained"][0] == STEPS, client.session.job.notes
@@ -91,6 +92,8 @@ def main():
         train(DistributedDataParallel(model), step)
     with expect("DistributedOptimizer", share="100%") as model:
         train(model, lambda: sgd(model).step())
+    with expect(broadcasts=False) as model:  # as in an unedited script that trains an ensemble
+        train(model, sgd(model).step)
     with expect() as model:
 
         def average():

@@ -28,6 +28,8 @@ from gradsum.worker.exchange.default_device import set_default_device
 from gradsum.worker.exchange.fallbacks import warn_missing_nccl
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Session
+from gradsum.worker.steps.models import observe_models
+from gradsum.worker.steps.unattached import AttachCheck
 from gradsum.worker.tensors.accelerators import find_accelerator_type
 
 
@@ -70,6 +72,9 @@ def init_node_group(client: Client, backend: str | None, options: dict[str, Any]
     os.environ.setdefault("MASTER_ADDR", "127.0.0.1")  # Accelerate requires it, but does not use it
     client.features.keep(node)
     client.features.keep(NodeStore(store, node, session.settings.stall_timeout))
+    if node.places > node.size and session.settings.drift in ("auto", "error"):
+        observe_models()
+        client.features.keep(AttachCheck(client))
 
 
 def _add_gloo(backend: str | None) -> str:

@@ -1,7 +1,8 @@
 """Warns once if a job trains while its gradients do not go through the service.
 
 The bytes that a rank moves after its first step are compared with the size of its gradients, so
-any way to sum them is accepted.
+any way to sum them is accepted. That nothing is summed remains a guess, since a script may average
+its weights later. It is not reported for an unedited script, or if replicas are allowed to differ.
 """
 
 from __future__ import annotations
@@ -191,16 +192,24 @@ class BypassCheck:
             and client.count_sums() >= steps * len(self._elements)
         ):
             return None
+        settings = client.session.settings
         if client.features.find(Node) is not None and spans_nodes(client):
-            used = [names for names in _FRAMEWORKS if sys.modules.keys() & names.split()]
-            return _UNATTACHED + "".join(_FRAMEWORKS[names] for names in used)
+            return None if settings.drift == "off" else _UNATTACHED + name_frameworks()
         if conflicts.OPTIMIZER in client.features.announced:  # a second one may be meant as local
             wrapped = {id(p) for other in client.optimizers() for p in parameters_of(other)}
             if not wrapped or self._replicas.keys() <= wrapped:
                 return None
         if self._has_own_backend:
             return _OWN_BACKEND
-        return None if self._is_sharded else _UNWRAPPED
+        is_unedited = (settings.drop_in or settings.override_backend) and not self._replicas
+        return None if self._is_sharded or is_unedited or settings.drift == "off" else _UNWRAPPED
+
+
+def name_frameworks() -> str:
+    """Return the remedies for the imported frameworks, to follow a hint about ``attach``."""
+    return "".join(
+        text for names, text in _FRAMEWORKS.items() if sys.modules.keys() & names.split()
+    )
 
 
 def _has_own_backend() -> bool:

@@ -29,10 +29,15 @@ def _note_parent(module: torch.nn.Module, _name: str, _child: object) -> None:
         _parents[id(module)] = module
 
 
+def list_modules() -> list[torch.nn.Module]:
+    """Return the known modules that have submodules."""
+    return [module for reference in _parents.valuerefs() if (module := reference()) is not None]
+
+
 def find_model(parameters: Iterable[torch.Tensor]) -> torch.nn.Module | None:
     """Return the outermost known module that contains most of ``parameters``, if there is one."""
     wanted = set(map(id, parameters))
-    known = [module for reference in _parents.valuerefs() if (module := reference()) is not None]
+    known = list_modules()
     inner = {id(child) for module in known for child in _list_children(module)}
     counts = [(_count_held(module, wanted), module) for module in known if id(module) not in inner]
     count, model = max(counts, key=lambda pair: pair[0], default=(0, None))

@@ -4,15 +4,17 @@ It covers elastic jobs and jobs of nodes, where torch's samplers and collectives
 the job. The coordinator compares the reports, so no rank waits for another or for its device.
 
 - A *pass* is one sum of a model's gradients. Passes are counted from the last join.
-- Local gradients must differ. So must the model's inputs, since dropout hides equal data in the
-  gradients. Values that are constant over the sampled passes, or not finite, prove nothing.
+- Local gradients must differ. Values that are constant over the sampled passes, or not finite,
+  prove nothing. Dropout hides equal data in the gradients, so the model's inputs are compared too
+  if a DistributedSampler divides data within a node. They may otherwise be equal on purpose.
 - Learning rates and optimizer states must agree. They are reported at growing intervals, with a
-  hash of the rates in between.
+  hash of the rates in between. Rates are rounded to float32, and states carry a measure.
 """
 
 from __future__ import annotations
 
 import contextlib
+import gc
 import hashlib
 import math
 import struct
@@ -20,12 +22,12 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.data import DistributedSampler
 
 from gradsum.proto.control import Fingerprint, Fingerprints, Outcome
 from gradsum.proto.limits import MAX_INT, MAX_NAME
@@ -36,6 +38,7 @@ from gradsum.worker.features.components import Component, LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.drift import MAX_INTERVAL, describe_part, is_enabled
 from gradsum.worker.steps.input_hook import InputHook
+from gradsum.worker.steps.measures import Measures
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
 from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.checksums import (
@@ -46,12 +49,14 @@ from gradsum.worker.tensors.checksums import (
 )
 from gradsum.worker.tensors.holders import Named
 from gradsum.worker.tensors.stream_copies import Download
+from gradsum.worker.tensors.wire_bytes import wire_bytes
 
 SAMPLED_PASSES: Final = frozenset((2, 3, 4, 30, 31, 32))
 """DDP rebuilds its buckets after the first pass. By the second series, GradScaler has settled."""
 
 _MAX_FORWARDS: Final = 4  # of one pass
 _MAX_INPUTS: Final = 256  # of one forward pass
+_MAX_VALUES: Final = 1024  # of one gradient, which are compared besides its norm
 _MAX_GROUPS: Final = 32
 _MAX_STATES: Final = 8  # the parameters whose state is compared, and the entries of each
 _OPTIONS: Final = ("weight_decay", "momentum", "betas", "eps")
@@ -95,7 +100,6 @@ class Outcomes(Resource):
         """By check and optimizer. The last ones are sent at the end, when a model may be gone."""
         self.queue: deque[tuple[Sequence[Download], Callable[[], None]]] = deque()
         self._session = client.session
-        self._is_fatal = client.session.settings.strict
         self.has_loop = False
 
     def begin_iteration(self) -> None:
@@ -110,9 +114,19 @@ class Outcomes(Resource):
             check.inspect_optimizer(optimizer, step)
         self.send_ready()
 
-    def send(self, kind: Outcome, point: str, step: int, prints: Sequence[Fingerprint]) -> None:
-        """Send a report. Only ``strict`` makes it fatal; ``drift`` decides about the weights."""
-        message = Fingerprints(f"{kind} {point}", kind.value, step, self._is_fatal, tuple(prints))
+    def send(
+        self,
+        kind: Outcome,
+        point: str,
+        step: int,
+        prints: Sequence[Fingerprint],
+        *,
+        is_certain: bool = True,
+    ) -> None:
+        """Send a report. ``is_certain`` tells whether any difference in it proves a mistake."""
+        settings = self._session.settings
+        is_fatal = settings.strict or (is_certain and settings.drift != "warn")
+        message = Fingerprints(f"{kind} {point}", kind.value, step, is_fatal, tuple(prints))
         self._session.report_fingerprints(message)
 
     def send_ready(self) -> None:
@@ -146,7 +160,7 @@ class Outcomes(Resource):
 class _Pass:
     """What a rank has computed alone in one pass."""
 
-    norms: list[Download] = field(default_factory=list)
+    gradients: list[Download] = field(default_factory=list)  # each a norm and some values
     inputs: list[Checksums] = field(default_factory=list)
     arguments: list[object] = field(default_factory=list)  # the inputs that are not tensors
     is_opaque: bool = False  # the data may be in an input that cannot be read
@@ -178,6 +192,7 @@ class OutcomeCheck:
         self.sampled: list[_Pass] = []
         """The series that ends with the current pass, or nothing if that is not sampled."""
         self._hook: InputHook | None = None
+        self._reads_inputs = False
         self._outcomes: Outcomes | None = None
         if is_checked(client):
             features = client.features
@@ -191,7 +206,9 @@ class OutcomeCheck:
         values = to_local(get_sparse_values(gradient) if gradient.is_sparse else gradient)
         if can_checksum(values) and values.itemsize > 1:
             kind = torch.promote_types(values.dtype, torch.float32)
-            self.sampled[-1].norms.append(Download([torch.linalg.vector_norm(values, dtype=kind)]))
+            norm = torch.linalg.vector_norm(values, dtype=kind)
+            spread = values.reshape(-1)[:: values.numel() // _MAX_VALUES + 1].clone()
+            self.sampled[-1].gradients.append(Download([norm, spread]))
 
     def add_inputs(self, inputs: object) -> None:
         """Record the arguments of a forward pass."""
@@ -218,6 +235,8 @@ class OutcomeCheck:
         if (outcomes := self._outcomes) is None:
             return
         roster = self._client.session.roster
+        if self._fence is None and (node := self._client.features.find(Node)) is not None:
+            self._reads_inputs = _has_sampler(node.size)
         if self._fence is None or (roster.joined and roster.fence != self._fence):
             self._fence, self._passes, self.sampled = roster.fence, 0, []
             outcomes.rates[self.name] = {}
@@ -233,10 +252,7 @@ class OutcomeCheck:
                 self.watch_inputs()
         elif sampled := self.sampled:
             self._stop_sampling()
-            node = self._client.features.find(Node)  # its ranks may share data, as with TP
-            owner = self._client.session.rank if node is None else node.number
-            send = partial(_send_data, outcomes, self._describe_point(), owner, sampled)
-            outcomes.queue.append(([d for p in sampled for d in (*p.norms, *p.inputs)], send))
+            self._queue_data(outcomes, sampled)
         outcomes.send_ready()
 
     def inspect_optimizer(self, optimizer: Optimizer, step: int) -> None:
@@ -254,7 +270,7 @@ class OutcomeCheck:
         rates = known.get(name) or known.setdefault(name, _Rates())
         if rates.passes == self._passes:  # a step without a sum, which a rank may take alone
             return
-        rates.latest = {i: float(g["lr"]) for i, g in groups.items() if _is_number(g.get("lr"))}
+        rates.latest = {i: _round(g["lr"]) for i, g in groups.items() if _is_number(g.get("lr"))}
         rates.history = hash((rates.history, *rates.latest.values()))
         rates.clocks = hash((rates.clocks, self._clock))
         rates.point = f"{self._describe_point()} {name}", step
@@ -278,6 +294,21 @@ class OutcomeCheck:
     def _describe_point(self) -> str:
         return f"{self.name} {self._fence} {self._clock}"
 
+    def _queue_data(self, outcomes: Outcomes, passes: list[_Pass]) -> None:
+        """Queue digests of the data with their owner. Two owners of one are a difference."""
+        node = self._client.features.find(Node)  # its ranks may share data, as with TP
+        owner = self._client.session.rank if node is None else node.number
+        # The gradient of a lesser model, such as a temperature, may follow from averaged values.
+        is_main = all(len(check.summed) <= len(self.summed) for check in outcomes.checks)
+        point = self._describe_point()
+
+        def send() -> None:
+            prints = [(name, digest, owner, 0) for name, digest in _digest_data(passes).items()]
+            outcomes.send(Outcome.DATA, point, 0, prints, is_certain=is_main and node is not None)
+
+        downloads = [each for one in passes for each in (*one.gradients, *one.inputs)]
+        outcomes.queue.append((downloads, send))
+
     def _queue_state(
         self, outcomes: Outcomes, optimizer: Optimizer, groups: dict[int, Any], rates: _Rates
     ) -> None:
@@ -298,28 +329,38 @@ class OutcomeCheck:
                 entries += [(f"{key!r} of {name!r}", own[key]) for key in islice(own, _MAX_STATES)]
         node = features.find(Node)  # even a plain tensor may be the state of a shard
         column = f"{rates.clocks} {node.local_rank if node else 0}"
-        prints: list[Fingerprint] = []
         tensors: dict[tuple[str, str], torch.Tensor] = {}
         for name, value in entries:
             numbers = tuple(value) if isinstance(value, tuple | list) else (value,)
-            if all(isinstance(number, int | float) and number == number for number in numbers):
-                prints.append((name, column, hash(numbers) % MAX_INT, 0))
+            if numbers and all(isinstance(each, int | float) for each in numbers):
+                tensors[name, column] = torch.tensor(numbers, dtype=torch.float64, device="cpu")
             elif isinstance(value, torch.Tensor) and can_checksum(local := to_local(value)):
                 part = f"{column} {describe_part(name, value, local, None)}"
                 sections = count_sections(local)
                 tensors[name, part] = select_section(local, 0, sections) if sections > 1 else local
-        checksums, keys, point = Checksums([*tensors.values()]), [*tensors], rates.point
+        session = self._client.session
+        checksums = Checksums([*tensors.values()])
+        measures = Measures(
+            session, dict(enumerate(tensors.values())), is_settled=session.settings.drift != "warn"
+        )
+        keys = [*tensors]
+        point = rates.point
 
         def send() -> None:
-            pairs = zip(keys, checksums.read(), strict=True)
-            prints.extend((*key, total % MAX_INT, 0) for key, total in pairs)
-            outcomes.send(Outcome.STATE, *point, prints)
+            totals = checksums.read()
+            # Only the norm counts: processors may give the eigenvectors in a state other signs.
+            texts = {i: each._replace(total=0.0).encode() for i, each in measures.read().items()}
+            prints = [
+                (name, part + texts.get(index, ""), totals[index] % MAX_INT, 0)
+                for index, (name, part) in enumerate(keys)
+            ]
+            outcomes.send(Outcome.STATE, *point, prints, is_certain=False)
 
-        outcomes.queue.append(([checksums], send))
+        outcomes.queue.append(([checksums, measures], send))
 
     def watch_inputs(self) -> None:
         """Hook the model for the sampled passes. By now it has been copied and compiled."""
-        model = self._model() if self._model and self.sampled else None
+        model = self._model() if self._model and self.sampled and self._reads_inputs else None
         if self._hook or model is None or isinstance(model, torch.jit.ScriptModule):
             return
         if _watching.setdefault(id(model), self) is self:
@@ -357,17 +398,39 @@ def _flatten(value: object, depth: int = 6) -> Iterator[object]:
         yield value
 
 
-def _send_data(outcomes: Outcomes, point: str, owner: int, passes: list[_Pass]) -> None:
-    """Report digests of the data with their owner, so that two owners of one are a difference."""
+def _has_sampler(replicas: int) -> bool:
+    """Return whether a DistributedSampler for so many ranks exists. This searches all objects."""
+    kinds: list[type] = [DistributedSampler]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    samplers = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
+    return any(vars(sampler).get("num_replicas") == replicas for sampler in samplers)
+
+
+def _digest_data(passes: list[_Pass]) -> dict[str, str]:
+    """Return digests of the inputs and the gradients, unless they prove nothing."""
     found: dict[str, object] = {}
     inputs = [[checksums.read() for checksums in each.inputs] for each in passes]
     if _varies(inputs) and not any(each.is_opaque for each in passes):
-        found["inputs"] = inputs, [each.arguments for each in passes]
-    norms = [sorted(norm.targets[0].item() for norm in each.norms) for each in passes]
-    if _varies(norms := [each for each in norms if 0 < sum(each) < math.inf]):
-        found["gradients"] = norms
-    digests = {name: hashlib.sha256(repr(v).encode()).hexdigest() for name, v in found.items()}
-    outcomes.send(Outcome.DATA, point, 0, [(*item, owner, 0) for item in digests.items()])
+        found["inputs, from a DistributedSampler that sees only one node"] = (
+            inputs,
+            [each.arguments for each in passes],
+        )
+    gradients = [sorted(map(_read_gradient, each.gradients)) for each in passes]
+    finite = [each for each in gradients if 0 < sum(norm for norm, _ in each) < math.inf]
+    if _varies(finite):
+        found["gradients"] = finite
+    return {name: hashlib.sha256(repr(value).encode()).hexdigest() for name, value in found.items()}
+
+
+def _read_gradient(download: Download) -> tuple[float, bytes]:
+    norm, values = download.targets
+    return norm.item(), hashlib.sha256(wire_bytes(values)).digest()
+
+
+def _round(rate: Any) -> float:
+    """Return a rate with the precision of float32, since machines round a cosine differently."""
+    return float(struct.unpack("f", struct.pack("f", min(float(rate), 1e38)))[0])
 
 
 def _varies(samples: Sequence[Sequence[object]]) -> bool:

@@ -2,6 +2,8 @@
 
 import contextlib
 import copy
+import gc
+import math
 import re
 import time
 
@@ -10,10 +12,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DistributedSampler
 
 import gradsum
 import gradsum.torch
-from gradsum.errors import NonFinite
+from gradsum.errors import MismatchError, NonFinite, UsageError
 from tests.e2e.stage import scenario
 from tests.support.polling import until
 
@@ -78,6 +81,9 @@ def leave():
 @contextlib.contextmanager
 def expect(stage, *patterns):
     """Run a job that must log one warning for each pattern, and no other."""
+    if patterns:
+        leave()
+        stage.again(drift="warn")
     stage.notices.clear()
     with stage.listening():
         yield
@@ -102,13 +108,14 @@ def train_through_a_join(stage, way, left_out=None):
         script.train([step])
         scheduler.step()
     job = stage.session.settings.job
+    drift = stage.session.settings.drift
     if stage.rank:
         leave()
     else:
         until(lambda: gradsum.size() == 1, 60.0, "rank 1 has left")
     stage.meet()
     if stage.rank:
-        stage.enter(job=job)
+        stage.enter(job=job, drift=drift)
         stage._jobs -= 1
         script, scheduler, state = start()
     for step in state.steps(3000):
@@ -123,6 +130,8 @@ def train_through_a_join(stage, way, left_out=None):
 
 @elastic
 def a_model_can_be_exported_while_its_inputs_are_sampled(stage):
+    gradsum.torch.init_node_group()
+    sampler = DistributedSampler(range(4))
     for has_loop in False, True:
         model = nn.Linear(2, 1)
         optimizer = gradsum.DistributedOptimizer(torch.optim.SGD(model.parameters()), model=model)
@@ -134,10 +143,12 @@ def a_model_can_be_exported_while_its_inputs_are_sampled(stage):
         for each in copy.deepcopy(model), model:
             if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
                 assert torch.jit.script(each)(torch.zeros(2)) == model.bias
+    del sampler
+    leave()
 
 
 def check_outcomes(stage, way):
-    with expect(stage, "ranks 0 and 1 train on the same data.* inputs"):
+    with expect(stage):  # each node draws its own dropout masks
         Script(stage, way).train(range(4), same=True)
     with expect(stage, "identical gradients"):
         Script(stage, way).train(range(4), same=True, opaque=True)
@@ -189,6 +200,107 @@ def outcomes_of_ddp(stage):
 @elastic
 def outcomes_of_fsdp(stage):
     check_outcomes(stage, "fsdp")
+
+
+@elastic
+def nodes_save_nothing_if_their_weights_have_drifted(stage):
+    for way in "ddp", "fsdp":
+        with expect(stage):
+            script = Script(stage, way)
+            folder = stage.folder / f"drifted {way}"
+            script.train(range(3))
+            gradsum.save_checkpoint(folder, script.model)
+            files = sorted(folder.iterdir())
+            list(script.model.parameters())[-1].detach().add_(stage.rank)
+            with pytest.raises(MismatchError, match="nothing is saved.*up.weight"):
+                gradsum.save_checkpoint(folder, script.model)
+            assert sorted(folder.iterdir()) == files
+
+
+@contextlib.contextmanager
+def expect_error(stage, pattern):
+    """Run a job that the coordinator must end. DDP wraps the error of a hook."""
+    with pytest.raises((MismatchError, RuntimeError), match=pattern):
+        yield
+        until(stage.session.check, 60.0, "the error")
+    with contextlib.suppress(MismatchError):
+        leave()
+    leave()
+    stage.again()
+
+
+class OwnSampler(DistributedSampler):
+    pass
+
+
+@scenario(services=("keys elastic",), fails_job=True, limit=60.0)
+def certain_mistakes_between_nodes_fail_the_job(stage):
+    for way in "ddp", "fsdp":
+        with expect_error(stage, "same data.* DistributedSampler"):
+            script = Script(stage, way)
+            script.sampler = OwnSampler(range(8))
+            script.train(range(2), same=True)
+        del script
+        gc.collect()
+        with expect_error(stage, "same data.* identical gradients"):
+            Script(stage, way).train(range(2), same=True, opaque=True)
+    with expect_error(stage, "learning rates differ"):
+        script = Script(stage, "ddp")
+        script.optimizer.param_groups[0]["lr"] = 0.01 + 1e-6 * stage.rank
+        script.train([0])
+    with expect_error(stage, "optimizer states differ.*'betas'"):
+        script = Script(stage, "ddp")
+        script.optimizer.param_groups[0]["betas"] = stage.mine(0.9, 0.8), 0.999
+        script.train([0])
+    with expect(stage):  # a sampler for an evaluation, and a rate that differs in its last bit
+        script = Script(stage, "ddp")
+        script.sampler = DistributedSampler(range(8))
+        script.optimizer.param_groups[0]["lr"] = stage.mine(0.01, math.nextafter(0.01, 1))
+        script.train(range(4))
+
+
+@scenario(services=("keys elastic",), limit=60.0)
+def a_model_that_is_not_attached_takes_no_step(stage):
+    def require_refusal(script):
+        with pytest.raises(UsageError, match="(?s)AdamW are not summed between nodes.*attach"):
+            script.train([0])
+
+    for way in "ddp", "fsdp":
+        with expect(stage):
+            other = Script(stage, way)
+            other.train([0])
+            gradsum.broadcast_parameters({"noise": torch.ones(99)}, root_rank=0)
+            script = Script(stage, way, attach=False)
+            require_refusal(script)
+            assert not script.optimizer.state
+        with expect(stage):
+            script = Script(stage, way, attach=False)
+            with gradsum.LocalSGD(script.model, script.optimizer, 2):
+                script.train(range(2))
+    with expect(stage):  # nothing covers the model after the block
+        script = Script(stage, "ddp", attach=False)
+        with gradsum.LocalSGD(script.model, script.optimizer, 2):
+            script.train([0])
+        require_refusal(script)
+    with expect(stage):
+        script = Script(stage, "ddp", attach=False)
+        script.model(inputs=torch.randn(4, 8), dropout=0.0).backward()
+        for name in "up", "down":
+            weight = getattr(script.model.module, name).weight
+            weight.grad = gradsum.push_pull(weight.grad, name=name)
+        script.optimizer.step()
+        stage.same(*script.model.parameters())
+    with expect(stage):
+        script = Script(stage, "ddp", attach=False)
+        wrapper = script.model
+        script.model = wrapper.module
+        script.optimizer = gradsum.DistributedOptimizer(
+            script.optimizer, model=script.model, backward_passes_per_step=2
+        )
+        script.train(range(2))
+    stage.again(drift="off")
+    with expect(stage):
+        Script(stage, "ddp", attach=False).train(range(4))
 
 
 @elastic
