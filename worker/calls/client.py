@@ -157,12 +157,16 @@ class Client:
             if entry.spec.policy == _DEFAULT
         )
 
-    def count_bytes(self, above: int, skipped: tuple[str, ...] = ()) -> int:
+    def count_bytes(
+        self, above: int, skipped: tuple[str, ...] = (), *, with_broadcasts: bool = True
+    ) -> int:
         """Return the bytes of all calls so far whose tensors have more than ``above`` bytes.
 
         Tensors whose names start with any of ``skipped`` are left out.
         """
         entries = [e for e in list(self._entries.values()) if not e.spec.name.startswith(skipped)]
+        if not with_broadcasts:
+            entries = [entry for entry in entries if entry.spec.policy.root < 0]
         return sum(e.count * e.spec.nbytes for e in entries if e.spec.nbytes > above)
 
     def optimizers(self) -> list[WrappedOptimizer]:

@@ -51,6 +51,7 @@ from gradsum.worker.exchange.exchange import Exchange
 from gradsum.worker.exchange.group import Group
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts
+from gradsum.worker.steps.saved_replicas import require_equal_replicas
 from gradsum.worker.steps.state_entry import announce_load
 from gradsum.worker.tensors.anchors import require_distinct_names
 from gradsum.worker.tensors.holders import get_holders
@@ -147,6 +148,7 @@ def _save_on_all(
 ) -> bool:
     run: _Run = functools.partial(run_on_all, checkpointer, "save_checkpoint")
     ids = run(lambda: uuid.uuid4().hex[:16])
+    checkpointer.require_equal_replicas()
     rank, root = checkpointer.rank, min(ids)
     if client is not None and client.split and any(run(checkpointer.has_unrecorded).values()):
         checkpointer.infer_holders(open_exchange(client).group())
@@ -212,6 +214,7 @@ def _save_on_one_node(
     failures: dict[int, OSError] = {}  # by the number of the node
     while True:  # each attempt that fails has lost a node, or found one that cannot write
         ids = gather_nodes(client, node, WRITER_TAG, uuid.uuid4().hex[:16])
+        checkpointer.require_equal_replicas()
         ranks = [rank for rank in ids if rank // node.size not in failures][: node.size]
         if not ranks:
             raise failures[min(failures)]
@@ -330,6 +333,16 @@ class _Checkpointer:
         is_whole = client is not None and not client.split and not self.tables
         self.node = client.features.find(Node) if client and is_whole else None
         self._models = {n: list_entries(module, self.node) for n, module in parts.modules.items()}
+
+    def require_equal_replicas(self) -> None:
+        """Raise MismatchError on all ranks if the models have drifted apart. Collective."""
+        if self._client is None:
+            return
+        states = [part._parts() for part in self._parts.values() if isinstance(part, State)]
+        models = [model for parts in (self._parts, *states) for model in parts.modules.values()]
+        exchange = self._client.features.find(Exchange)
+        with exchange.report_errors() if exchange else contextlib.nullcontext():
+            require_equal_replicas(self._client, models)
 
     def gather(self, tag: str, outcome: Any) -> dict[int, Any]:
         """Return every rank's outcome for ``run_on_all``, or only this one's outside of a job."""

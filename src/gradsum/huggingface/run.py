@@ -36,6 +36,7 @@ from gradsum.worker.features.conflicts import OPTIMIZER, TRAINER, refuse, requir
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.parts import Parts, Resumed
+from gradsum.worker.steps.saved_replicas import require_equal_replicas
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -167,6 +168,8 @@ class Run(ExitStack):
         self.saver.record_boundary()
         self._await_callbacks()
         self._vote(control)
+        if control.should_training_stop:  # one node will save the model alone
+            require_equal_replicas(self._client, [self._trainer.model])
 
     def _join_job(self) -> None:
         trainer, client, session = self._trainer, self._client, self._client.session

@@ -49,6 +49,7 @@ from gradsum.worker.data_parallel.local_sgd.synchronizer import reshard
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.parts import Parts
+from gradsum.worker.steps.saved_replicas import require_equal_replicas
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -135,6 +136,7 @@ class Saver:
         client, node, state = self._client, self._node, self._trainer.state
         directory = Path(self._trainer.args.output_dir, f"checkpoint-{state.global_step}")
         names = client.session.gather("Trainer's save", uuid.uuid4().hex)
+        require_equal_replicas(client, [self._trainer.model])
         name = state.stateful_callbacks[ENTRY]["save"] = names[min(names)]
         failures: dict[int, Failure] = {}  # by the first rank of a node
         error: Exception | None = None

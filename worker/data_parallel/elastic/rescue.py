@@ -28,6 +28,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.data_parallel.elastic.lineage import Position as Position
 from gradsum.worker.polling import poll
+from gradsum.worker.steps.summed import Replicas
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -88,6 +89,8 @@ def rescue_state(
         saved: The boundary's position, if the job has just saved it on one node.
         may_delete: Tells whether this node may delete what other writers have left.
     """
+    if client.features.get(Replicas).have_drifted:
+        return False
     node, settings = siblings.node, client.session.settings
     try:
         has_copy = saved is not None and not node.local_rank and _has_saved(checkpoints, saved)
