@@ -76,7 +76,7 @@ def failed(failed_validation, tmp_path):
 
 
 def test_an_unfinished_save_is_kept_for_the_checkpoint_of_another_disk(failed):
-    first, validated, log = finish(failed, "ba", GRADSUM_STRICT="1", **{FAILOVER_VARIABLE: "1"})
+    first, validated, log = finish(failed, "ba")
     assert (first, validated) == (8, ALL_VALIDATED)
     assert f"going back to step 8 in {failed / 'a'}" in log
     kept = re.search(r"state\.autosave\('(.*)'\)", log)[1]
@@ -86,7 +86,7 @@ def test_an_unfinished_save_is_kept_for_the_checkpoint_of_another_disk(failed):
 
 
 def test_a_failover_resumes_an_unfinished_save_with_a_warning(failed):
-    first, validated, log = finish(failed, **{FAILOVER_VARIABLE: "1"})
+    first, validated, log = finish(failed, GRADSUM_STRICT="1", **{FAILOVER_VARIABLE: "1"})
     assert (first, validated) == (10, [4])
     assert log.count("step 9 counts as complete") == 1
     assert f"the regular checkpoint instead, step 8 in {failed / 'a'}" in log

@@ -70,7 +70,7 @@ def find_policy(settings: Settings | None) -> Policy:
             settings = config.load({}, {name: os.environ[name] for name in names})
     if not settings.survivor_saves:
         return Policy.REGULAR
-    if FAILOVER_VARIABLE in os.environ and not settings.strict:
+    if FAILOVER_VARIABLE in os.environ:
         return Policy.NEWEST
     return Policy.FINISHED
 

@@ -13,7 +13,7 @@ import torch.distributed.checkpoint as dcp
 
 import gradsum
 import gradsum.strict
-from gradsum.settings.node_files import CREATED
+from gradsum.settings.node_files import CREATED, FAILOVER_VARIABLE
 from gradsum.system import durability
 from gradsum.system.run_notes import RETURNED, VARIABLE, Identity, RunNotes
 from gradsum.worker.checkpoint import autosave_files, storage
@@ -73,6 +73,12 @@ def test_the_sample_resumes_before_its_unfinished_step(sample, tmp_path, caplog)
     assert "counts as complete" not in caplog.text and "unrelated" not in caplog.text
     assert train(sample / "_kept-1", seed=1) == (8, [], weights)
     assert "step 7 counts as complete" in caplog.text
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_failover_resumes_the_newest_save(sample, monkeypatch, strict):
+    monkeypatch.setenv(FAILOVER_VARIABLE, "1")
+    assert train(sample, strict=strict)[0] == 8
 
 
 def test_an_unfinished_save_is_resumed_if_the_others_turn_out_damaged(sample):
