@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import functools
 import sys
 from collections.abc import Callable, Iterator
@@ -228,43 +227,6 @@ def calling_module(skipped: tuple[str, ...] = _WRAPPERS) -> str:
         if not name.startswith(skipped):
             return name
     return ""
-
-
-def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
-    """Return whether two loops of its function enclose the innermost call outside some packages."""
-    for frame in _walk():
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in skipped:
-            return len(_find_loop_starts(frame)) > 1
-    return False
-
-
-def _find_loop_starts(frame: FrameType) -> set[int]:
-    """Return the targets of the jumps that lead back over the frame's position.
-
-    Only jumps that it can reach without an exception count. Since Python 3.12, the handlers of
-    ``try`` and ``with`` follow a function's end and jump back.
-    """
-    exits = "JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE"
-    steps = list(dis.get_instructions(frame.f_code))
-    indices = {step.offset: index for index, step in enumerate(steps)}
-    # The position may be in the cache that follows its instruction.
-    current = max(offset for offset in indices if offset <= frame.f_lasti)
-    pending = [indices[current]]
-    reached: set[int] = set()
-    starts: set[int] = set()
-    while pending:
-        index = pending.pop()
-        if index in reached or index == len(steps):
-            continue
-        reached.add(index)
-        step = steps[index]
-        if step.opcode in dis.hasjrel:
-            pending.append(indices[step.argval])
-            if step.argval <= current < step.offset:
-                starts.add(step.argval)
-        if not step.opname.startswith(exits):
-            pending.append(index + 1)
-    return starts
 
 
 def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:

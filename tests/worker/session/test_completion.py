@@ -13,8 +13,11 @@ from gradsum.worker.session.drain import Drain
 @pytest.mark.parametrize(
     ("events", "is_done", "warns"),
     [
-        ("begin signal end", True, False),
-        ("begin end signal", True, False),
+        ("begin unhandled end", True, False),
+        ("begin end unhandled", True, False),
+        ("begin end begin unhandled end", True, False),
+        ("begin signal end", False, True),
+        ("begin end signal", False, True),
         ("begin signal end begin end", True, False),
         ("begin signal", False, False),
         ("begin signal disable", False, False),
@@ -29,6 +32,7 @@ def test_only_complete_loops_are_done(monkeypatch, events, is_done, warns):
     calls = {
         "begin": drain.watch_signals,
         "signal": lambda: drain.defer_handler(Mock()),
+        "unhandled": drain.record_signal,
         "end": lambda: drain.end_loop(is_complete=True),
         "disable": drain.end_loop,
     }
@@ -36,16 +40,3 @@ def test_only_complete_loops_are_done(monkeypatch, events, is_done, warns):
         calls[event]()
     drain.close()
     assert (DONE in job.notes, warning.called) == (is_done, warns)
-
-
-def test_a_first_loop_within_another_may_be_followed_by_more(monkeypatch):
-    monkeypatch.setattr(logging.getLogger("gradsum.worker"), "warning", warning := Mock())
-    job = Mock(notes={}, elastic=False, is_signaled=False)
-    drain = Drain(job, Mock(), Settings())
-    drain.watch_signals()
-    while not job.is_signaled:
-        drain.defer_handler(Mock())
-        for _ in range(1):
-            drain.end_loop(is_complete=True)
-    drain.close()
-    assert DONE not in job.notes and warning.called
