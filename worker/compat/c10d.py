@@ -253,9 +253,10 @@ def count_nccl_calls(group: Any) -> int | None:
         return None
 
 
-def count_collectives() -> int:
-    """Return how many collectives the default group has begun, or 0 if it does not tell."""
+def count_collectives(group: Any = None) -> int:
+    """Return how many collectives a group or the default one has begun, or 0 if it cannot tell."""
     try:
-        return int(dist.group.WORLD._get_sequence_number_for_group())  # type: ignore[union-attr]
+        group = dist.group.WORLD if group is None else group
+        return int(group._get_sequence_number_for_group())
     except (AttributeError, RuntimeError):
         return 0

@@ -10,6 +10,7 @@ from collections import Counter
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 
 import gradsum
 from gradsum.errors import GradsumError, StallTimeout
@@ -277,3 +278,43 @@ def test_an_evicted_node_leaves_the_claims_of_others(tmp_path, may_delete):
     siblings = NodeStore(HashStore(), Node(0, 1, 1), 60)
     assert rescue.rescue_state(default.get(), siblings, Disk(tmp_path, 5), None, lambda: may_delete)
     assert claim.exists() != may_delete
+
+
+class Metric:
+    """A part that calls a function of any name for its state dict."""
+
+    def __init__(self, call):
+        self.call = call
+        self.reads = 0
+
+    def state_dict(self):
+        self.reads += 1
+        self.call()
+        return {"count": 1}
+
+    def load_state_dict(self, state_dict):
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize("kind", ["default group", "other group", "only the name"])
+def test_a_state_dict_is_refused_if_it_really_calls_a_collective(kind):
+    def all_reduce():
+        if kind != "only the name":
+            dist.all_reduce(torch.ones(1), group=group)
+
+    dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
+    try:
+        group = dist.new_group() if kind == "other group" else None
+        loop = Loop(metric=Metric(all_reduce))
+        loop.state.sync()
+        default.get().features.keep(Node(0, 2, 2))
+        loop.train(3)
+        if kind == "only the name":
+            assert loop.show()[1]["metric"] == {"count": 1}
+        else:
+            require_refusal(loop, "state.metric.state_dict.. calls a collective")
+            reads = loop.state.metric.reads
+            loop.train(2)
+            assert loop.state.metric.reads == reads
+    finally:
+        dist.destroy_process_group()

@@ -3,29 +3,23 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 import torch
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.c10d import count_collectives, list_process_groups
 from gradsum.worker.data_parallel.elastic.boundary import Boundary
 from gradsum.worker.data_parallel.elastic.feeds import Source
 from gradsum.worker.data_parallel.elastic.rescue import Position
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts, Stateful
-from gradsum.worker.steps.user_code import list_used_names
 
 _LOG = logging.getLogger("gradsum.worker")
-
-_COLLECTIVE: Final = re.compile(
-    r"all_gather|all_reduce|all_to_all|barrier|broadcast(_object|$)|(gather|reduce)(_|$)"
-    r"|full_tensor|consolidate|StateDictOptions|FULL_STATE_DICT|FullStateDict"
-)
 
 
 @dataclass
@@ -63,36 +57,43 @@ class LoopBoundary:
         self._client, self._settle, self._describe = client, settle, describe
         self._boundary = Boundary(client, trained, self._read_values)
         self._mid_epoch = False
-        self._collective: dict[type, bool] = {}  # whether a kind of part gathers its state dict
+        self._collective = ""  # the name of a part that gathers its state dict
 
     @property
     def has_stepped(self) -> bool:
         """Whether ``show`` has to count the running step as complete."""
         return self._boundary.has_stepped
 
-    def _require_local(self, parts: dict[str, Any]) -> None:
-        """Refuse a state dict that is a collective: ranks stop recording at different steps."""
-        node = self._client.features.find(Node)
-        if node is None or node.size == 1:
-            return
-        for name, part in parts.items():
-            if type(part) not in self._collective:
-                names = list_used_names(part, [part.state_dict] if _has_state_dict(part) else [])
-                self._collective[type(part)] = any(map(_COLLECTIVE.match, names))
-            if self._collective[type(part)]:
-                raise UsageError(
-                    f"state.{name}.state_dict() calls a collective, so it cannot run in each step",
-                    hint="return this rank's own values from it",
-                )
-
     def _read_values(self) -> dict[str, Any]:
         parts, _ = self._settle()
-        self._require_local(parts)
         return {
-            name: part.state_dict() if _has_state_dict(part) else part
+            name: self._read_state(name, part) if _has_state_dict(part) else part
             for name, part in parts.items()
             if not isinstance(part, torch.amp.GradScaler)  # which would wait for its device
         }
+
+    def _read_state(self, name: str, part: Stateful) -> Any:
+        """Return a part's state dict, unless that has turned out to be a collective.
+
+        A node's ranks make the first record together, but may stop recording at different steps.
+        """
+        if not self._collective:
+            before = self._count_collectives()
+            state = part.state_dict()
+            if self._count_collectives() == before:
+                return state
+            self._collective = name
+        raise UsageError(
+            f"state.{self._collective}.state_dict() calls a collective, so it cannot run in each "
+            "step",
+            hint="return this rank's own values from it",
+        )
+
+    def _count_collectives(self) -> int:
+        node = self._client.features.find(Node)
+        if node is None or node.size == 1:
+            return 0
+        return sum(map(count_collectives, list_process_groups()))
 
     def record(self) -> None:
         """Note that this is a step boundary."""
