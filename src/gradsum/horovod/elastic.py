@@ -62,10 +62,19 @@ class ElasticSampler(Sampler[int]):
         self.rank, self.num_replicas = membership.rank(), membership.size()
         self._first = min(self.processed_num, len(self.dataset))
 
+    def _follow_ranks(self) -> None:
+        """Divide again after ranks have joined or left, if no state has done that."""
+        if default.client is None:
+            return
+        if (self.rank, self.num_replicas) != (membership.rank(), membership.size()):
+            self.reset()
+
     def __len__(self) -> int:
+        self._follow_ranks()
         return -(-(len(self.dataset) - self._first) // self.num_replicas)
 
     def __iter__(self) -> Iterator[int]:
+        self._follow_ranks()
         order = list(range(len(self.dataset)))
         if self.shuffle:
             generator = torch.Generator().manual_seed(self.seed + self.epoch)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,8 +14,11 @@ from hypothesis import strategies as st
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler
 
 import gradsum
+from gradsum import config
 from gradsum.config import load
 from gradsum.errors import UsageError
+from gradsum.horovod import elastic as horovod_elastic
+from gradsum.horovod import membership
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.state import State
@@ -253,3 +257,27 @@ def test_a_loader_whose_sampler_is_not_in_the_state_is_refused() -> None:
     loader = DataLoader(Numbers(4), sampler=gradsum.ElasticSampler(range(4)))
     with pytest.raises(UsageError, match="not a part"):
         next(state.batches(loader))
+
+
+def test_the_share_before_init_is_loaded_once_for_each_environment(monkeypatch):
+    monkeypatch.setattr(config, "load", load := Mock(wraps=config.load))
+    monkeypatch.setenv("WORLD_SIZE", "7")
+    sampler = ElasticSampler(range(14), shuffle=False)
+    for rank in 1, 2:
+        monkeypatch.setenv("RANK", str(rank))
+        assert list(sampler) == [rank, rank + 7]
+        assert sampler.share == (rank, 7)
+        assert load.call_count == rank
+
+
+def test_horovods_sampler_follows_the_ranks_without_a_state(monkeypatch):
+    gradsum.init()
+    try:
+        sampler = horovod_elastic.ElasticSampler(range(6), shuffle=False)
+        assert list(sampler) == list(range(6))
+        monkeypatch.setattr(membership, "rank", lambda: 1)
+        monkeypatch.setattr(membership, "size", lambda: 2)
+        assert list(sampler) == [1, 3, 5]
+        assert len(sampler) == 3
+    finally:
+        gradsum.shutdown()
