@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset
 
 import gradsum
-from gradsum.errors import UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.data_parallel.elastic.global_batch import split_batch
 from gradsum.worker.session.global_session import default
 from tests.worker.naive import NaiveCluster
@@ -173,7 +173,7 @@ def test_a_stream_repeats_no_sample_when_ranks_change(warnings, kind):
 
 def test_a_stream_that_would_repeat_samples_is_reported(warnings, monkeypatch):
     stream = gradsum.ElasticStream(range(0, 20, 2))
-    stream.load_state_dict(gradsum.ElasticStream(range(1, 20, 2)).state_dict())
+    stream.load_state_dict(gradsum.ElasticStream(range(1, 20, 2)).state_dict() | {"cursor": 2})
     next(gradsum.State(stream=stream).batches(DataLoader(stream)))
     assert "starts with other samples" in warnings.pop()
     with pytest.raises(UsageError, match="iterated directly"):
@@ -185,3 +185,37 @@ def test_a_stream_that_would_repeat_samples_is_reported(warnings, monkeypatch):
     monkeypatch.setattr(type(default.get().session), "elastic", True)
     gradsum.State(data=data).sync()
     assert "'data' is an IterableDataset" in warnings.pop()
+
+
+class Augmented(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (torch.rand(1) + index for index in range(10))
+
+
+def test_streams_that_begin_differently_are_refused_unless_they_are_random(warnings):
+    stream = gradsum.ElasticStream(range(0, 20, 2))
+    stream.load_state_dict(gradsum.ElasticStream(range(1, 20, 2)).state_dict())
+    with pytest.raises(MismatchError, match="starts with other samples"):
+        next(gradsum.State(stream=stream).batches(DataLoader(stream)))
+    stream = gradsum.ElasticStream(Augmented())
+    stream.load_state_dict(gradsum.ElasticStream(Augmented()).state_dict())
+    batches = gradsum.State(stream=stream).batches(DataLoader(stream))
+    assert list(map(int, batches)) == list(range(10))
+    assert "starts with other samples" in warnings.pop()
+
+
+def test_an_empty_stream_is_refused(warnings):
+    stream = gradsum.ElasticStream([])
+    with pytest.raises(UsageError, match="has no samples in epoch 0"):
+        list(gradsum.State(stream=stream).batches(DataLoader(stream)))
+
+
+def test_gradients_may_be_reset_in_the_only_micro_batch(warnings):
+    state, loader = build()
+    for batch in state.batches(loader, global_batch=2):
+        for inputs in batch:
+            state.optimizer.zero_grad()
+            batch.scale_loss(state.model(inputs).mean()).backward()
+        state.optimizer.step()
+    assert state.step > 1
+    assert not warnings

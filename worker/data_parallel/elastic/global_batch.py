@@ -135,7 +135,7 @@ class GlobalBatch:
         self._has_begun, self._is_complete = True, False
         for index, (inputs, weight) in enumerate(self._loaded):
             self._index, self.weight, self._has_backward = index, weight, False
-            self._gradients = accumulator.sample_gradients()
+            self._gradients = accumulator.sample_gradients() if index else []
             with self._deferred:
                 if index < len(self._loaded) - 1:
                     accumulator.defer_sums(self._deferred)
@@ -168,10 +168,7 @@ class GlobalBatch:
         before, self._gradients, self._has_backward = self._gradients, [], True
         for parameter, identity, version in before:
             grad = parameter.grad
-            if grad is None or (
-                self._index and id(grad) == identity and get_version(grad) != version
-            ):
-                problem = "gradients are reset inside the loop over the micro-batches"
-                if self._index:
-                    raise self._accumulator.describe_misuse(problem)
-                self._accumulator.client.warn_once("global_batch: %s; %s", problem, _LOOP)
+            if grad is None or (id(grad) == identity and get_version(grad) != version):
+                raise self._accumulator.describe_misuse(
+                    "gradients are reset inside the loop over the micro-batches"
+                )

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch.utils.data import IterableDataset
 
-from gradsum.errors import UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.integers import require_int
 from gradsum.strict import warn_of_result
 from gradsum.worker.steps.parts import Stateful
@@ -32,6 +32,14 @@ _LOG = logging.getLogger("gradsum.worker")
 _MARK_INTERVAL: Final = 1024
 _CHUNK: Final = 8
 """The samples that are read at once, and compared at the start and after a mark."""
+
+_OTHER_SAMPLES: Final = (
+    "the ElasticStream starts with other samples here than on another rank or in the checkpoint"
+)
+_SAME_ORDER: Final = (
+    "give every rank the whole dataset, without split_dataset_by_node, shuffle it with a fixed "
+    "seed, and move random transforms to collate_fn"
+)
 
 Mark = tuple[int, Any, str]
 """A position, the dataset's state dict there, and the digest of the next samples."""
@@ -155,8 +163,9 @@ class ElasticStream(IterableDataset[Any]):
             yield samples
             first += len(samples)
         if not first:
-            warn_of_result(
-                _LOG, "the dataset of an ElasticStream has no samples in epoch %d", self._epoch
+            raise UsageError(
+                f"the dataset of an ElasticStream has no samples in epoch {self._epoch}",
+                hint="check its files and filters, and make its __iter__ start again in each epoch",
             )
 
     def _open_reader(self) -> _Reader:
@@ -181,15 +190,27 @@ class ElasticStream(IterableDataset[Any]):
         _LOG.info("the stream does not resume exactly: skipping %d samples", self._cursor)
         return None
 
-    def _compare_head(self, head: str) -> None:
-        if self._head not in (None, head):
-            warn_of_result(
-                _LOG,
-                "the ElasticStream starts with other samples here than on another rank or in the "
-                "checkpoint, so samples may be repeated or skipped. Give every rank the whole "
-                "dataset, without split_dataset_by_node, shuffle it with a fixed seed, and move "
-                "random transforms to collate_fn",
+    def _compare_head(self, head: str | None) -> None:
+        """Raise if the ranks begin an epoch with different streams, and warn if that may be so.
+
+        Later in an epoch, the other samples may be those of a checkpoint whose data was replaced.
+        """
+        if head is None or self._head in (None, head):
+            return
+        if not self._cursor and self._is_repeatable():
+            raise MismatchError(
+                f"{_OTHER_SAMPLES}, so samples would be repeated or skipped", hint=_SAME_ORDER
             )
+        warn_of_result(
+            _LOG, "%s, so samples may be repeated or skipped: %s", _OTHER_SAMPLES, _SAME_ORDER
+        )
+
+    def _is_repeatable(self) -> bool:
+        """Return whether two further passes begin alike, which random transforms preclude."""
+        with contextlib.suppress(Exception):  # it cannot be copied, or read twice
+            dataset = copy.deepcopy(self._dataset)
+            return _Reader(dataset).head == _Reader(dataset).head
+        return False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the global progress, which can be loaded with any number of ranks."""
@@ -201,8 +222,10 @@ class ElasticStream(IterableDataset[Any]):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the progress from the result of ``state_dict()``."""
         self.set_epoch(state_dict["epoch"])
+        self._cursor = state_dict["cursor"]
         self._compare_head(state_dict["head"])
-        self._cursor, self._head, self._mark = (state_dict[k] for k in ("cursor", "head", "mark"))
+        self._head = state_dict["head"]
+        self._mark = state_dict["mark"]
         if (reader := self._reader) is not None:
             if not (self._mark[0] if self._mark else 0) <= reader.start <= self._cursor:
                 self._reader = None
