@@ -90,7 +90,7 @@ def test_the_top_of_a_resumed_epoch_does_not_act_twice(tmp_path, caplog):
     run(10)
     assert "left early at step 10: autosave has saved nothing since step 9" in caplog.text
     run(13)
-    assert "has resumed within an epoch or loop, and has then changed state.total" in caplog.text
+    assert "has then changed" not in caplog.text
     assert run(None) == (1 / 8, [3] * 12)
     assert "after the last step of epoch 1" in caplog.text
 
@@ -192,3 +192,20 @@ def test_the_newest_of_a_directory_and_its_survivors_is_loaded(tmp_path):
     assert load_weight(saved) == weight
     assert train(saved)[0] == [9, 10, 11]
     assert not list(saved.glob("gradsum-step-*"))
+
+
+def test_a_sum_that_each_epoch_resets_survives_resuming_within_it(tmp_path):
+    def train(stop):
+        sampler = gradsum.ElasticSampler(range(6))
+        state = gradsum.State(sampler=sampler, total=0)
+        state.autosave(tmp_path, every=1)
+        for _ in state.epochs(1):
+            state.total = 0
+            for batch in state.batches(torch.utils.data.DataLoader(range(6), sampler=sampler)):
+                if state.step == stop:
+                    return None
+                state.total += int(batch)
+        return state.total
+
+    train(4)
+    assert train(None) == 15

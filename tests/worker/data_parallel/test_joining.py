@@ -80,7 +80,7 @@ def test_values_that_cannot_be_filled_are_replaced(run, caplog):
         return state.pair, state.grown.tolist()
 
     assert run(2, work) == [([1, 2], [1, 1])] * 2
-    assert "state.grown cannot be filled in place" in caplog.text
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("change", [None, "permuted on a receiver", "written on the sender"])
@@ -149,14 +149,15 @@ def test_a_needed_node_leaves_if_its_drift_is_certain(left, bias, expected):
     assert left == expected
 
 
-def describe(size=4, shuffle=True):
+def describe(size=4, shuffle=True, drop_last=False, global_batch=None):
     sampler = ElasticSampler(range(16), shuffle=shuffle)
-    return describe_loader(DataLoader(range(16), size, sampler=sampler), Parts({"s": sampler}))
+    loader = DataLoader(range(16), size, sampler=sampler, drop_last=drop_last)
+    return describe_loader(loader, Parts({"s": sampler}), global_batch=global_batch)
 
 
 def arrive(parts):
     session = NaiveSession(NaiveCluster(1), 0)
-    arrival = Arrival(session)
+    arrival = Arrival(session, parts.__setitem__)
     arrival.await_loops((dict([describe()]), []))
     arrival.begin_solo(parts)
     return session, arrival
@@ -176,14 +177,26 @@ def test_a_joiner_with_another_loader_leaves(left, options, text):
     assert left == [0]
 
 
-def test_ranks_that_start_with_different_loaders_are_warned(run, caplog):
+def start_loop(client, **options):
+    client.session.elastic = True
+    with Arrival(client.session, print).run_loop(*describe(**options), Parts({})):
+        return True
+
+
+def test_ranks_that_start_with_different_loaders_all_fail(run):
     def work(client, rank):
-        client.session.elastic = True
-        with Arrival(client.session).run_loop(*describe(2 + rank), Parts({})):
-            pass
+        with pytest.raises(MismatchError, match="loaders differ in their batch size"):
+            start_loop(client, size=2 + rank)
 
     run(2, work)
-    assert caplog.text.count("loaders differ in their batch size") == 1
+
+
+def test_loaders_may_differ_in_what_does_not_divide_the_data(run, caplog):
+    def work(client, rank):
+        return start_loop(client, size=2 + rank, global_batch=8, drop_last=bool(rank))
+
+    assert run(2, work) == [True, True]
+    assert not caplog.messages
 
 
 def test_a_collective_behind_an_earlier_loop_fails_the_joiner(left):
@@ -200,15 +213,22 @@ def test_the_top_of_an_epoch_takes_effect_once_or_is_named(caplog):
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     optimizer.step()
-    parts = Parts({"model": model, "optimizer": optimizer, "decay": decay, "a": 1, "b": [2]})
+    total = torch.ones(1)
+    values = {"a": 1, "b": [2], "sums": {"loss": total, "seen": np.ones(1)}}
+    parts = Parts({"model": model, "optimizer": optimizer, "decay": decay, **values})
     session, arrival = arrive(parts)
     decay.step()
     torch.nn.init.zeros_(model.bias)
+    parts["a"] = 0
     parts["b"].append(3)
+    parts["sums"].pop("loss").zero_()
+    parts["sums"]["seen"][0] = 0
     with arrival.run_loop(*describe(), parts):
         assert (optimizer.param_groups[0]["lr"], decay.last_epoch) == (1.0, 0)
     assert session.solo is None
-    assert "changed state.model, state.b in" in caplog.text
+    assert [parts[name] for name in values] == [1, [2], {"loss": 1, "seen": 1}]
+    assert parts["sums"]["loss"] is total
+    assert "changed state.model in" in caplog.text
 
 
 def test_a_state_that_cannot_be_sent_fails_only_the_joiner(run, left):

@@ -3,8 +3,8 @@
 On that way it runs code alone that the others have already passed, such as the top of an epoch.
 
 - A barrier there returns at once. Any other collective fails this rank, and the others go on.
-- Hyperparameters and schedulers get the job's values back, which include that code's effect.
-  Changes to other parts may be meant for each rank, so they are kept and named.
+- Hyperparameters, schedulers and plain values get the job's values back, which include that code's
+  effect. Weights are too large to copy for that, so a write to them is only named.
 - Its loader must cut the data as those of the others do.
 """
 
@@ -14,7 +14,7 @@ import contextlib
 import copy
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NoReturn
 
 import torch
@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.strict import warn_of_result
 from gradsum.worker.calls.agreement import format_by_rank
-from gradsum.worker.compat.tensors import tree_leaves
+from gradsum.worker.data_parallel.elastic.plain_values import Contents
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.data_parallel.elastic.value_copies import read_version
@@ -33,7 +33,7 @@ from gradsum.worker.steps.parts import Parts
 _LOG = logging.getLogger("gradsum.worker")
 
 _HINT: Final = "move it behind the inner loop, to the end of the epoch, which all ranks reach"
-_ADVISORY: Final = ("drop_last", "sampler class")  # may differ without any effect
+_SAME_LOADER: Final = "build the same DataLoader and sampler on every rank"
 
 
 def leave_job(session: Session, error: Exception, cause: Exception | None = None) -> NoReturn:
@@ -51,19 +51,20 @@ def describe_loader(loader: Any, parts: Parts, **options: Any) -> tuple[str, dic
     name = next((n for n, part in parts.items() if any(part is x for x in sources)), "")
     options["batch size"] = getattr(batches, "batch_size", 1)
     if any(isinstance(source, ElasticSampler | ElasticStream) for source in sources):
-        options |= {
-            "sampler's shuffle": bool(vars(sampler).get("_shuffle")),
-            "drop_last": bool(getattr(batches, "drop_last", False)),
-            "sampler class": type(sampler).__name__,
-        }
+        options["sampler's shuffle"] = bool(vars(sampler).get("_shuffle"))
     return f"batches {name}", {key: str(value) for key, value in options.items()}
 
 
 class Arrival:
-    """Knows the inner loops of a State that are running, here and where its state came from."""
+    """Knows the inner loops of a State that are running, here and where its state came from.
 
-    def __init__(self, session: Session) -> None:
+    Args:
+        put: Makes an object a part of the State, by name.
+    """
+
+    def __init__(self, session: Session, put: Callable[[str, Any], None]) -> None:
         self._session = session
+        self._put = put
         self._running: dict[str, dict[str, Any]] = {}  # the layout of each loop, by its name
         self._awaited: dict[str, dict[str, Any]] = {}
         self._compared: list[str] = []
@@ -109,12 +110,12 @@ class Arrival:
         if self._awaited:
             self._session.solo = None
         elif self._before is not None:
-            self._before.restore(parts, self._session.rank, "resumed", "the saved run")
+            self._undo_changes(self._before, parts, "resumed", "the saved run")
             self._before = None
         if name in self._awaited:
             self._require_layout(layout, self._awaited.pop(name))
             if self._before is not None:
-                self._before.restore(parts, self._session.rank, "joined", "the other ranks")
+                self._undo_changes(self._before, parts, "joined", "the other ranks")
             self._before = None
         elif layout and self._session.elastic and not self._awaited and name not in self._compared:
             self._compared.append(name)
@@ -126,34 +127,40 @@ class Arrival:
             self._running.pop(name, None)
         self.begin_solo(parts)
 
+    def _undo_changes(self, before: Received, parts: Parts, verb: str, others: str) -> None:
+        before.restore(parts, self._session.rank, verb, others)
+        for name, value in before.values.items():
+            self._put(name, value)
+
     def _require_layout(self, own: dict[str, Any], theirs: dict[str, Any]) -> None:
-        hint = "build the same DataLoader and sampler on every rank"
         for key in own:
             if own[key] != theirs.get(key):
                 text = (
                     f"rank {self._session.rank} has joined with another loader: its {key} is "
                     f"{own[key]}, but the job's is {theirs.get(key)}"
                 )
-                if key not in _ADVISORY:
-                    leave_job(self._session, MismatchError(text, hint=hint))
-                warn_of_result(_LOG, "%s; %s", text, hint)
+                leave_job(self._session, MismatchError(text, hint=_SAME_LOADER))
 
     def _compare_layouts(self, own: dict[str, Any]) -> None:
         seen = self._session.gather("loader layout", own)
-        for key in own if self._session.rank == min(seen) else ():
+        for key in own:
+            if key == "batch size" and own.get("global_batch", "None") != "None":
+                continue  # it only limits the micro-batches
             values = {rank: layout.get(key) for rank, layout in seen.items()}
             if len(set(values.values())) > 1:
-                warn_of_result(
-                    _LOG,
-                    "the ranks' loaders differ in their %s (%s), so samples may be repeated or "
-                    "skipped: build the same DataLoader and sampler on every rank",
-                    key,
-                    format_by_rank(values),
+                raise MismatchError(
+                    f"the ranks' loaders differ in their {key} ({format_by_rank(values)}), so "
+                    "samples would be repeated or skipped",
+                    hint=_SAME_LOADER,
                 )
 
 
 class Received:
-    """The hyperparameters of a State, and marks of its other parts, right after a handover."""
+    """The hyperparameters and plain values of a State, and marks of its weights, at one moment.
+
+    Attributes:
+        values: The objects that were the plain values. ``restore`` gives them their contents back.
+    """
 
     def __init__(self, parts: Parts) -> None:
         self._groups = {
@@ -165,11 +172,12 @@ class Received:
             for name, part in parts.items()
             if isinstance(part, LRScheduler | ReduceLROnPlateau)
         }
-        watched = [*parts.modules, *parts.plain]
-        self._marks = {name: _mark(parts[name]) for name in watched}
+        self._marks = {name: _mark(module) for name, module in parts.modules.items()}
+        self.values = {name: parts[name] for name in parts.plain}
+        self._contents = Contents(self.values)
 
     def restore(self, parts: Parts, rank: int, verb: str, others: str) -> None:
-        """Undo the changes to hyperparameters, and warn about all others."""
+        """Undo the changes to hyperparameters and plain values, and warn of those to weights."""
         for name, state in self._schedules.items():
             parts[name].load_state_dict(state)
         for name, groups in self._groups.items():
@@ -190,6 +198,7 @@ class Received:
                 others,
                 _HINT,
             )
+        self._contents.restore()
 
 
 def _copy_options(group: dict[str, Any]) -> dict[str, Any]:
@@ -200,11 +209,6 @@ def _copy_options(group: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _mark(part: Any) -> list[Any]:
-    """Return values that change when a part is written, without reading any tensor."""
-    leaves = part.parameters() if isinstance(part, torch.nn.Module) else tree_leaves(part)
-    return [_mark_tensor(x) if isinstance(x, torch.Tensor) else repr(x) for x in leaves]
-
-
-def _mark_tensor(tensor: torch.Tensor) -> tuple[int, int]:
-    return id(tensor), read_version(tensor)
+def _mark(module: torch.nn.Module) -> list[tuple[int, int]]:
+    """Return values that change when a module is written, without reading any tensor."""
+    return [(id(parameter), read_version(parameter)) for parameter in module.parameters()]
