@@ -17,11 +17,10 @@ from torch.utils.data import Sampler
 
 from gradsum.horovod import membership
 from gradsum.horovod.errors import HostsUpdatedInterrupt
-from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck
 from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.interfaces import Session
 from gradsum.worker.session.global_session import default
-from gradsum.worker.steps.parts import Parts, Stateful
+from gradsum.worker.steps.parts import Stateful
 
 __all__ = ["ElasticSampler", "HostsUpdatedInterrupt", "ObjectState", "TorchState", "run"]
 
@@ -103,8 +102,7 @@ class ObjectState:
             setattr(self, name, value)
         self._callbacks: list[Callable[[], Any]] = []
         self._client = default.get()
-        self._overwrites = OverwriteCheck(self._client, Parts(self._parts()))
-        self._state = State(self._client, self._parts(), self._overwrites)
+        self._state = State(self._client, self._parts())
         self._fence: int | None = None
         self._ranks: tuple[int, ...] = ()
         self.save()
@@ -155,7 +153,7 @@ class ObjectState:
         """Copy the state of the lowest rank to all ranks, or the running job's to this one."""
         first, late = self._fence is None, self._client.session.outside
         if not first:  # the first sync of a State copies all parts
-            self._state = State(self._client, self._parts(), self._overwrites)
+            self._state = State(self._client, self._parts())
         if self._exchange() or late:
             self.on_reset()
         self.save()

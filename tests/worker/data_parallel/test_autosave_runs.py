@@ -380,3 +380,17 @@ def test_a_process_that_wakes_within_a_commit_leaves_the_later_saves(
         patch.setattr(durability if is_committed else storage, "sync_directory", sleep)
         save(2)
     assert [storage.Reader(tmp_path, s).read(("step",)) for s in ("", storage.PREVIOUS)] == [4, 3]
+
+
+def test_only_a_new_launch_changes_a_first_value(tmp_path, start, monkeypatch):
+    seeds = iter(range(3))
+
+    def resume_seed(directory, seed, steps):
+        state = gradsum.State(model=make_mlp(0), validated=next(seeds))
+        state.autosave(directory)
+        list(state.steps(state.step + 1))
+        return 0, state
+
+    monkeypatch.setattr(make_loop, "train_loop", resume_seed)
+    folder = tmp_path / "checkpoint"
+    assert [start(folder)[1], start(folder)[1], train(folder)[1]] == [0, 0, 2]

@@ -39,14 +39,14 @@ def save_parts(
     *,
     mid_epoch: bool,
     originals: Sequence[str] = (),
-    changed: Sequence[str] = (),
+    notes: dict[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Return a checkpoint of a State's parts.
 
     Args:
         mid_epoch: Whether a data loader is being iterated.
         originals: The paths of the plain values that loading fills in place (plain_values.py).
-        changed: The paths of the plain values that the job has changed (overwrites.py).
+        notes: Further items of the State's entry, which ``read_entry`` returns.
     """
     prepare_dcp_loading()
     parts, saved, values, buffers, wrappers = Parts(named), {}, {}, {}, {}
@@ -71,7 +71,8 @@ def save_parts(
     shared = {"names": sorted(parts), "values": values}
     if originals:
         local["originals"] = shared["originals"] = list(originals)
-    local["changed"] = shared["changed"] = list(changed)
+    local |= notes or {}
+    shared |= notes or {}
     return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
 
 
@@ -107,17 +108,10 @@ def load_parts(
     return values, local
 
 
-def read_originals(saved: dict[str, Any], rank: int) -> list[str]:
-    """Return the ``originals`` of a checkpoint. Those of earlier releases have none."""
+def read_entry(saved: dict[str, Any], rank: int) -> dict[str, Any]:
+    """Return this rank's items of a checkpoint, or else the shared ones. Old files lack some."""
     shared, local = unpack_entry(saved[KEY], rank)
-    return list((local or shared).get("originals", ()))
-
-
-def read_changed(saved: dict[str, Any], rank: int) -> list[str] | None:
-    """Return the ``changed`` of a checkpoint, or None for one of release 0.4 or earlier."""
-    shared, local = unpack_entry(saved[KEY], rank)
-    changed: list[str] | None = (local or shared).get("changed")
-    return changed
+    return local or shared
 
 
 def _locate_shards(parts: Parts) -> list[int]:

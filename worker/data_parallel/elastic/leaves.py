@@ -1,14 +1,16 @@
-"""Splits nested values into their leaves, and gives each a short mark by which ranks compare it.
-
-A mark reads only a sample of a large value, so that it costs little at every checkpoint.
-"""
+"""Splits nested values into their leaves, and gives each a short mark by which jobs compare it."""
 
 from __future__ import annotations
 
+import argparse
+import dataclasses
+import enum
 import hashlib
-import re
 from collections import deque
+from collections.abc import Iterator
 from itertools import islice
+from pathlib import PurePath
+from types import SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
@@ -16,99 +18,107 @@ import torch
 
 from gradsum.worker.tensors.wire_bytes import wire_bytes
 
-ABSENT: Final = object()
-"""Stands for the leaf at a path that a value does not have."""
+Keys = tuple[Any, ...]
+"""The name of a part, and the keys that lead to one of its leaves."""
 
 ARRAYS: Final = (torch.Tensor, np.ndarray)
-CONTAINERS: Final = (dict, list, set, deque)
+SEQUENCES: Final = (list, tuple, set, frozenset, deque)
 
-_NESTED: Final = (*ARRAYS, *CONTAINERS, tuple)
-_ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
-_MAX_ITEMS: Final = 1024
-_MAX_ELEMENTS: Final = 1 << 14
-_HUGE: Final = 1e9  # stands for infinity, or is a time
+_SCALARS: Final = (type(None), int, float, str, bytes, np.generic, enum.Enum, PurePath)
+_MAX_ITEMS: Final = 1024  # of a dict
+_MAX_ELEMENTS: Final = 1 << 14  # of an array, of which a mark reads only a sample
 
 
-def list_leaves(path: str, value: Any, parents: tuple[int, ...] = ()) -> dict[str, Any]:
-    """Return the leaves of a value by their paths. A sequence of scalars is one leaf."""
-    if id(value) in parents:
-        return {}
+def is_record(value: Any) -> bool:
+    """Return whether a value is a namespace or dataclass that only stands for its ``vars``."""
+    if isinstance(value, type) or not hasattr(value, "__dict__"):
+        return False
+    if hasattr(value, "state_dict") or hasattr(value, "divide"):
+        return False
+    is_namespace = isinstance(value, argparse.Namespace | SimpleNamespace)
+    return is_namespace or dataclasses.is_dataclass(value)
+
+
+def find_entries(value: Any) -> dict[Any, Any] | None:
+    """Return a dict itself, the attributes of a record, or else None."""
     if isinstance(value, dict):
-        items = list(islice(value.items(), _MAX_ITEMS))
-    elif isinstance(value, list | tuple) and any(isinstance(x, _NESTED) for x in _sample(value)):
-        items = list(enumerate(value[:_MAX_ITEMS]))
-    else:
-        return {path: value} if _is_comparable(value) else {}
-    leaves: dict[str, Any] = {}
-    for key, item in items:
-        leaves |= list_leaves(f"{path}[{key!r}]", item, (*parents, id(value)))
-    return leaves
+        return value
+    return vars(value) if is_record(value) else None
+
+
+def is_leaf(value: Any) -> bool:
+    """Return whether a value is an array, or is built from scalars, such as a list of numbers."""
+    return find_entries(value) is None and (_is_plain(value) or _is_readable_array(value))
+
+
+def walk_leaves(
+    keys: Keys, value: Any, parents: tuple[int, ...] = ()
+) -> Iterator[tuple[Keys, Any]]:
+    """Yield the leaves in a value's dicts and records."""
+    entries = find_entries(value)
+    if entries is None:
+        if is_leaf(value):
+            yield keys, value
+        return
+    if id(value) in parents:
+        return
+    if all(isinstance(item, torch.Tensor) for item in entries.values()):
+        return  # a copy of the weights
+    for key, item in islice(entries.items(), _MAX_ITEMS):
+        yield from walk_leaves((*keys, key), item, (*parents, id(value)))
+
+
+def format_keys(keys: Keys) -> str:
+    """Return the path under which a checkpoint knows a leaf."""
+    return str(keys[0]) + "".join(f"[{key!r}]" for key in keys[1:])
 
 
 def mark_leaf(leaf: Any) -> bytes:
     """Return a hash that equal leaves have in all processes and on all devices."""
-    if leaf is ABSENT:
-        return b""
-    if isinstance(leaf, ARRAYS) and _is_comparable(leaf):
+    if isinstance(leaf, ARRAYS):
         data = f"{leaf.dtype} {list(leaf.shape)}".encode() + _read_elements(leaf)
-    elif isinstance(leaf, set | frozenset):
-        data = b" ".join(sorted(map(_describe, leaf)))
-    elif isinstance(leaf, list | tuple | deque):
-        data = _describe((len(leaf), _sample(leaf)))
     else:
-        data = _describe(leaf)
+        data = ascii(_normalize(leaf)).encode()
     return hashlib.blake2b(data, digest_size=8).digest()
 
 
-def is_blank(leaf: Any) -> bool:
-    """Return whether a leaf is what a counter, a sum or a best value usually starts as."""
-    if isinstance(leaf, bool):
-        return False
-    if isinstance(leaf, float | np.floating) and not abs(float(leaf)) < _HUGE:
+def _is_plain(value: Any, depth: int = 8) -> bool:
+    if isinstance(value, _SCALARS):
         return True
-    if isinstance(leaf, int | float | np.number):
-        return leaf in (0, -1)
-    if isinstance(leaf, ARRAYS):
-        return not any(_read_elements(leaf))
-    return leaf is None or (isinstance(leaf, (*CONTAINERS, tuple, str)) and not leaf)
+    items = _list_items(value)
+    return depth > 0 and items is not None and all(_is_plain(x, depth - 1) for x in items)
 
 
-def is_float_array(leaf: Any) -> bool:
-    """Return whether a leaf is a tensor or array of real or complex numbers."""
-    if isinstance(leaf, torch.Tensor):
-        return leaf.is_floating_point() or leaf.is_complex()
-    return isinstance(leaf, np.ndarray) and leaf.dtype.kind in "fc"
+def _list_items(value: Any) -> list[Any] | None:
+    if isinstance(value, SEQUENCES):
+        return list(value)
+    if (entries := find_entries(value)) is not None:
+        return list(entries.items())
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):  # with slots
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    return None
 
 
-def is_slice(leaf: Any) -> bool:
-    """Return whether a tensor or array is a part of a larger one, or borrows its memory."""
-    if isinstance(leaf, torch.Tensor):
-        storage = leaf.untyped_storage()
-        return storage.nbytes() > leaf.nbytes or not storage.resizable()
-    base = leaf.base
-    return is_slice(base) if isinstance(base, torch.Tensor) else np.size(base) > max(1, leaf.size)
+def _normalize(value: Any) -> Any:
+    """Return a value without what a checkpoint or another process may change of it."""
+    if isinstance(value, np.generic):
+        return value.item()
+    items = _list_items(value)
+    if items is None:
+        return value
+    if isinstance(value, set | frozenset):
+        return sorted(ascii(_normalize(item)) for item in items)
+    return [_normalize(item) for item in items]
 
 
-def _is_comparable(value: Any) -> bool:
+def _is_readable_array(value: Any) -> bool:
     if not isinstance(value, torch.Tensor):
-        return not (isinstance(value, np.ndarray) and value.dtype.hasobject)
+        return isinstance(value, np.ndarray) and not value.dtype.hasobject
     if type(value) is not torch.Tensor or value.requires_grad:  # which counts as a weight
         return False
     if value.layout != torch.strided or value.is_nested or value.is_quantized or value.is_meta:
         return False
     return value.untyped_storage().nbytes() > 0  # FSDP frees that of a sharded weight
-
-
-def _describe(value: Any) -> bytes:
-    """Return the ``repr`` of a value without addresses, which differ between processes."""
-    try:
-        return _ADDRESS.sub("", repr(value)).encode(errors="replace")
-    except Exception:  # a check must not fail the script
-        return b""
-
-
-def _sample(items: Any) -> list[Any]:
-    return list(islice(items, 0, None, 1 + len(items) // _MAX_ITEMS))
 
 
 def _read_elements(array: Any) -> bytes:
