@@ -22,6 +22,7 @@ STEP_CALLED: Final = "_opt_called"  # of an optimizer; schedulers warn without i
 SETS_STEP_CALLED: Final = "_wrapped_by_lr_sched"  # of its step()
 LAST_RATES: Final = "_last_lr"  # of a scheduler and its state dict
 INNER_SCHEDULERS: Final = "_schedulers"
+SCHEDULER_STEPS: Final = "_step_count"
 GROWTH_TRACKER: Final = "_growth_tracker"  # in GradScaler's state dict
 HOOK_TABLES: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 

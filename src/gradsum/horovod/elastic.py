@@ -123,6 +123,7 @@ class ObjectState:
         self.reset()
         for callback in self._callbacks:
             callback()
+        self._state._schedules.expect_new_schedulers()
 
     def save(self) -> None:
         """Keep a copy of the state in memory, for ``restore``."""

@@ -318,3 +318,17 @@ def test_a_state_dict_is_refused_if_it_really_calls_a_collective(kind):
             assert loop.state.metric.reads == reads
     finally:
         dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(("moved", "position"), [("scheduler", 3), ("optimizer", 4)])
+def test_a_scheduler_outside_the_state_is_rewound_or_completed(moved, position):
+    loop = Loop()
+    loop.state = gradsum.State(model=loop.model, optimizer=loop.optimizer)
+    loop.boundary = loop.state._follow_boundaries()
+    loop._steps = loop.state.steps(99)
+    loop.train(3)
+    getattr(loop, moved).step()
+    with loop.boundary.show() as (_, saved):
+        (record,) = saved["gradsum"]["shared"][0]["schedules"]
+        assert record["progress"]["last_epoch",] == position
+        assert loop.optimizer.param_groups[0]["lr"] == 0.1 / 2**position

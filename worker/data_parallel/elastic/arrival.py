@@ -14,7 +14,7 @@ import contextlib
 import copy
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NoReturn
 
 import torch
@@ -26,6 +26,7 @@ from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.data_parallel.elastic.plain_values import Contents
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.data_parallel.elastic.schedulers import Scalars, list_scalars, write_scalars
 from gradsum.worker.data_parallel.elastic.value_copies import read_version
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.parts import Parts
@@ -89,6 +90,16 @@ class Arrival:
         """Guard the top of an epoch that had already run when a checkpoint was saved."""
         if not self._awaited:
             self._before = Received(parts)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this rank runs code that the others have already passed."""
+        return bool(self._awaited)
+
+    def guard_schedulers(self, schedulers: Mapping[str, LRScheduler]) -> None:
+        """Also undo the steps of these schedulers, if code is being guarded."""
+        if self._before is not None:
+            self._before.add_schedulers(schedulers.values())
 
     def end_solo(self) -> None:
         """Note that this rank is in step with the others."""
@@ -172,9 +183,14 @@ class Received:
             for name, part in parts.items()
             if isinstance(part, LRScheduler | ReduceLROnPlateau)
         }
+        self._outside: list[tuple[LRScheduler, Scalars]] = []
         self._marks = {name: _mark(module) for name, module in parts.modules.items()}
         self.values = {name: parts[name] for name in parts.plain}
         self._contents = Contents(self.values)
+
+    def add_schedulers(self, schedulers: Iterable[LRScheduler]) -> None:
+        """Note the progress of schedulers that are no parts."""
+        self._outside = [(each, list_scalars(each.state_dict())) for each in schedulers]
 
     def restore(self, parts: Parts, rank: int, verb: str, others: str) -> None:
         """Undo the changes to hyperparameters and plain values, and warn of those to weights."""
@@ -187,6 +203,8 @@ class Received:
                         group[key].detach().copy_(value)
                     else:
                         group[key] = value
+        for scheduler, scalars in self._outside:
+            write_scalars(scheduler, scalars)
         if changed := [name for name, mark in self._marks.items() if _mark(parts[name]) != mark]:
             warn_of_result(
                 _LOG,

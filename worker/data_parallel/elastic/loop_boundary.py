@@ -16,6 +16,8 @@ from gradsum.worker.compat.c10d import count_collectives, list_process_groups
 from gradsum.worker.data_parallel.elastic.boundary import Boundary
 from gradsum.worker.data_parallel.elastic.feeds import Source
 from gradsum.worker.data_parallel.elastic.rescue import Position
+from gradsum.worker.data_parallel.elastic.schedulers import read_plain_state
+from gradsum.worker.data_parallel.elastic.schedules import Schedules
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts, Stateful
 
@@ -41,7 +43,8 @@ class LoopBoundary:
     Args:
         settle: Returns the State's other parts as a checkpoint counts them now, and whether a
             loader is being iterated.
-        describe: Returns the state dict of such a result.
+        describe: Returns the state dict of such a result, given earlier state dicts of the
+            schedulers that are no parts.
         is_ending_epoch: Returns whether the body of an epoch is running, and has no step left.
     """
 
@@ -50,9 +53,11 @@ class LoopBoundary:
         client: Client,
         trained: Parts,
         settle: Callable[[], tuple[dict[str, Any], bool]],
-        describe: Callable[[dict[str, Any], bool], dict[str, Any]],
+        describe: Callable[[dict[str, Any], bool, dict[str, Any]], dict[str, Any]],
         is_ending_epoch: Callable[[], bool],
+        schedules: Schedules,
     ) -> None:
+        self._schedules = schedules
         self.is_ending_epoch = is_ending_epoch
         self._client, self._settle, self._describe = client, settle, describe
         self._boundary = Boundary(client, trained, self._read_values)
@@ -66,7 +71,8 @@ class LoopBoundary:
 
     def _read_values(self) -> dict[str, Any]:
         parts, _ = self._settle()
-        return {
+        schedulers = self._schedules.list_schedulers()
+        return {name: read_plain_state(each) for name, each in schedulers.items()} | {
             name: self._read_state(name, part) if _has_state_dict(part) else part
             for name, part in parts.items()
             if not isinstance(part, torch.amp.GradScaler)  # which would wait for its device
@@ -105,15 +111,16 @@ class LoopBoundary:
         """Yield the position and the state dict of the boundary that can be saved."""
         parts, mid_epoch = self._settle()
         if self.has_stepped:
-            with self._boundary.complete({n: part for n, part in parts.items() if n != "epoch"}):
+            extras = {name: part for name, part in parts.items() if name != "epoch"}
+            with self._boundary.complete(extras | self._schedules.list_schedulers()):
                 text = "step %d counts as complete, but the script has not run its end"
                 _LOG.warning(text, parts["step"] - 1)
-                yield _locate(parts), self._describe(parts, mid_epoch)
+                yield _locate(parts), self._describe(parts, mid_epoch, {})
             return
         with self._boundary.rewind() as values:
-            for name, value in values.items():
-                parts[name] = Saved(value) if _has_state_dict(parts[name]) else value
-            yield _locate(parts), self._describe(parts, self._mid_epoch)
+            for name in values.keys() & parts.keys():
+                parts[name] = Saved(values[name]) if _has_state_dict(parts[name]) else values[name]
+            yield _locate(parts), self._describe(parts, self._mid_epoch, values)
 
 
 def _has_state_dict(part: object) -> bool:
