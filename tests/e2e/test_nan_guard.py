@@ -26,11 +26,11 @@ def test_a_job_equals_one_process_that_leaves_out_the_batch(program, setup, resu
         assert_close([[BAD_STEP], flatten(model), read_rest()], found[setup.__name__])
 
 
-def test_a_step_raises_unless_its_optimizer_discards_the_gradient(results):
+def test_a_step_raises_before_its_optimizer_or_a_hook_sees_the_gradient(results):
     expected = [
         [[1], "0.750", None],
-        [[], "0.750", None],
-        [[], "0.750", None],
+        [[1], "0.750", None],
+        [[1], "0.750", None],
         [[1], "0.750", 2],
         [[0], "0.875", 1],
     ]

@@ -26,7 +26,6 @@ SCHEDULER_STEPS: Final = "_step_count"
 GROWTH_TRACKER: Final = "_growth_tracker"  # in GradScaler's state dict
 HOOK_TABLES: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
-get_step_pre_hooks: _Hooks = make_getter("_optimizer_step_pre_hooks")
 get_optimizer_save_pre_hooks: _Hooks = make_getter("_optimizer_state_dict_pre_hooks")
 get_optimizer_save_hooks: _Hooks = make_getter("_optimizer_state_dict_post_hooks")
 get_optimizer_load_pre_hooks: _Hooks = make_getter("_optimizer_load_state_dict_pre_hooks")

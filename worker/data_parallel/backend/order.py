@@ -44,8 +44,8 @@ from gradsum.worker.data_parallel.backend.work import (
 )
 from gradsum.worker.interfaces import Session
 from gradsum.worker.polling import poll
-from gradsum.worker.steps.optimizer_backup import list_tensors
 from gradsum.worker.tensors.accelerators import is_capturing, is_own_synchronization
+from gradsum.worker.tensors.nested import list_tensors
 
 log = logging.getLogger(__name__)
 
