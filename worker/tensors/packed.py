@@ -38,6 +38,10 @@ from gradsum.worker.tensors.staging import PushSource, Target, attach_push, wire
 from gradsum.worker.tensors.wire_bytes import WIRE, wire_bytes
 
 
+def _detach_all(tensors: dict[int, torch.Tensor]) -> dict[int, torch.Tensor]:
+    return {index: tensor.data for index, tensor in tensors.items()}
+
+
 class _Format(NamedTuple):
     """The layout and element type of a flat buffer."""
 
@@ -70,7 +74,7 @@ class _PackedCopy:
     ) -> None:
         self._lanes = lanes
         self._staging = staging
-        self._tensors = {index: tensor.data for index, tensor in tensors.items()}
+        self._tensors = _detach_all(tensors)
         self._summed = summed
         self._computed = computed
         self._start = 0 if sent == summed else align_size(sent.nbytes)  # of the sums
@@ -241,11 +245,10 @@ class HostTransfer:
         self, buffer: PackedTensors, tensors: dict[int, torch.Tensor], session: Session
     ) -> None:
         self._buffer = buffer
-        self._tensors = {index: tensor.data for index, tensor in tensors.items()}
         self._memory = memory = buffer.acquire_buffer(session) if tensors else None
         self.source = None if memory is None else memory.source
         if memory is not None:
-            memory.pack(self._tensors)
+            memory.pack(_detach_all(tensors))
         self._sums: TensorSink | FlatBuffer
         if memory is not None and memory.sink is not None:
             self.sink, self._sums = memory.sink, memory
@@ -254,12 +257,12 @@ class HostTransfer:
             target = create() if tensors else create
             self.sink = self._sums = TensorSink(target, buffer.wire, buffer.average)
 
-    def unpack(self, others: dict[int, torch.Tensor]) -> None:
-        """Copy the received sums to the pushed tensors and to ``others``. Call it only once."""
+    def unpack(self, targets: dict[int, torch.Tensor]) -> None:
+        """Copy the received sums to ``targets``. Call it only once."""
         sums = self._sums
         if not isinstance(sums, FlatBuffer):
             sums = FlatBuffer(self._buffer.layout, sums.finish())
-        sums.unpack(self._tensors | others)
+        sums.unpack(_detach_all(targets))
         if self._memory is not None:
             self._buffer.pool.release(self._memory)
 
@@ -284,6 +287,7 @@ class DeviceTransfer(_PackedCopy):
         super().__init__(lanes, buffer.staging, tensors, sent, summed, computed)
         self._buffer = buffer
         self._copied: Ready | None = None
+        self._uploaded: torch.Tensor | None = None
         self.is_allocated = bool(tensors)
 
     @property
@@ -299,15 +303,27 @@ class DeviceTransfer(_PackedCopy):
         return self.dense
 
     def mark_complete(self) -> None:
-        """Start to copy the sums to the pushed tensors."""
+        """Start to copy the sums to the device. The pushed tensors keep their values."""
         if self._tensors:
-            self._copied = self._copy_to_device(self._tensors, self._computed)
+            self._pinned.last_read = self._lanes.run_inbound(self._upload, (), self._computed)
 
-    def unpack(self, others: dict[int, torch.Tensor]) -> None:
-        """Start copying the received sums to ``others``, and release the buffer. Call it once."""
-        if others:
-            targets = {index: tensor.data for index, tensor in others.items()}
-            self._copied = self._copy_to_device(targets, [self._lanes.record_event()])
+    def _upload(self) -> None:
+        dense = self.dense
+        self._uploaded = torch.empty(dense.shape, dtype=dense.dtype, device=self._buffer.device)
+        self._lanes.copy(self._uploaded, dense)
+
+    def unpack(self, targets: dict[int, torch.Tensor]) -> None:
+        """Start copying the received sums to ``targets``, and release the buffer. Call it once."""
+        lanes = self._lanes
+        uploaded = self._uploaded
+        self._uploaded = None
+        if uploaded is not None and self._pinned.last_read is not None:
+            lanes.wait_event(self._pinned.last_read, uploaded)
+            with torch.inference_mode():  # in this mode every tensor can be written
+                FlatBuffer(self._buffer.layout, uploaded).unpack(_detach_all(targets))
+            self._copied = lanes.record_event()
+        elif targets:
+            self._copied = self._copy_to_device(_detach_all(targets), [lanes.record_event()])
         self._staging.release(self._pinned)
 
     def await_copy(self, tensor: torch.Tensor) -> None:

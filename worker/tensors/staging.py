@@ -105,9 +105,9 @@ def stage_tensor(
     else:
         push = _copy_to_host(lanes, source, cast, host, after)
     if is_large(host.nbytes) and can_upload_early(target) and not is_atomic:
-        portions = PortionedDestination(lanes, source, target, staging, [start], (pinned, offset))
+        portions = PortionedDestination(lanes, tensor, target, staging, [start], (pinned, offset))
         return attach_push(PortionedSink(portions, spec.wire, average), push)
-    destination = DeviceDestination(lanes, source, target, staging, [start], (pinned, offset))
+    destination = DeviceDestination(lanes, tensor, target, staging, [start], (pinned, offset))
     return attach_push(TensorSink(destination, spec.wire, average), push)
 
 

@@ -12,6 +12,7 @@ from gradsum.config import load
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.optimizer.copy_batches import CopyBatches, SmallGradient
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.packed import TensorPush
 from gradsum.worker.tensors.wire_bytes import spec_of
@@ -30,7 +31,9 @@ def test_a_batch_waits_for_the_streams_of_all_its_gradients(lanes) -> None:
         with torch.cuda.stream(torch.cuda.Stream()):
             gradients.append(gradient := torch.full((2,), number + 1.0))
             part = TensorPush(gradient, spec_of(f"t{number}", gradient, Policy()), gradient)
-            assert small.add_gradient(SmallGradient(number, 1, part), 100, submit)
+            assert small.add_gradient(
+                SmallGradient(number, 1, part, OwnGradient(part.tensor)), 100, submit
+            )
     small.flush(submit)
     assert sent == [[1, 1], [2, 2], [3, 3]]
 
@@ -46,7 +49,9 @@ def test_gradients_in_any_order_need_as_many_copies_and_no_new_memory(lanes) -> 
         for number in order:
             gradient = torch.full((2,), float(number))
             part = TensorPush(gradient, spec_of(f"t{number}", gradient, Policy()), gradient)
-            assert batches.add_gradient(SmallGradient(number, version, part), 16, submit)
+            assert batches.add_gradient(
+                SmallGradient(number, version, part, OwnGradient(part.tensor)), 16, submit
+            )
         batches.flush(submit)
         for _, sink in sent:
             sink.mark_complete()

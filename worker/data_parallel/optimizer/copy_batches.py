@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeAlias
 import torch
 
 from gradsum.worker.compat.autograd import call_after_backward, get_backward_id
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.host_buffers import Staging
@@ -33,9 +34,10 @@ class SmallGradient(NamedTuple):
     number: int
     version: int
     part: TensorPush
+    own: OwnGradient
 
 
-Submit: TypeAlias = Callable[[int, int, PushSource, TensorSink, torch.Tensor], None]
+Submit: TypeAlias = Callable[[int, int, PushSource, TensorSink, OwnGradient], None]
 """Called for each gradient when its batch is pushed."""
 
 
@@ -106,4 +108,4 @@ class CopyBatches:
         del self._open[device]  # only now: packing may run out of device memory
         self._pushed[device] += 1
         for small, (sink, source) in zip(batch.gradients, rounds, strict=True):
-            submit(small.number, small.version, source, sink, small.part.tensor)
+            submit(small.number, small.version, source, sink, small.own)

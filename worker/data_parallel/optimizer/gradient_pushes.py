@@ -1,9 +1,12 @@
 """Sends the gradients of one optimizer to the servers, and tracks the reductions in flight.
 
-Gradients are reduced in place. If several optimizers share a parameter, the average goes to a
-separate buffer, since only ``step()`` decides whose result is used. Otherwise, small gradients that
-the plan packs together are sent as one operation (packed_gradients.py). The remaining small
-gradients of a device share only their copies (copy_batches.py).
+A gradient is *exposed* if the script runs while its sum is in flight: it was pushed during
+backward, or the step is delayed. Its mean then arrives in a separate buffer, and writes to it are
+found (own_gradient.py). Other gradients are reduced in place, unless several optimizers share the
+parameter, since only ``step()`` decides whose result is used.
+
+Small gradients that the plan packs together are sent as one operation (packed_gradients.py). The
+remaining small gradients of a device share only their copies (copy_batches.py).
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.data_parallel.compression_state import CompressionState
 from gradsum.worker.data_parallel.optimizer.copy_batches import CopyBatches, SmallGradient
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient, lend_memory
 from gradsum.worker.data_parallel.optimizer.packed_gradients import PackedGradients
 from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder
 from gradsum.worker.data_parallel.optimizer.parameters import (
@@ -35,9 +39,11 @@ from gradsum.worker.tensors.staging import (
     LOCAL_SOURCE,
     NO_SOURCE,
     PushSource,
+    Target,
     create_absent_sink,
     stage_tensor,
 )
+from gradsum.worker.tensors.wire_bytes import is_zero_copy
 
 
 class Pushes:
@@ -45,6 +51,8 @@ class Pushes:
 
     waits = False
     """Whether closing an accumulation window blocks until all sums have arrived."""
+    delays = False
+    """Whether ``step()`` may return before the sums have arrived."""
 
     def __init__(
         self,
@@ -70,6 +78,7 @@ class Pushes:
         )
         self._batches = CopyBatches(average)
         self._compression = compression
+        self._is_closing = False
 
     def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
         """Return the tensor spec to register for a new parameter. Subclasses may adjust it."""
@@ -107,9 +116,23 @@ class Pushes:
         if tracked.scale is not None:
             tracked.scale.apply(grad, tracked.spec.name)
         if tracked.key == UNREGISTERED:
-            self._open_rounds.append(LocalRound(tracked, grad, self._priorities.get(index, index)))
-        elif index not in packed.positions or not packed.add_gradient(index, grad):
+            own = self._watch(tracked, grad) if self.delays else OwnGradient(grad)
+            self._open_rounds.append(LocalRound(tracked, own, self._priorities.get(index, index)))
+        elif index not in packed.positions or not packed.add_gradient(
+            index, self._watch(tracked, grad)
+        ):
             self._push_alone(index, version, grad)
+
+    @property
+    def _is_exposed(self) -> bool:
+        return self.delays or not self._is_closing
+
+    def _watch(self, tracked: Tracked, grad: torch.Tensor) -> OwnGradient:
+        """Record a gradient that is about to be sent. If it is exposed, watch its values too."""
+        own = OwnGradient(grad)
+        if self._is_exposed:
+            own.watch(is_fresh=tracked.is_fresh)
+        return own
 
     def _open_window(self, version: int) -> None:
         self._packed.open_window(version, None if self._overlapping else self._session.layout)
@@ -123,25 +146,13 @@ class Pushes:
     def _push_alone(self, index: int, version: int, grad: torch.Tensor) -> None:
         tracked = self._tracked[index]
         session = self._session
-        if (
-            session.sharing
-            and session.settings.share_gradients
-            and (
-                tracked.spec.nbytes >= session.pack_bytes  # smaller ones are packed, a copy anyway
-            )
-        ):
-            grad = tracked.shared_grad(session.buffer)
         if session.alone and tracked.spec.wire == tracked.spec.dtype:
-            self._submit(
-                index,
-                version,
-                LOCAL_SOURCE,
-                IdentitySink(grad.clone() if self._overlapping else grad),
-                grad,
-            )
+            own = self._watch(tracked, grad) if self.delays else OwnGradient(grad)
+            mean = grad.clone() if self._overlapping else grad
+            self._submit(index, version, LOCAL_SOURCE, IdentitySink(mean), own)
             return
-        target = tracked.empty_grad if self._overlapping else grad
-        small = SmallGradient(index, version, TensorPush(grad, tracked.spec, target))
+        own, values, target = self._choose_memory(tracked, grad)
+        small = SmallGradient(index, version, TensorPush(values, tracked.spec, target), own)
         coder = tracked.coder
         if coder is not None:
             self._compression.prepare_push(tracked.segment.name, coder, [tracked.segment])
@@ -150,7 +161,7 @@ class Pushes:
             small, session.pack_bytes, self._submit
         ):
             sink, source = stage_tensor(
-                grad,
+                values,
                 tracked.spec,
                 target,
                 self._average,
@@ -159,7 +170,29 @@ class Pushes:
                 version,
                 relayed=coder is not None and session.relayed,
             )
-            self._submit(index, version, source, sink, grad)
+            self._submit(index, version, source, sink, own)
+
+    def _choose_memory(
+        self, tracked: Tracked, grad: torch.Tensor
+    ) -> tuple[OwnGradient, torch.Tensor, Target]:
+        """Return the record of a gradient, the tensor to send, and where to receive the mean."""
+        session = self._session
+        is_large = tracked.spec.nbytes >= session.pack_bytes  # others are packed, a copy anyway
+        shares = session.sharing and session.settings.share_gradients and is_large
+        if not self._is_exposed:
+            own = OwnGradient(tracked.shared_grad(session.buffer) if shares else grad)
+            values = lend_memory(own.grad)
+            if self._overlapping:
+                return own, values, tracked.empty_grad
+            own.buffer = own.grad
+            return own, values, values
+        copy = tracked.copy_to_shared(session.buffer) if shares else None
+        if tracked.coder is not None and not is_zero_copy(grad):
+            copy = grad.data.clone()  # the coding thread would read it later, with many kernels
+        own = self._watch(tracked, grad)
+        own.buffer = tracked.acquire_buffer(grad) if copy is None else copy
+        target = lend_memory(own.buffer)
+        return own, own.lend_values() if copy is None else target, target
 
     def end(self, end: WindowEnd) -> list[GradientRound]:
         """Send a step's remaining gradients, and return all of its pending reductions.
@@ -168,6 +201,7 @@ class Pushes:
         the next step can still succeed.
         """
         left = end.push[::-1]
+        self._is_closing = True
         try:
             while left:
                 self.push(left[-1], end.version)
@@ -179,6 +213,8 @@ class Pushes:
         except Exception:  # such as running out of device memory
             self.drop(end._replace(absent=end.absent + left))
             raise
+        finally:
+            self._is_closing = False
         self._declare_absent(end, wanted=True)
         return self._take_rounds()
 
@@ -212,7 +248,7 @@ class Pushes:
         version: int,
         source: PushSource,
         sink: TensorSink | IdentitySink | None,
-        grad: torch.Tensor | None,
+        own: OwnGradient | None,
     ) -> None:
         tracked = self._tracked[index]
         receiver: Sink = sink or Discard()
@@ -220,7 +256,7 @@ class Pushes:
         handle = self._session.submit(
             tracked.key, version, source.memory, receiver, urgency, source.ready
         )
-        self._open_rounds.append(TensorRound(tracked, handle, sink, grad, urgency))
+        self._open_rounds.append(TensorRound(tracked, handle, sink, own, urgency))
 
     def copy_gradients(self) -> None:
         """Replace each ``.grad`` in flight by a copy, since the reduction still uses its memory."""

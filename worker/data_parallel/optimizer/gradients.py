@@ -117,6 +117,7 @@ class Gradients(Component):
             self._pushes = BucketPushes(self._session, *shared, sums, cross_barrier=crosses)
         else:
             self._pushes = Pushes(self._session, *shared)
+        self._pushes.delays = isinstance(order, Readers)
         may_group = by_machine and not all(find_holders(trained))  # it leaves out split parameters
         if may_group and not isinstance(self._pushes, BucketPushes):
             explain_relay_on(client, device, "gradsum's own optimizer or DDP sums them")
@@ -333,6 +334,7 @@ class Gradients(Component):
             self._compression.detect_manual_step()
             if self._compression.means and will_accumulate(tracked.parameter):
                 self._withdraw_means()
+        tracked.is_fresh = not tracked.has_grad()
         if self._passive or not self._window.has_all_passes(index):
             return
         if self._window.needs_counts and index not in self._irregular:

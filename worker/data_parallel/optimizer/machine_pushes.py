@@ -38,6 +38,7 @@ from gradsum.worker.data_parallel.optimizer.machine_buckets import (
     MachineBucket,
     assign_buckets,
 )
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
 from gradsum.worker.data_parallel.optimizer.parameters import TensorRound, Tracked
 from gradsum.worker.data_parallel.optimizer.window import WindowEnd
 from gradsum.worker.interfaces import Session
@@ -140,7 +141,7 @@ class BucketPushes(Pushes):
         if self._tracked[index].coder is not None:
             self._compression.keep_local(self._tracked[index].parameter, grad)
         self._rounds[self._positions[index].bucket].add_gradient(index, grad)
-        self._enter(index, grad, wanted=True)
+        self._enter(index, self._watch(self._tracked[index], grad), wanted=True)
         if not self._overlapping:  # otherwise another optimizer may be the one that steps
             self._begin_complete()
 
@@ -169,18 +170,18 @@ class BucketPushes(Pushes):
         self._begun = 0
         self._rounds = [BucketRound(bucket) for bucket in self._buckets]
 
-    def _enter(self, index: int, grad: torch.Tensor | None, *, wanted: bool) -> None:
+    def _enter(self, index: int, own: OwnGradient | None, *, wanted: bool) -> None:
         """Track a bucketed gradient as pending.
 
-        ``grad`` is None if this rank did not compute it.
+        ``own`` is None if this rank did not compute it.
         """
         tracked = self._tracked[index]
         number, position = self._positions[index]
-        target = tracked.empty_grad if grad is None or self._overlapping else grad
+        target = tracked.empty_grad if own is None or self._overlapping else own.grad
         part = GradientInBucket(tracked.spec.name, self._rounds[number], position, target)
         priority = self._priorities.get(index, index)
         self._open_rounds.append(
-            TensorRound(tracked, part, part if wanted else None, grad, priority)
+            TensorRound(tracked, part, part if wanted else None, own, priority)
         )
 
     def _begin_complete(self) -> None:

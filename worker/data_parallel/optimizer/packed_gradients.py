@@ -16,14 +16,14 @@ import torch
 
 from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.worker.compat.profiler import profiled
-from gradsum.worker.compat.tensors import get_version
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
 from gradsum.worker.data_parallel.optimizer.parameters import GradientRound, Tracked
 from gradsum.worker.interfaces import PackedHandle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.packed import DeviceTransfer, HostTransfer, PackedTensors
 from gradsum.worker.tensors.sinks import Discard
-from gradsum.worker.tensors.wire_bytes import WIRE, changed_error
+from gradsum.worker.tensors.wire_bytes import WIRE
 
 
 class GradientBuffer:
@@ -46,8 +46,7 @@ class GradientBuffer:
 
     def clear(self) -> None:
         """Forget the recorded gradients."""
-        self.grads: dict[int, torch.Tensor] = {}  # by position
-        self.versions: dict[int, int] = {}
+        self.grads: dict[int, OwnGradient] = {}  # by position
         self.computed: list[Ready] = []
 
 
@@ -100,13 +99,14 @@ class PackedGradients:
                 self._buffers.append(buffer)
                 self.positions.update((index, (buffer, at)) for at, index in enumerate(indices))
 
-    def add_gradient(self, index: int, grad: torch.Tensor) -> bool:
+    def add_gradient(self, index: int, own: OwnGradient) -> bool:
         """Record a packed gradient, and submit its buffer if that is now complete.
 
         Return False if it must be submitted separately because its parameter was cast or moved.
         """
         buffer, position = self.positions[index]
         flat = buffer.flat
+        grad = own.grad
         if (grad.dtype, grad.shape, grad.device) != (
             flat.dtype,
             flat.shapes[position],
@@ -116,8 +116,7 @@ class PackedGradients:
             return False
         if buffer.lanes is not None:
             buffer.computed.append(buffer.lanes.record_event())
-        buffer.versions[position] = get_version(grad)
-        buffer.grads[position] = grad
+        buffer.grads[position] = own
         if len(buffer.grads) == len(buffer.members):
             try:
                 self._submit(buffer, range(len(buffer.members)))
@@ -151,7 +150,8 @@ class PackedGradients:
     def _submit(
         self, buffer: GradientBuffer, positions: Sequence[int], wanted: bool = True
     ) -> None:
-        grads, members = buffer.grads, buffer.members
+        grads = {position: own.grad for position, own in buffer.grads.items()}
+        members = buffer.members
         transfer = (
             HostTransfer(buffer.flat, grads, self._session)
             if buffer.lanes is None
@@ -197,7 +197,7 @@ class BufferRound:
         means: After ``unpack``, new tensors with the means of those gradients, by position.
     """
 
-    __slots__ = ("_pushed", "_tracked", "foreign", "handle", "means", "transfer")
+    __slots__ = ("_grads", "_pushed", "_tracked", "foreign", "handle", "means", "transfer")
 
     def __init__(
         self,
@@ -207,6 +207,7 @@ class BufferRound:
         pushed: int,
     ) -> None:
         self._tracked = buffer.tracked
+        self._grads = buffer.grads
         self._pushed = pushed
         self.handle = handle
         self.transfer = transfer
@@ -217,6 +218,8 @@ class BufferRound:
     def wait(self) -> int:
         """Wait for the sums; return a bit mask of the gradients that only other ranks pushed."""
         self.handle.wait()
+        for own in self._grads.values():
+            own.end_watch()
         self.foreign = self.handle.summed & ~self._pushed
         return self.foreign
 
@@ -230,7 +233,7 @@ class BufferRound:
                     for position, tracked in enumerate(self._tracked)
                     if foreign >> position & 1
                 }
-        self.transfer.unpack(means)
+        self.transfer.unpack({at: own.grad for at, own in self._grads.items()} | means)
         self.means = means
         return means
 
@@ -238,17 +241,17 @@ class BufferRound:
 class PackedRound:
     """The pending sum of one gradient in a packed buffer; implements GradientRound."""
 
-    __slots__ = ("_position", "_round", "_version", "grad", "tracked", "urgency")
+    __slots__ = ("_own", "_position", "_round", "grad", "tracked", "urgency")
 
     def __init__(
         self, round_: BufferRound, buffer: GradientBuffer, position: int, priority: int
     ) -> None:
         self.tracked = buffer.tracked[position]
-        self.grad = buffer.grads.get(position)
+        self._own = own = buffer.grads.get(position)
+        self.grad = None if own is None else own.grad
         self.urgency = priority
         self._round = round_
         self._position = position
-        self._version = buffer.versions.get(position)
 
     @property
     def done(self) -> bool:
@@ -261,16 +264,20 @@ class PackedRound:
         return self.grad is not None or bool(foreign >> self._position & 1)
 
     def finish(self) -> None:
-        mean = self.mean()
-        if self.grad is None:
-            self.tracked.take(mean)
-        elif self.tracked.parameter.grad is not mean:
-            raise changed_error(self.tracked.spec.name)
+        if self._own is None:
+            self.tracked.take(self.mean())
+            return
+        self._own.require_same(self.tracked.parameter.grad, self.tracked.spec.name)
+        self._receive_mean()
 
     def mean(self) -> torch.Tensor:
-        round_, mean = self._round, self.grad
-        if mean is not None and get_version(mean) != self._version:
-            raise changed_error(self.tracked.spec.name)
+        if self._own is not None:
+            self._own.require_same(self.grad, self.tracked.spec.name)
+        return self._receive_mean()
+
+    def _receive_mean(self) -> torch.Tensor:
+        round_ = self._round
+        mean = self.grad
         means = round_.unpack() if round_.means is None else round_.means
         if mean is None:
             mean = means[self._position]
@@ -280,6 +287,4 @@ class PackedRound:
     def discard(self) -> None:
         if self.grad is not None:
             self.wait()
-            if self._round.means is None:
-                self._round.unpack()
-            self._round.transfer.await_copy(self.grad)
+            self._receive_mean()

@@ -19,12 +19,13 @@ from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.compression_state import Segment
 from gradsum.worker.data_parallel.optimizer.gradient_scale import GradientScale
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient, count_holders
 from gradsum.worker.interfaces import Handle, Result
 from gradsum.worker.tensors.coder import coder_of
 from gradsum.worker.tensors.holders import Holders
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.wire_bytes import VersionGuard, is_expanded, is_zero_copy
+from gradsum.worker.tensors.wire_bytes import is_expanded, is_zero_copy
 
 UNREGISTERED: Final = -1
 """The key of a parameter that no other rank holds. Its gradient is never sent."""
@@ -41,6 +42,8 @@ class Tracked:
         self.scale: GradientScale | None = None
         self.step_pending = False
         """Whether ``cross_barrier`` has delayed an update of this parameter."""
+        self.is_fresh = False
+        """Whether the last backward pass has allocated the gradient, and not added to one."""
         self.sparse = False
         """Whether a sparse gradient stays sparse."""
         self.on_densify: Callable[[str, torch.Tensor], None] | None = None
@@ -49,6 +52,7 @@ class Tracked:
         self.coder = coder_of(spec)
         self.hooks: list[Any] = []
         self._shared: torch.Tensor | None = None
+        self._spare: torch.Tensor | None = None  # receives the next mean on a CPU
         self._seen: weakref.ref[torch.Tensor] | None = None
         self._version = -1
 
@@ -77,6 +81,7 @@ class Tracked:
         grad = self.parameter.grad
         self._seen = None if grad is None else weakref.ref(grad)
         self._version = -1 if grad is None else get_version(grad)
+        self.is_fresh = False
         if self.scale is not None:
             self.scale.mark_scaled()
 
@@ -120,15 +125,63 @@ class Tracked:
         It stays there unless the user replaces it between steps.
         """
         grad = self.dense_grad()
-        if grad is self._shared or not is_zero_copy(grad.data) or self.spec.wire != self.spec.dtype:
+        shared = self._open_shared(grad, allocate)
+        if shared is None or grad.data_ptr() == shared.data_ptr():
             return grad
+        shared.copy_(grad.data)
+        self.parameter.grad = grad = shared.data
+        return grad
+
+    def copy_to_shared(self, allocate: Callable[[int], memoryview]) -> torch.Tensor | None:
+        """Return a copy of ``.grad`` in shared memory, or None if it cannot be sent from there."""
+        grad = self.dense_grad()
+        shared = self._open_shared(grad, allocate)
+        if shared is None:
+            return None
+        if grad.data_ptr() != shared.data_ptr():
+            return shared.copy_(grad.data)
+        if count_holders(shared) > 2:  # the script's alias would see the sum arrive
+            return None
+        grad.data = self.acquire_buffer(grad).copy_(shared)
+        return shared
+
+    def _open_shared(
+        self, grad: torch.Tensor, allocate: Callable[[int], memoryview]
+    ) -> torch.Tensor | None:
+        if not is_zero_copy(grad.data) or self.spec.wire != self.spec.dtype:
+            return None
         if self._shared is None:
             memory = allocate(self.spec.nbytes)
-            self._shared = torch.frombuffer(memory, dtype=grad.dtype).view(grad.shape)
-        with torch.no_grad():
-            self._shared.copy_(grad)
-        self.parameter.grad = self._shared
+            self._shared = torch.frombuffer(memory, dtype=grad.dtype).view(grad.shape).data
         return self._shared
+
+    def acquire_buffer(self, grad: torch.Tensor) -> torch.Tensor:
+        """Return uninitialized memory like that of ``grad``. It is reused on a CPU."""
+        spare = self._spare
+        self._spare = None
+        if spare is not None and _describe_memory(spare) == _describe_memory(grad):
+            return spare
+        with torch.inference_mode(False):
+            return torch.empty_like(grad, requires_grad=False)
+
+    def release_buffer(self, buffer: torch.Tensor) -> None:
+        """Keep CPU memory for the next sum, since fresh pages are slow. Devices have a cache."""
+        if buffer.is_cpu and buffer is not self._shared:
+            self._spare = buffer
+
+    def store_mean(self, own: OwnGradient, mean: torch.Tensor) -> None:
+        """Give a gradient the values of ``mean``: by taking its memory, if nothing would notice."""
+        grad = own.grad
+        may_move = own.is_movable and (grad.is_cpu or self.is_fresh)  # a graph may have its address
+        if may_move and count_holders(grad) == 1 and not grad.is_inference():
+            unused = grad.data
+            grad.data = mean
+        else:
+            unused = mean
+            with torch.inference_mode():  # in this mode every tensor can be written
+                grad.data.copy_(mean)
+        if own.buffer is not None and unused.untyped_storage().nbytes() == unused.nbytes:
+            self.release_buffer(unused)
 
     def require_finite(self, rank: int) -> None:
         """Raise NonFinite if the gradient holds an infinity or a NaN."""
@@ -159,6 +212,10 @@ class Tracked:
                 grad.copy_(mean)
         if self.scale is not None:
             self.scale.mark_scaled()
+
+
+def _describe_memory(tensor: torch.Tensor) -> tuple[Any, ...]:
+    return tensor.shape, tensor.stride(), tensor.dtype, tensor.device, tensor.is_conj()
 
 
 class GradientRound(Protocol):
@@ -196,22 +253,22 @@ class GradientRound(Protocol):
 class TensorRound:
     """The pending reduction of a gradient that is sent separately, not in a shared buffer."""
 
-    __slots__ = ("_handle", "_sink", "_watch", "grad", "tracked", "urgency")
+    __slots__ = ("_handle", "_own", "_sink", "grad", "tracked", "urgency")
 
     def __init__(
         self,
         tracked: Tracked,
         handle: Handle,
         sink: Result | None,
-        grad: torch.Tensor | None,
+        own: OwnGradient | None,
         urgency: int,
     ) -> None:
         self.tracked = tracked
-        self.grad = grad  # None: this rank was absent
+        self.grad = None if own is None else own.grad  # None: this rank was absent
         self.urgency = urgency
         self._handle = handle
         self._sink = sink
-        self._watch = None if grad is None else VersionGuard(grad)
+        self._own = own
 
     @property
     def done(self) -> bool:
@@ -219,28 +276,43 @@ class TensorRound:
 
     @profiled("gradsum::wait")
     def wait(self) -> bool:
-        return self._handle.wait().present
+        is_present = self._handle.wait().present
+        if self._own is not None:
+            self._own.end_watch()
+        return is_present
 
     def finish(self) -> None:
-        if self._watch is not None:
-            self._watch.require_same(self.tracked.parameter.grad, self.tracked.spec.name)
+        if self._own is not None:
+            self._own.require_same(self.tracked.parameter.grad, self.tracked.spec.name)
         if self._sink is not None:
-            self.tracked.take(self._sink.finish())
+            self.tracked.take(self.mean())
 
     def mean(self) -> torch.Tensor:
-        if self._watch is not None:
-            self._watch.require_same(self.grad, self.tracked.spec.name)
+        own = self._own
+        if own is not None:
+            own.require_same(own.grad, self.tracked.spec.name)
         if self._sink is None:
             raise UsageError(
                 f"cannot read the averaged gradient: the sum of {self.tracked.spec.name!r} was "
                 "discarded",
                 tensor=self.tracked.spec.name,
             )
-        return self._sink.finish()
+        mean = self._sink.finish()
+        if own is None:
+            return mean
+        if own.buffer is not None:
+            mean = own.buffer
+        if mean is not own.grad:
+            self.tracked.store_mean(own, mean)
+        return own.grad
 
     def discard(self) -> None:
-        if self.grad is not None and self.wait() and isinstance(self._sink, TensorSink):
-            self._sink.finish()  # else a copy to the device could land after zero_grad()
+        own = self._own
+        if own is None or not self.wait() or not isinstance(self._sink, TensorSink):
+            return
+        self._sink.finish()  # else a copy to the device could land after zero_grad()
+        if own.buffer is not None and own.buffer is not own.grad:
+            self.tracked.release_buffer(own.buffer)
 
 
 class LocalRound:
@@ -248,19 +320,20 @@ class LocalRound:
 
     done = True
 
-    def __init__(self, tracked: Tracked, grad: torch.Tensor, urgency: int) -> None:
+    def __init__(self, tracked: Tracked, own: OwnGradient, urgency: int) -> None:
         self.tracked = tracked
-        self.grad: torch.Tensor | None = grad
+        self.grad: torch.Tensor | None = own.grad
         self.urgency = urgency
-        self._mean, self._watch = grad, VersionGuard(grad)
+        self._own = own
 
     def wait(self) -> bool:
+        self._own.end_watch()
         return True
 
     def finish(self) -> None: ...
 
     def mean(self) -> torch.Tensor:
-        self._watch.require_same(self._mean, self.tracked.spec.name)
-        return self._mean
+        self._own.require_same(self.grad, self.tracked.spec.name)
+        return self._own.grad
 
     def discard(self) -> None: ...

@@ -15,9 +15,9 @@ from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.row_sums import RowSum, RowSums, header_spec, stage_rows
 from gradsum.worker.data_parallel.compression_state import CompressionState
 from gradsum.worker.data_parallel.optimizer.gradient_pushes import Pushes
+from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
 from gradsum.worker.data_parallel.optimizer.window import WindowEnd
-from gradsum.worker.tensors.wire_bytes import VersionGuard
 
 
 class SparsePushes(Pushes):
@@ -59,40 +59,49 @@ class SparsePushes(Pushes):
 
     def _start(self, index: int, version: int, grad: torch.Tensor | None) -> None:
         tracked, urgency = self._tracked[index], self._priorities.get(index, index)
-        own = None if grad is None else stage_rows(grad, tracked.spec.name, self._session.rank)
+        rows = None if grad is None else stage_rows(grad, tracked.spec.name, self._session.rank)
+        own = None if grad is None else OwnGradient(grad)
+        if own is not None and self._is_exposed:
+            if own.grad.is_cpu:  # other threads read its memory through numpy
+                own.watch_copy()
+            else:
+                own.watch(is_fresh=tracked.is_fresh or own.grad.is_sparse)
         header = Entry(tracked.key, header_spec(tracked.spec.name), version - 1)
-        started = self._sums[index].start(header, own, average=self._average, priority=urgency)
-        self._open_rounds.append(SparseRound(tracked, started, grad, urgency))
+        started = self._sums[index].start(header, rows, average=self._average, priority=urgency)
+        self._open_rounds.append(SparseRound(tracked, started, own, urgency))
 
 
 class SparseRound:
     """The pending reduction of a table's gradient; implements GradientRound."""
 
     def __init__(
-        self, tracked: Tracked, started: RowSum, grad: torch.Tensor | None, urgency: int
+        self, tracked: Tracked, started: RowSum, own: OwnGradient | None, urgency: int
     ) -> None:
         self.tracked = tracked
-        self.grad = grad
+        self.grad = None if own is None else own.grad
         self.urgency = urgency
         self._sum = started
-        self._watch = None if grad is None else VersionGuard(grad)
+        self._own = own
 
     @property
     def done(self) -> bool:
         return self._sum.future.done()
 
     def wait(self) -> bool:
-        return self._sum.wait()
+        is_present = self._sum.wait()
+        if self._own is not None:
+            self._own.end_watch()
+        return is_present
 
     def finish(self) -> None:
         parameter = self.tracked.parameter
-        if self._watch is not None:
-            self._watch.require_same(parameter.grad, self.tracked.spec.name)
+        if self._own is not None:
+            self._own.require_same(parameter.grad, self.tracked.spec.name)
         parameter.grad = self.mean()
 
     def mean(self) -> torch.Tensor:
-        if self._watch is not None:
-            self._watch.require_same(self.grad, self.tracked.spec.name)
+        if self._own is not None:
+            self._own.require_same(self.grad, self.tracked.spec.name)
         return self._sum.result(self.tracked.parameter.device)
 
     def discard(self) -> None:
