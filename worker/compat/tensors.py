@@ -62,6 +62,7 @@ get_function_mode: Callable[[], Any] = resolve_private(
 get_schema: Callable[[Any], Any] = make_getter("_schema")
 get_view_base: Callable[[Tensor], Tensor | None] = make_getter("_base")
 PARAMETER_FLAG: Final = "_is_param"  # makes a subclass count as a Parameter
+VERSION_COUNTER: Final = "_version"
 LINKED_TENSORS: Final = ("grad", "_grad", "_base")
 FOREACH_PREFIX: Final = "_foreach_"
 # These operators are pointwise too, but lack that tag.

@@ -158,8 +158,7 @@ class CrossBarrier(metaclass=_InPlaceWrapper):
     """Return ``DistributedOptimizer(..., model=model, cross_barrier=True)``, as in BytePS.
 
     Call number ``num_steps`` of ``step()`` waits for its sums, so that the parameters then have
-    their last update. Later steps cross the barrier again. If training ends at any other step,
-    call ``optimizer.flush()``.
+    their last update. Later steps cross the barrier again.
     """
 
     def __new__(  # type: ignore[misc]

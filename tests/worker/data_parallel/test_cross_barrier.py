@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import copy
+import gc
 import io
 import logging
+import pickle
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -18,6 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.tensors import DisableTorchFunction
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed, wrap
 from tests.worker.models import assert_close, assert_equal, both, data, net, seeded, single
 from tests.worker.naive import NaiveCluster, settled
@@ -28,6 +32,12 @@ STEPS = 6
 
 def layers() -> nn.Sequential:
     return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 2))
+
+
+def peek(model: nn.Module) -> list[Tensor]:
+    """Copy the weights without applying their delayed updates."""
+    with DisableTorchFunction():
+        return [p.detach().clone() for p in model.parameters()]
 
 
 class Odd(nn.Module):
@@ -227,7 +237,9 @@ def test_step_does_not_wait_and_the_forward_does() -> None:
         optimizer.step()
         if first:
             assert not settled(client)
-            assert_equal(before, [p.detach() for p in model.parameters()])
+            model.zero_grad()
+            assert [p.shape for p in model.parameters()] == [old.shape for old in before]
+            assert_equal(before, peek(model))
             stepped.set()
         optimizer.zero_grad()
         model(data(0, 1))
@@ -287,9 +299,9 @@ READS: dict[str, Callable[[Distributed, nn.Module], Any]] = {
 def test_what_waits_by_itself(read: str) -> None:
     def work(client: Client) -> list[Tensor]:
         optimizer, model = train(client, True)
-        before = [p.detach().clone() for p in model.parameters()]
+        before = peek(model)
         READS[read](optimizer, model)
-        after = [p.detach().clone() for p in model.parameters()]
+        after = peek(model)
         assert not any(torch.equal(b, a) for b, a in zip(before, after, strict=True))
         return after
 
@@ -306,7 +318,8 @@ def test_a_stale_weight_is_an_error_not_a_number(early: bool) -> None:
         weight: Any = model.get_parameter("0.weight")
         if not early:
             optimizer.flush()
-        loss = F.linear(data(0, 0), weight).sum()
+        with DisableTorchFunction():  # as in native code
+            loss = F.linear(data(0, 0), weight).sum()
         if early:
             with pytest.raises(UsageError, match=r"'opt0/0\.weight' was used before"):
                 loss.backward()
@@ -469,23 +482,130 @@ def test_an_optimizer_with_a_global_norm_waits_for_all_sums():
     assert_equal(results(True, True, kind=Normalized), results(True, False, kind=Normalized))
 
 
-@pytest.mark.parametrize("flushes", [True, False])
-def test_a_write_through_data_before_a_delayed_step_warns(flushes, caplog):
-    def work(client):
-        model = nn.Linear(4, 4)
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        wrap(client, optimizer, model=model, cross_barrier=True)
-        for _ in range(3):
-            optimizer.zero_grad()
-            model(torch.ones(4)).sum().backward()
-            optimizer.step()
-            if flushes:
-                optimizer.flush()
-            model.weight.data[1, 2] += 1
-        optimizer.flush()
+def save_and_load(value):
+    file = io.BytesIO()
+    torch.save(value, file)
+    file.seek(0)
+    return torch.load(file)
 
-    NaiveCluster(2).run(work)
-    assert caplog.text.count("weight' was modified before") == (0 if flushes else 2)
+
+@torch.no_grad()
+def clamp_all(parameters):
+    torch._foreach_clamp_max_(parameters, 0.1)
+    return parameters
+
+
+def assign_halves(parameters):
+    for p in parameters:
+        p.data = torch.full_like(p, 0.5)
+    return parameters
+
+
+ACCESSES = {
+    "detach": lambda ps: [p.detach() for p in ps],
+    "numpy": lambda ps: [torch.from_numpy(p.data.numpy().copy()) for p in ps],
+    "lists": lambda ps: [torch.tensor(p.tolist()) for p in ps],
+    "foreach": lambda ps: torch._foreach_mul(ps, 2),
+    "keyword": lambda ps: [torch.zeros_like(p).add(other=p) for p in ps],
+    "vector": lambda ps: [nn.utils.parameters_to_vector(ps)],
+    "deepcopy": copy.deepcopy,
+    "pickle": lambda ps: pickle.loads(pickle.dumps(ps)),
+    "save": save_and_load,
+    "clamp": lambda ps: [p.data.clamp_(-0.1, 0.1) for p in ps],
+    "foreach write": clamp_all,
+    "assignment": assign_halves,
+}
+
+
+@pytest.mark.parametrize("pack_bytes", [0, 1000])
+@pytest.mark.parametrize("access", ACCESSES)
+def test_any_access_after_step_follows_the_update(access, pack_bytes):
+    def work(client, cross):
+        seen = []
+
+        def loop(optimizer, model, step):
+            client.session.pack(pack_bytes)
+            clear_in_between(optimizer, model, step)
+            found = ACCESSES[access](list(model.parameters()))
+            assert {type(tensor) for tensor in found} <= {Tensor, nn.Parameter}
+            seen.extend(tensor.detach().clone() for tensor in found)
+
+        train(client, cross, loop=loop)
+        return seen
+
+    expected, _ = NaiveCluster(2).run(lambda client: work(client, False))
+    for found in NaiveCluster(2, late=True).run(lambda client: work(client, True)):
+        assert_equal(found, expected)
+
+
+def test_a_compiled_function_reads_updated_weights():
+    torch.compiler.reset()
+    double = torch.compile(lambda ps: [p * 2 for p in ps], backend="eager")
+
+    def work(client):
+        def loop(optimizer, model, step):
+            clear_in_between(optimizer, model, step)
+            found = double(list(model.parameters()))
+            assert_equal(found, [2 * p for p in model.state_dict().values()])
+
+        train(client, True, loop=loop)
+
+    NaiveCluster(1, late=True).run(work)
+
+
+def test_earlier_aliases_see_each_update(caplog):
+    def work(client, cross):
+        aliases, seen = [], []
+
+        def loop(optimizer, model, step):
+            if not aliases:
+                aliases.extend([model.state_dict()["0.weight"], model[2].bias.data.numpy()])
+            clear_in_between(optimizer, model, step)
+            seen.extend(torch.as_tensor(alias).clone() for alias in aliases)
+            aliases[0].clamp_(-0.1, 0.1)
+
+        train(client, cross, loop=loop)
+        return seen
+
+    (expected,) = NaiveCluster(1).run(lambda client: work(client, False))
+    (found,) = NaiveCluster(1, late=True).run(lambda client: work(client, True))
+    assert_equal(found, expected)
+    assert caplog.text.count("a kept alias") == 1
+
+
+def test_the_last_update_outlives_the_optimizer():
+    def work(client):
+        model = train(client, True)[1]
+        gc.collect()
+        return [p.detach() for p in model.parameters()]
+
+    assert_equal(NaiveCluster(2, late=True).run(work)[0], results(True, False))
+
+
+def test_an_access_is_refused_where_no_update_can_run():
+    def work(client):
+        optimizer, model = train(client, True)
+        weight = model[0].weight
+        with ThreadPoolExecutor(1) as pool, pytest.raises(UsageError, match="another thread"):
+            pool.submit(weight.sum).result()
+        with pytest.raises(UsageError, match="traced or captured"):
+            torch.func.grad(lambda x: (x * weight).sum())(torch.ones(4))
+        return [p.detach() for p in model.parameters()]
+
+    assert_equal(NaiveCluster(2, late=True).run(work)[0], results(True, False))
+
+
+@pytest.mark.parametrize("pack_bytes", [0, 1000])
+def test_a_gradient_cannot_be_zeroed_through_data_before_its_update(pack_bytes):
+    def work(client):
+        optimizer, model = train(client, True)
+        client.session.pack(pack_bytes)
+        clear_in_between(optimizer, model, 0)
+        model[2].bias.grad.data.zero_()
+        with pytest.raises(UsageError, match="was modified while it was being summed"):
+            optimizer.flush()
+
+    NaiveCluster(2, late=True).run(work)
 
 
 def test_a_delayed_step_is_not_applied_to_written_weights():
@@ -496,7 +616,8 @@ def test_a_delayed_step_is_not_applied_to_written_weights():
         optimizer.flush()
         assert_equal(list(model.parameters()), list(saved.values()))
         optimizer, model = train(client, True)
-        next(model.parameters()).detach().clamp_(0, 1)
+        with DisableTorchFunction():  # as in native code
+            next(model.parameters()).detach().clamp_(0, 1)
         with pytest.raises(UsageError, match="modified before its delayed step"):
             optimizer.flush()
 

@@ -5,24 +5,34 @@ window, so the next forward pass can start while gradients are still being avera
 
 - Each parameter is updated before the next forward pass reads it, with the hyperparameters that its
   group had at ``step()``.
+- Any other access to its values applies the update too (pending_parameters.py). Like the forward
+  pass, it only waits for sums that ``step()`` has started, so ranks may read different parameters.
+- A parameter whose memory another tensor shares is updated in ``step()``, since nothing shows an
+  access through that tensor.
 - Updates run in the training thread, never concurrently with user code.
 - While the thread waits for one gradient, it applies the updates whose gradients have arrived.
-- A new gradient for a parameter with a pending update means that a stale weight was read, and
-  raises an error.
+- Native code can bypass all this. A new gradient or version of a parameter with a pending update
+  shows that it has, and raises an error.
 """
 
 from __future__ import annotations
 
 import enum
+import threading
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat.tensors import get_version
+from gradsum.worker.compat.autograd import is_in_backward, is_transformed
+from gradsum.worker.compat.tensors import get_storage_id, get_version
+from gradsum.worker.data_parallel.optimizer.own_gradient import count_holders
+from gradsum.worker.data_parallel.optimizer.packed_gradients import PackedRound
 from gradsum.worker.data_parallel.optimizer.parameters import GradientRound
-from gradsum.worker.steps.stale_writes import StaleWrites
+from gradsum.worker.data_parallel.optimizer.pending_parameters import allow_access, intercept_access
+from gradsum.worker.tensors import accelerators
 
 Group = dict[str, Any]
 StepFunction = Callable[[list[Group]], None]
@@ -101,7 +111,9 @@ class DelayedSteps:
     def __init__(self, step_groups: StepFunction) -> None:
         self._step_groups = step_groups
         self._pending: dict[int, DelayedStep] = {}
-        self._writes = StaleWrites()
+        self._packs: dict[int, list[int]] = {}  # the parameters whose gradients share a buffer
+        self._thread = 0  # that has called step()
+        self._streams: dict[torch.device, Any] = {}  # that were current in step()
         self._confirm_sums: Callable[[], None] | None = None
 
     def defer(
@@ -109,7 +121,7 @@ class DelayedSteps:
     ) -> None:
         """Queue a parameter update for each gradient in flight, highest priority first.
 
-        ``apply_all`` calls ``confirm_sums`` first, since the script may then read the weights.
+        ``confirm_sums`` is called before the script reads the weights.
         """
         self._confirm_sums = confirm_sums
         options = {id(p): kept for kept in map(GroupSnapshot, groups) for p in kept.live["params"]}
@@ -118,7 +130,64 @@ class DelayedSteps:
             if key in options:  # else the user has removed it from its group: no step
                 round_.tracked.step_pending = True
                 self._pending[key] = DelayedStep(round_, options[key])
-        self._writes.begin_step(due.round.tracked.parameter for due in self._pending.values())
+        packs: defaultdict[object, list[int]] = defaultdict(list)
+        for key, due in self._pending.items():
+            if isinstance(due.round, PackedRound):
+                packs[due.round.unit].append(key)
+        self._packs = {key: pack for pack in packs.values() for key in pack}
+
+    def apply_aliased(self) -> bool:
+        """Update the parameters whose memory other tensors share. Return whether there are any."""
+        parameters = [due.round.tracked.parameter for due in self._pending.values()]
+        storages = [get_storage_id(parameter.untyped_storage()) for parameter in parameters]
+        counts = Counter(storages)  # the weights of an RNN may lie in one storage
+        aliased = [
+            parameter
+            for parameter, storage in zip(parameters, storages, strict=True)
+            if count_holders(parameter) > counts[storage]
+        ]
+        if aliased:
+            self._confirm_once()
+            self.apply_for(aliased)
+        return bool(aliased)
+
+    def intercept(self, on_access: Callable[[torch.Tensor], None]) -> None:
+        """Have ``on_access`` called before the values of a pending parameter are used."""
+        self._thread = threading.get_native_id()
+        parameters = [due.round.tracked.parameter for due in self._pending.values()]
+        self._streams = {
+            device: accelerators.get_module(device.type).current_stream(device)
+            for device in {parameter.device for parameter in parameters}
+            if accelerators.has_streams(device)
+        }
+        for parameter in parameters:
+            intercept_access(parameter, on_access)
+
+    def apply_on_access(self, parameter: torch.Tensor) -> None:
+        """Apply the update of a parameter that the script is about to use.
+
+        Raises:
+            UsageError: If the update cannot run here.
+        """
+        device = parameter.device
+        is_elsewhere = threading.get_native_id() != self._thread and not is_in_backward()
+        if is_elsewhere or is_transformed() or accelerators.is_capturing(device):
+            name = self._pending[id(parameter)].round.tracked.spec.name
+            where = "another thread or process" if is_elsewhere else "traced or captured code"
+            raise UsageError(
+                f"{name!r} is used in {where}, where its delayed step() cannot be applied "
+                "(cross_barrier=True)",
+                tensor=name,
+                hint="call optimizer.flush() first",
+            )
+        self._confirm_once()
+        stream = self._streams.get(device)
+        if stream is None:
+            self.apply_for([parameter])
+            return
+        with accelerators.use_stream(stream):  # the next forward pass waits for no other stream
+            self.apply_for([parameter])
+        accelerators.get_module(device.type).current_stream(device).wait_stream(stream)
 
     def apply_for(self, parameters: Iterable[torch.Tensor]) -> None:
         """Apply the pending updates of ``parameters``, waiting for their averaged gradients."""
@@ -134,13 +203,16 @@ class DelayedSteps:
 
     def apply_all(self) -> None:
         """Apply all pending updates, waiting for their averaged gradients."""
+        self._confirm_once()
+        while self._pending:
+            self._await(next(iter(self._pending)))
+            self._finish([key for key, due in self._pending.items() if due.round.done])
+
+    def _confirm_once(self) -> None:
         confirm_sums = self._confirm_sums
         self._confirm_sums = None
         if confirm_sums is not None:
             confirm_sums()
-        while self._pending:
-            self._await(next(iter(self._pending)))
-            self._finish([key for key, due in self._pending.items() if due.round.done])
 
     def defer_zero_grad(self, set_to_none: bool) -> None:
         """Schedule ``zero_grad`` for gradients in flight, to take effect after their updates."""
@@ -161,12 +233,9 @@ class DelayedSteps:
     def _finish(self, keys: list[int]) -> None:
         """Update parameters whose averaged gradients have arrived. Failures are not retried."""
         updates = []
-        for key in keys:
-            due = self._pending.pop(key)
-            due.round.tracked.step_pending = False
+        for due in self._take_updates(keys):
             if due.round.wait():
                 due.require_unchanged()
-                self._writes.compare(due.round.tracked.parameter, due.round.tracked.spec.name)
                 updates.append((due, due.round.mean(), due.round.tracked.parameter.grad))
         for due, mean, _ in updates:
             due.round.tracked.parameter.grad = mean
@@ -175,6 +244,17 @@ class DelayedSteps:
         finally:
             for due, mean, current in updates:
                 _restore_grad(due, mean, current)
+
+    def _take_updates(self, keys: list[int]) -> list[DelayedStep]:
+        """Remove these updates and the rest of their packs, whose means would lie unwatched."""
+        taken = []
+        for key in keys:
+            if key in self._pending:
+                taken += map(self._pending.pop, self._packs.get(key, [key]))
+        for due in taken:
+            due.round.tracked.step_pending = False
+            allow_access(due.round.tracked.parameter)
+        return taken
 
     def _step(self, due: list[DelayedStep]) -> None:
         by_options: dict[int, list[DelayedStep]] = {}

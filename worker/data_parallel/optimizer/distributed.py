@@ -84,8 +84,7 @@ class Distributed(WrappedOptimizer):
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
         """Wait for the averaged gradients, then perform an optimization step.
 
-        With ``cross_barrier``, return immediately and update each parameter when a forward pass
-        needs it.
+        With ``cross_barrier``, return immediately and update each parameter when it is next used.
 
         Args:
             closure: Reevaluates the model and returns the loss. Gradients are averaged after each
@@ -96,7 +95,10 @@ class Distributed(WrappedOptimizer):
         """
         vars(self)[STEP_CALLED] = True
         step = partial(self._run_distributed_step, self._instance_step_override or super().step)
-        return run_step(self, step, closure, args, kwargs)
+        try:
+            return run_step(self, step, closure, args, kwargs)
+        finally:
+            self._intercept_access()  # only now, since gradsum's own listeners need no update
 
     step.hooked = True  # type: ignore[attr-defined]  # the inner step runs the step hooks
     vars(step)[SETS_STEP_CALLED] = True
@@ -116,6 +118,16 @@ class Distributed(WrappedOptimizer):
         return result
 
     @untraced
+    def _intercept_access(self) -> None:
+        if self._delayed is not None:
+            self._delayed.intercept(self._apply_on_access)
+
+    def _apply_on_access(self, parameter: torch.Tensor) -> None:
+        """Apply a delayed update. Until then, the parameter keeps this optimizer alive."""
+        if self._delayed is not None:
+            self._delayed.apply_on_access(parameter)
+
+    @untraced
     def _is_probe(self) -> bool:
         self._apply_delayed_steps()
         return is_probe_step(self)
@@ -130,6 +142,8 @@ class Distributed(WrappedOptimizer):
             rounds = self._gradients.close_async(groups)
             self._gradients.joined_rates.require_equal()
             self._delayed.defer(rounds, groups, self._gradients.pushes.confirm_sums)
+            if self._delayed.apply_aliased():
+                self._explain_wait("some sums", "a kept alias of a parameter, as in a state dict")
             self._end_distributed_step()
             return True
         if closure is None and self._skipping and self._gradients.touched:
@@ -316,10 +330,14 @@ class Distributed(WrappedOptimizer):
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
         reason = reason or self._gradients.pushes.find_barrier()
-        if reason is not None and reason not in self._gradsum_reasons_to_wait:
-            self._gradsum_reasons_to_wait.add(reason)
-            _log.warning("cross_barrier: step() waits for all sums, because of %s", reason)
+        if reason is not None:
+            self._explain_wait("all sums", reason)
         return reason is None
+
+    def _explain_wait(self, awaited: str, reason: str) -> None:
+        if reason not in self._gradsum_reasons_to_wait:
+            self._gradsum_reasons_to_wait.add(reason)
+            _log.warning("cross_barrier: step() waits for %s, because of %s", awaited, reason)
 
     def _step_delayed_groups(self, groups: list[Group]) -> None:
         """Run the original step on ``groups``, without grad, inference mode or autocast."""

@@ -254,6 +254,11 @@ class PackedRound:
         self._position = position
 
     @property
+    def unit(self) -> BufferRound:
+        """The sum of the whole buffer, whose means are all stored at once."""
+        return self._round
+
+    @property
     def done(self) -> bool:
         return self._round.handle.done()
 

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -28,18 +28,13 @@ from gradsum.worker.compat.modules import (
     is_compiled,
     register_load_pre_hook,
 )
+from gradsum.worker.data_parallel.optimizer.pending_parameters import uses_values
+from gradsum.worker.tensors.nested import list_tensors
 
 log = logging.getLogger(__name__)
 
 ModuleCallback = Callable[[torch.nn.Module], None]
 ApplySteps = Callable[[Iterable[torch.Tensor]], None]
-
-_METADATA_ONLY: Final = frozenset(
-    "dim size stride numel ndim shape dtype device layout is_cuda is_leaf is_sparse requires_grad "
-    "is_floating_point is_complex grad grad_fn data_ptr storage_offset nbytes itemsize name "
-    "element_size is_contiguous names output_nr".split()
-)
-"""Attributes and methods that do not read a tensor's values."""
 
 
 class ForwardOrder:
@@ -267,23 +262,11 @@ class _ReadObserver(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         given = kwargs or {}
-        name = getattr(func, "__name__", "")
-        if name == "__get__":
-            name = getattr(getattr(func, "__self__", None), "__name__", "")
-        if name not in _METADATA_ONLY:
-            for parameter in _parameters((args, given)):
-                self._on_read(parameter)
+        if uses_values(func):
+            for tensor in list_tensors((args, given)):
+                if isinstance(tensor, torch.nn.Parameter):
+                    self._on_read(tensor)
         return func(*args, **given)
-
-
-def _parameters(node: Any) -> Iterator[torch.nn.Parameter]:
-    if isinstance(node, torch.nn.Parameter):
-        yield node
-    elif isinstance(node, tuple | list):
-        for child in node:
-            yield from _parameters(child)
-    elif isinstance(node, dict):
-        yield from _parameters(tuple(node.values()))
 
 
 def _own(module: torch.nn.Module) -> list[torch.nn.Parameter]:
