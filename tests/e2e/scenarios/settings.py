@@ -163,7 +163,7 @@ def check_job(stage, kind, settings, number):
             dist.init_process_group(backend, store=store, rank=stage.rank, world_size=2)
         KEPT.append(dist.group.WORLD)
         stack.callback(dist.destroy_process_group)
-        shares = spy_on(stack, Tracked, "shared_grad")
+        shares = spy_on(stack, Tracked, "_open_shared")
         compares = spy_on(stack, DriftCheck, "__init__")
         registers = spy_on(stack, type(stage.session), "register")
         assert gradsum.push_pull(torch.tensor(math.inf), name="metric").isinf()

@@ -26,6 +26,7 @@ from gradsum.worker.compat.tensors import (
     get_storage_address,
     get_storage_id,
     get_version,
+    is_copy_on_write,
     lazy_clone,
     suspend_debugging,
 )
@@ -166,24 +167,32 @@ def _have_same_bits(first: torch.Tensor, second: torch.Tensor) -> bool:
 
 @functools.cache
 def _can_clone_lazily(device: torch.device) -> bool:
-    """Return whether a lazy clone shares memory while it is read, and keeps its values afterward.
+    """Return whether a lazy clone shares memory while it is read, and until it is written.
 
-    The write is tried on the CPU only, since reading its result would wait for a device.
+    The values are checked on the CPU only, since reading them would wait for a device.
     """
-    if device.type != "cpu" and not _can_clone_lazily(torch.device("cpu")):
-        return False
     with suspend_debugging(device):
-        tensor = torch.ones(2, dtype=torch.float32, device=device)
         try:
-            twin = lazy_clone(tensor)
-            foreach_copy_([torch.empty_like(tensor)], [tensor])
-            torch.empty_like(tensor).copy_(tensor)
-            tensor.half()
-            is_shared = _locate(tensor) == _locate(twin)
+            return _keeps_values() and _shares_until_written(device)
         except (RuntimeError, UsageError):  # this release or this device lacks a function
             return False
-        if not is_shared or device.type != "cpu":
-            return is_shared
-        tensor.data.add_(1)
-        has_moved = _locate(tensor) != _locate(twin)
-        return has_moved and tensor.tolist() == [2, 2] and twin.tolist() == [1, 1]
+
+
+def _keeps_values() -> bool:
+    tensor = torch.ones(2, dtype=torch.float32, device="cpu")
+    twin = lazy_clone(tensor)
+    tensor.data.add_(1)
+    has_moved = _locate(tensor) != _locate(twin)
+    return has_moved and tensor.tolist() == [2, 2] and twin.tolist() == [1, 1]
+
+
+def _shares_until_written(device: torch.device) -> bool:
+    tensor = torch.ones(2, dtype=torch.float32, device=device)
+    twin = lazy_clone(tensor)
+    foreach_copy_([torch.empty_like(tensor)], [tensor])
+    torch.empty_like(tensor).copy_(tensor)
+    tensor.half()
+    was_shared = _locate(tensor) == _locate(twin)
+    del twin  # or the write would make a copy, which CUDA does on the default stream
+    tensor.data.add_(1)
+    return was_shared and not is_copy_on_write(tensor)
