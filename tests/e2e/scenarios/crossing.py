@@ -11,9 +11,8 @@ import torch
 from torch import nn
 
 import gradsum
-from gradsum.errors import UsageError
 from tests.e2e.models import batch, seeded, square_loss, train, train_alone
-from tests.e2e.scenarios.api_semantics import equal_models, raises
+from tests.e2e.scenarios.api_semantics import equal_models
 from tests.e2e.stage import Stage, equal, scenario
 
 LATE: Final = 0.2
@@ -96,16 +95,14 @@ def cross_barrier_under_compile(stage: Stage) -> None:
 
 
 @scenario()
-def hooks_that_a_compiled_model_does_not_call_are_an_error(stage: Stage) -> None:
+def a_compiled_model_that_calls_no_hooks_gets_updated_weights(stage: Stage) -> None:
     """The plain model is named, but what runs was compiled before its hooks were there."""
     torch.compiler.reset()
     model = seeded(_deep)
     compiled: Any = torch.compile(model, backend="eager")
     compiled(batch(stage.rank, 99))
     optimizer = _crossing(model, model)
-    raises(
-        UsageError,
-        lambda: train(compiled, optimizer, square_loss, stage.rank, range(3)),
-        "used before its delayed step",
-        "compiled",
-    )
+    train(compiled, optimizer, square_loss, stage.rank, range(3))
+    alone = seeded(_deep)
+    train_alone(alone, _inner(alone), square_loss, stage.size, range(3))
+    equal_models(model, alone)

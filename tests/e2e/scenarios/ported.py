@@ -11,6 +11,7 @@ from torch.utils.checkpoint import checkpoint
 import gradsum as bps
 import gradsum.horovod as hvd
 from gradsum.errors import MismatchError, UsageError
+from gradsum.worker.compat.tensors import DisableTorchFunction
 from tests.e2e.models import batch, mlp, seeded, square_loss, train, train_alone, weights
 from tests.e2e.scenarios.ddp import Branches
 from tests.e2e.scenarios.training import STEPS, Digits, _cnn
@@ -326,7 +327,7 @@ def a_byteps_cross_barrier_loop_equals_the_single_process(stage: Stage) -> None:
 @scenario(ranks=(2,))
 def cross_barrier_applies_the_update_of_step_num_steps(stage: Stage) -> None:
     model = nn.Sequential(nn.Linear(2, 1, bias=False))
-    weight = nn.init.zeros_(model[0].weight).detach()  # reading it applies no update
+    weight = nn.init.zeros_(model[0].weight)
     plain = torch.optim.SGD(model.parameters(), lr=1.0)
     optimizer = bps.CrossBarrier(model, plain, model.named_parameters(), num_steps=3)
     seen = []
@@ -334,7 +335,8 @@ def cross_barrier_applies_the_update_of_step_num_steps(stage: Stage) -> None:
         optimizer.zero_grad()
         model(torch.full((1, 2), -2.0 * stage.rank)).sum().backward()
         optimizer.step()
-        seen.append(weight.mean().item())
+        with DisableTorchFunction():  # so that reading it applies no update
+            seen.append(weight.mean().item())
     assert seen == [0, 1, 3, 3, 4], seen
     optimizer.flush()
     assert weight.tolist() == [[5, 5]]
