@@ -23,6 +23,7 @@ def main(act, where=""):
     exchange.labels[0] = "stage 0"
     model = torch.nn.Linear(2, 2)
     if act in ("step", "slow"):
+        gradsum.broadcast_parameters(model.state_dict())
         optimizer = gradsum.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.1), named_parameters=model.named_parameters()
         )

@@ -105,3 +105,8 @@ def train(model: M, optimizer: Any, loss: Loss, rank: int, steps: Iterable[int])
 def weights(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     for name, p in model.named_parameters():
         yield name, p.detach()
+
+
+def count_check_bytes(steps: int, parameters: int) -> int:
+    """Return what a rank pushes to compare the rates of each step, and the first weights."""
+    return 8 * (33 * steps + 8 * parameters)

@@ -52,8 +52,7 @@ def train_workers():
     gradsum.init()
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 64)
-    rate = 0.1 + (MISTAKE == "rates") * gradsum.rank()
-    optimizer = torch.optim.SGD(model.parameters(), lr=rate)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     if MISTAKE != "unwrapped":
         optimizer = gradsum.DistributedOptimizer(optimizer, model=model)
     with contextlib.suppress(Exception):
@@ -86,7 +85,7 @@ def run_trainer():
         trainer.train()
 
 
-if MISTAKE in ("drift", "rates", "unwrapped"):
+if MISTAKE in ("drift", "unwrapped"):
     train_workers()
 elif MISTAKE == "trainer":
     run_trainer()

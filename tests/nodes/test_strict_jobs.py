@@ -71,7 +71,6 @@ def test_a_node_that_has_not_entered_fails_alone(tmp_path):
     ("mistake", "drift", "text"),
     [
         ("drift", "error", "replicas have drifted apart"),  # found while the ranks exit
-        ("rates", "off", "learning rates of"),  # on rank 0 alone
         ("unwrapped", "warn", "were not summed"),  # at exit
     ],
 )

@@ -1,9 +1,9 @@
 """Lets the ranks sum again once all of them have called ``join()`` (E7).
 
 The ranks have made different numbers of calls and steps. Every counter by which they match their
-calls therefore takes its highest value, and the wrapped optimizers and their GradScalers take the
-state that belongs to the final weights. If any rank uses a feature whose state cannot be aligned,
-sums stay refused.
+calls therefore takes its highest value, and the wrapped optimizers with their GradScalers and
+schedulers take the state that belongs to the final weights. If any rank uses a feature whose state
+cannot be aligned, sums stay refused.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def reopen(client: Client, last: int, steps_differ: bool) -> None:
         _raise_counters(client, broadcast.value(client, counters, root, "counters after join"))
     for optimizer in optimizers:
         broadcast.optimizer_state(client, optimizer, last)
-        optimizer.require_equal_rates()
+        optimizer.copy_schedulers(client, last)
     if session.reopen():
         client.catch_up()
 

@@ -148,8 +148,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """Apply the parameter updates that ``cross_barrier`` has delayed."""
         raise NotImplementedError
 
-    def require_equal_rates(self) -> None:
-        """Make every later step raise MismatchError if the ranks' learning rates differ."""
+    def copy_schedulers(self, client: Any, root: int) -> None:
+        """Give this optimizer's schedulers the state that they have on ``root``. Collective."""
         raise NotImplementedError
 
     def find_scaler(self) -> Any:

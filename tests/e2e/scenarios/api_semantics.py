@@ -241,7 +241,7 @@ def accumulation_windows(stage: Stage) -> None:
             optimizer.zero_grad()
             seen.append(w.item())
     close(seen, [-0.165, -0.55, -0.825])
-    equal(stage.pushes() - before, 3, "pushes")
+    equal(stage.pushes() - before, 3 + 3 + 1, "pushes of gradients, rates and the first weights")
     stage.same(w)
 
 
@@ -360,7 +360,7 @@ def no_sync_around_backward_only(stage: Stage) -> None:
         push(w, 4.0)
         optimizer.step()
         equal(w.item(), -8.0 * step)
-        equal(stage.pushes() - before, 1, "pushes")
+        equal(stage.pushes() - before, 2 + int(step == 1), "pushes, with the checks of a step")
     try:
         with optimizer.no_sync():
             raise KeyError

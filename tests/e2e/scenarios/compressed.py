@@ -228,7 +228,7 @@ def auto_compresses_slow_links_only(stage: Stage) -> None:
         what="the status says so",
     )
     core = stage.session.io_thread.core
-    assert {spec.wire for spec in core.table.since(0)} == {"float32", "int8/256"}
+    assert {spec.wire for spec in core.table.since(0)} == {"float32", "float64", "int8/256"}
 
 
 @scenario()
@@ -250,6 +250,7 @@ def a_list_of_small_and_large_tensors_is_compressed(stage: Stage) -> None:
 def discarded_gradients_leave_nothing_behind(stage: Stage) -> None:
     """As in a GAN, whose generator's pass also reaches the discriminator."""
     layer = nn.Linear(256, 64, bias=False)
+    gradsum.broadcast_parameters(layer.state_dict())
     optimizer = gradsum.DistributedOptimizer(
         torch.optim.SGD(layer.parameters(), lr=1.0),
         model=layer,

@@ -123,8 +123,8 @@ def packing_begins_at_the_first_fence(stage: Stage) -> None:
     status = stage.status()
     equal(status["epoch"], stage.epoch())
     assert status["packing"] >= len(ps)
-    equal(pushes[0], len(ps), "pushes before packing")
-    equal(pushes[-1], 2, "pushes after packing: one buffer per dtype")
+    equal(pushes[0], len(ps) + 2, "pushes before packing, with the rates and weights")
+    equal(pushes[-1], 3, "pushes after packing: one buffer per dtype, and the rates")
     assert len(set(stage.gather(stage.epoch()))) == 1
     stage.same(*ps)
 
@@ -140,7 +140,7 @@ def packing_can_be_turned_off(stage: Stage) -> None:
         for p in ps:
             push(p, stage.mine(1.0, 3.0))
         optimizer.step()
-        equal(stage.pushes() - before, 5)
+        equal(stage.pushes() - before, 7 if step == 1 else 6, "pushes, with the checks of a step")
         equal([p.item() for p in ps], [-2.0 * step] * 5)
     equal((stage.status()["packing"], stage.epoch()), (0, epoch))
 

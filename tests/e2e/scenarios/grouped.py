@@ -21,6 +21,7 @@ from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.hierarchical import ranks as machine_ranks
 from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
+from tests.e2e.models import count_check_bytes
 from tests.e2e.scenarios.backend import group
 from tests.e2e.stage import Stage, equal, scenario
 
@@ -340,7 +341,8 @@ def machines_sum_without_a_process_group(stage: Stage) -> None:
         stage.again(local="group")
         check(plainly)
         marks = len(right)  # a bucket also counts the ranks that have each gradient
-        equal(pushed(stage), 2 * STEPS * 4 * (ELEMENTS + marks), "bytes")
+        checks = stage.size * count_check_bytes(STEPS, len(right))
+        equal(pushed(stage), 2 * STEPS * 4 * (ELEMENTS + marks) + checks, "bytes")
         check(with_horovod)
         check(with_byteps_ddp)
         assert not dist.is_initialized()

@@ -7,7 +7,6 @@ import io
 import itertools
 import time
 import weakref
-from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -410,13 +409,11 @@ def _train_with_schedule(stage, is_copied, **options):
 
 
 @scenario()
-def learning_rates_are_equal_after_join_or_the_step_is_refused(stage):
+def learning_rates_are_equal_after_join(stage):
     for options in ({}, {"cross_barrier": True}):
-        _train_with_schedule(stage, True, **options)
-        stage.again()
-        train = partial(_train_with_schedule, stage, False, **options)
-        raises(MismatchError, train, "learning rates of opt0 differ", "scheduler.load_state_dict")
-        stage.again()
+        for is_copied in (True, False):
+            _train_with_schedule(stage, is_copied, **options)
+            stage.again()
 
 
 @scenario()

@@ -67,7 +67,7 @@ def a_skipped_step_leaves_nothing_in_flight(stage: Stage) -> None:
                 scaler.step(optimizer)
                 scaler.update()
         equal(p.item(), -2.0)
-        equal(stage.pushes() - before, 2, "pushes")
+        equal(stage.pushes() - before, 4 if warm else 5, "pushes, with the checks of a step")
         equal(stage.open_rounds(), 0, "open rounds")
         stage.same(p)
 

@@ -95,6 +95,20 @@ def expect(stage, *patterns):
     assert all(re.search(pattern, "\n".join(found)) for pattern in patterns), found
 
 
+@contextlib.contextmanager
+def expect_unequal_rates(stage, way, *patterns):
+    """A wrapped optimizer refuses the step. Other front ends only warn."""
+    if way in ("ddp", "fsdp"):
+        with expect(stage, *patterns):
+            yield
+        return
+    with pytest.raises(MismatchError, match="learning rates of opt0 differ"):
+        yield
+    stage.meet()
+    leave()
+    stage.again()
+
+
 def train_through_a_join(stage, way, left_out=None):
     def start():
         script = Script(stage, way)
@@ -159,7 +173,9 @@ def check_outcomes(stage, way):
         assert "outcomes" not in str(
             [h.__module__ for h in script.model._forward_pre_hooks.values()]
         )
-    with expect(stage, "learning rates differ between ranks 0 and 1 before step 8"):
+    with expect_unequal_rates(
+        stage, way, "learning rates differ between ranks 0 and 1 before step 8"
+    ):
         script = Script(stage, way)
         for step in range(8):
             script.optimizer.param_groups[0]["lr"] = 0.01 * (1 + stage.rank * (step == 5))
@@ -168,9 +184,11 @@ def check_outcomes(stage, way):
         Script(stage, way, attach=False).train(range(4))
     with expect(stage):
         train_through_a_join(stage, way)
-    with expect(stage, r"group 0 has 0\.\d+ and 0\.005;.*scheduler"):
+    with expect_unequal_rates(stage, way, r"group 0 has 0\.\d+ and 0\.005;.*scheduler"):
         train_through_a_join(stage, way, "scheduler")
-    with expect(stage, "learning rates", "optimizer states differ.*'step' of 'down.weight'"):
+    with expect_unequal_rates(
+        stage, way, "learning rates", "optimizer states differ.*'step' of 'down.weight'"
+    ):
         train_through_a_join(stage, way, "optimizer")
 
 

@@ -25,7 +25,7 @@ from typing import Any
 
 import torch
 
-from gradsum.errors import UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.compat.autograd import is_in_backward, is_transformed
 from gradsum.worker.compat.tensors import get_storage_id, get_version
 from gradsum.worker.data_parallel.optimizer.own_gradient import count_holders
@@ -115,15 +115,22 @@ class DelayedSteps:
         self._thread = 0  # that has called step()
         self._streams: dict[torch.device, Any] = {}  # that were current in step()
         self._confirm_sums: Callable[[], None] | None = None
+        self._require_equal: Callable[[], None] = lambda: None
 
     def defer(
-        self, rounds: Iterable[GradientRound], groups: list[Group], confirm_sums: Callable[[], None]
+        self,
+        rounds: Iterable[GradientRound],
+        groups: list[Group],
+        confirm_sums: Callable[[], None],
+        require_equal: Callable[[], None],
     ) -> None:
         """Queue a parameter update for each gradient in flight, highest priority first.
 
-        ``confirm_sums`` is called before the script reads the weights.
+        ``confirm_sums`` is called before the script reads the weights, and ``require_equal`` before
+        any update. If that raises MismatchError, the whole step is dropped.
         """
         self._confirm_sums = confirm_sums
+        self._require_equal = require_equal
         options = {id(p): kept for kept in map(GroupSnapshot, groups) for p in kept.live["params"]}
         for round_ in sorted(rounds, key=lambda r: r.urgency):
             key = id(round_.tracked.parameter)
@@ -232,6 +239,12 @@ class DelayedSteps:
 
     def _finish(self, keys: list[int]) -> None:
         """Update parameters whose averaged gradients have arrived. Failures are not retried."""
+        try:
+            self._require_equal()
+        except MismatchError:
+            for due in self._take_updates(list(self._pending)):
+                due.round.discard()
+            raise
         updates = []
         for due in self._take_updates(keys):
             if due.round.wait():

@@ -50,6 +50,7 @@ from gradsum.worker.steps.clip_grad import mark_sparse
 from gradsum.worker.steps.events import find_last_scaler, is_probe_step, observe_scalers, run_step
 from gradsum.worker.steps.optimizer_wrappers import parameters_of, unwrap_optimizer
 from gradsum.worker.steps.progress import count_step
+from gradsum.worker.steps.schedulers import copy_schedulers
 from gradsum.worker.steps.wrapping import (
     add_mixin,
     original_class,
@@ -137,11 +138,10 @@ class Distributed(WrappedOptimizer):
         """Delay the step and return True, or wait for the averaged gradients and return False."""
         groups = self.param_groups
         self._gradients.drift.begin_step()
-        self._gradients.joined_rates.begin_comparison(groups)
         if self._delayed is not None and self._may_delay(closure):
-            rounds = self._gradients.close_async(groups)
-            self._gradients.joined_rates.require_equal()
-            self._delayed.defer(rounds, groups, self._gradients.pushes.confirm_sums)
+            rounds = self._gradients.close_async(groups, stepping=True)
+            confirm_sums = self._gradients.pushes.confirm_sums
+            self._delayed.defer(rounds, groups, confirm_sums, self._gradients.checks.require_equal)
             if self._delayed.apply_aliased():
                 self._explain_wait("some sums", "a kept alias of a parameter, as in a state dict")
             self._end_distributed_step()
@@ -154,12 +154,17 @@ class Distributed(WrappedOptimizer):
         if closure is None and not self._skipping and not self._gradients.synchronized:
             self._synchronize(stepping=True)
         if closure is None:
-            self._gradients.joined_rates.require_equal()
+            self._require_equal_ranks()
         return False
 
     @untraced
+    def _require_equal_ranks(self) -> None:
+        gradients = self._gradients
+        gradients.checks.begin(self.windows, self.param_groups, gradients.drift.model)
+        gradients.checks.require_equal()
+
+    @untraced
     def _end_distributed_step(self) -> None:
-        self._gradients.compare_rates(self.param_groups)
         self._gradients.drift.end_step(self.windows, self.windows)
         self._gradients.mark_applied()
         count_step(self)
@@ -246,9 +251,9 @@ class Distributed(WrappedOptimizer):
         """Set the count of gradient accumulation windows to the job's, after joining it late."""
         self._gradients.catch_up()
 
-    def require_equal_rates(self) -> None:
-        """Make every later step raise MismatchError if the ranks' learning rates differ."""
-        self._gradients.joined_rates.enabled = True
+    def copy_schedulers(self, client: Client, root: int) -> None:
+        """Give this optimizer's schedulers the state that they have on ``root``. Collective."""
+        copy_schedulers(client, self, root)
 
     def find_scaler(self) -> Any:
         """Return the GradScaler of the last step, or None."""
@@ -362,7 +367,7 @@ class Distributed(WrappedOptimizer):
         def call() -> Any:
             loss = closure()
             self.synchronize()
-            self._gradients.joined_rates.require_equal()
+            self._require_equal_ranks()
             return loss
 
         return call
@@ -447,6 +452,7 @@ def wrap(
         state,
         average=average,
         sparse_model=model if sparse_gradients else None,
+        has_steps=True,
     )
     with defer_collection(sum(len(group["params"]) for group in groups)):
         gradients.track_parameters(groups)

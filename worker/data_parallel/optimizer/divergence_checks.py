@@ -1,12 +1,11 @@
 """Detects mistakes that would silently make an optimizer's weights diverge between ranks.
 
-Two checks name a cause: skipping a batch on some ranks only, and stepping with different learning
-rates. The drift check finds the effect of all others. None of them blocks training.
+One check names a cause: skipping a batch on some ranks only. The drift check finds the effect of
+others. Neither blocks training, unlike those of step_checks.py.
 """
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -15,8 +14,6 @@ from typing import Any, Final
 import torch
 
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
-from gradsum.strict import warn_of_result
-from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
 from gradsum.worker.features.components import Component
@@ -25,13 +22,6 @@ from gradsum.worker.steps.drift import DriftCheck, is_enabled
 from gradsum.worker.steps.models import find_model
 from gradsum.worker.tensors.parameter_names import ParameterNames
 
-MAX_CHECK_INTERVAL: Final = 1024
-"""Maximum number of steps between two comparisons of learning rates."""
-
-MAX_GROUPS: Final = 64
-"""Parameter groups to compare. Schedulers change all groups, so the first ones are enough."""
-
-_LOG: Final = logging.getLogger("gradsum.worker")
 POLL_INTERVAL: Final = 5.0
 """Seconds to wait for the other ranks' answers before rechecking this rank's progress."""
 
@@ -112,52 +102,3 @@ def _discard_mismatch(rank: int, group: str, window: int) -> MismatchError:
         peer=f"rank {rank}",
         hint="skip a batch on all ranks or on none: push_pull() a flag to agree on it",
     )
-
-
-class LearningRateCheck:
-    """Warns if ranks step an optimizer with different learning rates.
-
-    This happens if a scheduler depends on a rank's local loss or data. Rates are exchanged after
-    the 1st, 2nd, 4th, 8th ... step, then after every 1024th. The result is read after a later step.
-    Between nodes and in elastic jobs, an OutcomeCheck compares them instead.
-    """
-
-    def __init__(self, session: Session, group: str, *, enabled: bool = True) -> None:
-        self._enabled = enabled
-        self._session = session
-        self._group = group
-        self.steps = 0
-        self._answer: Callable[[float], dict[int, Any]] | None = None
-
-    def compare(self, groups: list[dict[str, Any]]) -> None:
-        """Count a step, and compare the learning rates of ``groups`` across ranks when due."""
-        self.steps += 1
-        if self._answer is not None:
-            self._compare(self._answer)
-        due = self.steps % MAX_CHECK_INTERVAL == 0 or self.steps & (self.steps - 1) == 0
-        if due and self._enabled and not self._session.elastic:  # joiners have made fewer steps
-            mine = [format_rate(group.get("lr")) for group in groups[:MAX_GROUPS]]
-            self._answer = self._session.gather_async(f"learning rates of {self._group}", mine)
-
-    def _compare(self, answer: Callable[[float], dict[int, Any]]) -> None:
-        try:
-            seen = answer(0.0)
-        except StallTimeout:
-            return  # some ranks have not finished that step yet
-        except GradsumError:
-            seen = {}  # a rank has left or failed, which the sums report
-        self._answer = None
-        rates = {rank: ", ".join(dict.fromkeys(texts)) for rank, texts in seen.items()}
-        if len(set(rates.values())) > 1 and self._session.rank == min(rates):
-            warn_of_result(
-                _LOG,
-                "learning rates of %s differ, so weights drift apart: %s; give schedulers values "
-                "that are equal on all ranks, such as push_pull(loss, name='loss')",
-                self._group,
-                format_by_rank(rates),
-            )
-
-
-def format_rate(rate: Any) -> str:
-    """Return a rate with six digits, which hides the rounding of different processors."""
-    return f"{float(rate):g}" if isinstance(rate, int | float | torch.Tensor) else str(rate)

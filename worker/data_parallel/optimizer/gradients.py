@@ -36,7 +36,6 @@ from gradsum.worker.data_parallel.compression_state import CompressionState
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import sums_by_machine
 from gradsum.worker.data_parallel.optimizer.divergence_checks import (
     DiscardCheck,
-    LearningRateCheck,
     create_drift_check,
 )
 from gradsum.worker.data_parallel.optimizer.gradient_pushes import Pushes
@@ -44,15 +43,15 @@ from gradsum.worker.data_parallel.optimizer.gradient_scale import GradientScale
 from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes
 from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder, Readers
 from gradsum.worker.data_parallel.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
-from gradsum.worker.data_parallel.optimizer.rates_after_join import RatesAfterJoin
 from gradsum.worker.data_parallel.optimizer.sparse_pushes import SparsePushes
+from gradsum.worker.data_parallel.optimizer.step_checks import StepChecks
 from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
 from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.components import STEPS, Component
 from gradsum.worker.features.conflicts import SPARSE, SPLIT, refuse
 from gradsum.worker.features.ignored_settings import COPIED_GRADIENTS
 from gradsum.worker.polling import poll
-from gradsum.worker.steps.outcomes import OutcomeCheck, is_checked
+from gradsum.worker.steps.outcomes import OutcomeCheck
 from gradsum.worker.tensors.anchors import rewrite_gradients
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.holders import Holders, count_changes, find_holders, make_unique
@@ -79,12 +78,14 @@ class Gradients(Component):
         average: bool = True,
         by_machine: bool = True,
         sparse_model: torch.nn.Module | None = None,
+        has_steps: bool = False,
     ) -> None:
         """Prepare to reduce the gradients of ``groups``; ``track_parameters`` registers them.
 
         With ``average=False``, gradients are summed instead of averaged. With
         ``by_machine=False``, they are never summed within the machine first. The gradients of
-        the sparse embeddings in ``sparse_model`` stay sparse.
+        the sparse embeddings in ``sparse_model`` stay sparse. ``has_steps`` says that an optimizer
+        reports its steps, before which the ranks are compared.
         """
         self._client = client
         self._session = client.session
@@ -128,8 +129,9 @@ class Gradients(Component):
         client.features.add(self)
         self._order = order
         self.discards = DiscardCheck(self._session, self.group)
-        self.rates = LearningRateCheck(self._session, self.group, enabled=not is_checked(client))
-        self.joined_rates = RatesAfterJoin(client, self.group)
+        self.checks = StepChecks(client, self.group)
+        self._has_steps = has_steps
+        self._steps = 0
         self.drift = create_drift_check(client, self.group, naming, groups, self._tracked)
         tracked = self._tracked
         self._outcomes = OutcomeCheck(
@@ -164,6 +166,7 @@ class Gradients(Component):
             self._compression,
             average=self._average,
             sparse_model=self.sparse_model,
+            has_steps=self._has_steps,
         )
         moved.track_parameters(groups)
         return moved
@@ -244,6 +247,8 @@ class Gradients(Component):
         self._scales = [tracked.scale for tracked in self._tracked if tracked.scale]
         self._window.grow(len(new))
         self._pushes.grow(len(new), self.group)
+        if self._has_steps:
+            self.checks.register(self._tracked)
         self._link_overlapping({id(parameter) for _, parameter in fresh})
 
     def _create_tracked(
@@ -399,6 +404,7 @@ class Gradients(Component):
                 round_.tracked.mark_modified()
                 self._record_mean(round_)
         self._withdraw_means()
+        self.checks.abstain(self.windows)  # or ranks that have called step() would wait for it
         pushed = [round_.wait() for round_ in self._pushes.drop(self._window.close([]))]
         if any(pushed):
             name = self._tracked[index].spec.name
@@ -476,7 +482,7 @@ class Gradients(Component):
             stepping: Whether the step follows immediately, with no backward pass in between.
         """
         with rewrite_gradients(tracked.parameter for tracked in self._tracked):
-            rounds = self.close_async(groups)
+            rounds = self.close_async(groups, stepping=stepping)
             present = [round_ for round_ in rounds if round_.wait()]
             for round_ in present:  # after all waits, so that a device's sums are copied together
                 round_.finish()
@@ -488,7 +494,7 @@ class Gradients(Component):
         self.mark_consumed()
         self._suspend_overlapping()
 
-    def close_async(self, groups: list[dict[str, Any]]) -> list[GradientRound]:
+    def close_async(self, groups: list[dict[str, Any]], *, stepping: bool) -> list[GradientRound]:
         """Close the accumulation window, and return its reductions without waiting for them."""
         self._session.check()
         self.track_parameters(groups)
@@ -501,6 +507,8 @@ class Gradients(Component):
         if self._compression.means:
             self._withdraw_means()
         self._compression.mark_summed()
+        if stepping:
+            self.checks.begin(self._window.version, groups, self.drift.model)
         return self._end()
 
     def _find_unsent(self) -> list[int]:
@@ -528,6 +536,7 @@ class Gradients(Component):
     def _end(self) -> list[GradientRound]:
         if self._session.settings.share_gradients and self.windows and not self._session.sharing:
             self._client.features.announce(COPIED_GRADIENTS)  # known only after a first sum
+        self.checks.abstain(self.windows)
         push = self._find_unsent()
         first = self._window.first_window()
         end = self._window.close(push)
@@ -556,6 +565,7 @@ class Gradients(Component):
         first = self._window.first_window()
         end = self._window.close([])
         self._report_first_window(first)
+        self.checks.abstain(self.windows)
         self._pushes.drop(end)
 
     def mark_step(self) -> None:
@@ -569,15 +579,9 @@ class Gradients(Component):
         for tracked in self._tracked:
             tracked.mark_consumed()
 
-    def compare_rates(self, groups: list[dict[str, Any]]) -> None:
-        """Count a step, and compare the learning rates across ranks when that is due."""
-        if self._client.split:  # ranks may differ in the groups that have only split parameters
-            split = set(map(id, self.list_split()))
-            groups = [group for group in groups if not split.issuperset(map(id, group["params"]))]
-        self.rates.compare(groups)
-
     def mark_applied(self) -> None:
         """Record that a step has used the gradients, so that manual writes start new ones."""
+        self._steps += 1
         for scale in self._scales:
             scale.stepped = not self._overlapping  # another optimizer may still step with them
 
@@ -594,12 +598,12 @@ class Gradients(Component):
 
     def get_counters(self) -> dict[tuple[str, str], int]:
         return {
-            (STEPS, self.group): self.rates.steps,
+            (STEPS, self.group): self._steps,
             ("discards", self.group): self.discards.count,
         }
 
     def raise_counters(self, theirs: Mapping[tuple[str, str], int]) -> None:
-        self.rates.steps = max(self.rates.steps, theirs.get((STEPS, self.group), 0))
+        self._steps = max(self._steps, theirs.get((STEPS, self.group), 0))
         self.discards.count = max(self.discards.count, theirs.get(("discards", self.group), 0))
 
     def list_pending(self) -> list[torch.Tensor]:
