@@ -17,7 +17,7 @@ import torch
 
 from gradsum.errors import UsageError
 from gradsum.worker.compat.modules import get_buffer_dict, get_parameter_dict, plain_name
-from gradsum.worker.compat.tensors import get_storage_id
+from gradsum.worker.compat.tensors import DisableTorchFunction, get_storage_id
 from gradsum.worker.features.conflicts import SPLIT, Use
 
 Named: TypeAlias = list[tuple[str, torch.Tensor]]
@@ -195,6 +195,7 @@ def _look_up(tensor: torch.Tensor) -> Holders | None:
 def _identify_memory(tensor: torch.Tensor) -> Hashable:
     """Return a key that a tensor shares with its aliases, even if it is empty or on ``meta``."""
     try:
-        return get_storage_id(tensor.untyped_storage()), tensor.storage_offset(), tensor.shape
+        with DisableTorchFunction():  # or it would wait for an update that cross_barrier delays
+            return get_storage_id(tensor.untyped_storage()), tensor.storage_offset(), tensor.shape
     except (RuntimeError, ValueError):  # sparse and lazy tensors have no storage
         return id(tensor)
