@@ -5,6 +5,7 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler
 
+from gradsum.config import load
 from gradsum.errors import MismatchError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
@@ -117,6 +118,18 @@ def test_correct_beginnings_are_accepted(case):
         assert not torch.equal(model[2].bias, before)
 
     NaiveCluster(2, drift="off" if case == "drift off" else "warn").run(work)
+
+
+def test_a_rank_that_compares_nothing_keeps_no_other_waiting():
+    def work(client):
+        client.session.settings = load({"drift": "off"} if client.session.rank else {}, {})
+        model = net()
+        optimizer = wrap_model(client, model)
+        for _ in range(2):
+            take_step(optimizer, model)
+        return weights(model)
+
+    assert_equal(*NaiveCluster(2).run(work))
 
 
 def test_added_parameters_are_compared_too():

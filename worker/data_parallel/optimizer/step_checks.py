@@ -109,17 +109,27 @@ class StepChecks:
 
     def begin(self, window: int, groups: Groups, model: torch.nn.Module | None) -> None:
         """Send the ballots for the step of a window, unless that has been done."""
+        if self._client.session.settings.drift == "off":
+            self._abstain_from_weights()
+            self.abstain(window)
+            return
         self.abstain(window - 1)
         for replicas in self._replicas:
             if replicas.rates.count >= window:
                 continue
-            if not replicas.weights.count and self._client.session.settings.drift != "off":
+            if not replicas.weights.count:
                 judge = partial(_require_equal_weights, replicas.members)
                 self._send(replicas.weights, _describe_weights(replicas.members, model), judge)
             rates = replicas.fold_rates(groups)
             own = [_read_rate(group) for group in groups]
             judge = partial(_require_equal_rates, self._group, self._client.session.rank, own)
             self._send(replicas.rates, np.concatenate([[1], rates, rates * rates]), judge)
+
+    def _abstain_from_weights(self) -> None:
+        """Let the ranks that have another setting complete their ballot."""
+        for replicas in self._replicas:
+            if not replicas.weights.count:
+                replicas.weights.submit(self._client.session, None, Discard(), HIGHEST_PRIORITY)
 
     def _send(self, entry: Entry, values: Array, judge: Callable[[Array], None]) -> None:
         ballot = torch.from_numpy(values)
