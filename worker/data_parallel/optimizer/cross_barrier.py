@@ -260,7 +260,7 @@ class DelayedSteps:
 
     def _take_updates(self, keys: list[int]) -> list[DelayedStep]:
         """Remove these updates and the rest of their packs, whose means would lie unwatched."""
-        taken = []
+        taken: list[DelayedStep] = []
         for key in keys:
             if key in self._pending:
                 taken += map(self._pending.pop, self._packs.get(key, [key]))
