@@ -65,6 +65,14 @@ Tensor alias(const Tensor& tensor) {
   return result;
 }
 
+// Like a kernel that asks for a mutable pointer, end the sharing of memory with a lazy clone.
+Tensor prepare_write(const Tensor& tensor) {
+  if (tensor.has_storage()) {
+    tensor.storage().mutable_data();
+  }
+  return tensor;
+}
+
 Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
   bool is_plain = to.dtype() == from.dtype() && to.sizes() == from.sizes() &&
                   to.is_contiguous() && from.is_contiguous() &&
@@ -73,7 +81,7 @@ Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
     return at::native::copy_(to, from, non_blocking);
   }
   c10::DeviceGuard guard(to.device());
-  launch([target = alias(to), source = alias(from).expand(to.sizes())] { target.copy_(source); });
+  launch([target = alias(prepare_write(to)), source = alias(from).expand(to.sizes())] { target.copy_(source); });
   return to;
 }
 
@@ -101,6 +109,12 @@ void call_cpu_kernel(const OperatorHandle& op, Stack* stack) {
 class KernelCall {
  public:
   KernelCall(const OperatorHandle& op, Stack given) : op(op), arguments(std::move(given)) {
+    for (size_t index = 0; index < arguments.size(); ++index) {
+      const c10::AliasInfo* info = op.schema().arguments()[index].alias_info();
+      if (info && info->isWrite()) {
+        map_tensors(arguments[index], prepare_write);
+      }
+    }
     for (IValue& argument : arguments) {
       if (argument.isDevice()) {
         device = argument.toDevice();
