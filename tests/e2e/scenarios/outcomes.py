@@ -102,7 +102,7 @@ def expect_unequal_rates(stage, way, *patterns):
         with expect(stage, *patterns):
             yield
         return
-    with pytest.raises(MismatchError, match="learning rates of opt0 differ"):
+    with pytest.raises(gradsum.errors.MismatchError, match="learning rates of opt0 differ"):
         yield
     stage.meet()
     leave()
