@@ -117,7 +117,7 @@ def test_correct_beginnings_are_accepted(case):
         take_step(optimizer, model)
         assert not torch.equal(model[2].bias, before)
 
-    NaiveCluster(2, drift="off" if case == "drift off" else "warn").run(work)
+    NaiveCluster(2, drift="off" if case == "drift off" else "auto").run(work)
 
 
 def test_a_rank_that_compares_nothing_keeps_no_other_waiting():

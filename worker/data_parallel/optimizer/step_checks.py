@@ -109,7 +109,7 @@ class StepChecks:
 
     def begin(self, window: int, groups: Groups, model: torch.nn.Module | None) -> None:
         """Send the ballots for the step of a window, unless that has been done."""
-        if self._client.session.settings.drift == "off":
+        if self._client.session.settings.drift in ("off", "warn"):
             self._abstain_from_weights()
             self.abstain(window)
             return
