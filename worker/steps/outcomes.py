@@ -14,7 +14,6 @@ the job. The coordinator compares the reports, so no rank waits for another or f
 from __future__ import annotations
 
 import contextlib
-import gc
 import hashlib
 import math
 import struct
@@ -38,6 +37,7 @@ from gradsum.worker.features.components import Component, LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.drift import MAX_INTERVAL, describe_part, is_enabled
 from gradsum.worker.steps.input_hook import InputHook
+from gradsum.worker.steps.instances import find_instances
 from gradsum.worker.steps.measures import Measures
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
 from gradsum.worker.steps.weights import to_local
@@ -400,10 +400,7 @@ def _flatten(value: object, depth: int = 6) -> Iterator[object]:
 
 def _has_sampler(replicas: int) -> bool:
     """Return whether a DistributedSampler for so many ranks exists. This searches all objects."""
-    kinds: list[type] = [DistributedSampler]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    samplers = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
+    samplers = find_instances(DistributedSampler)
     return any(vars(sampler).get("num_replicas") == replicas for sampler in samplers)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import math
 import warnings
 from collections.abc import Iterator, Mapping
@@ -13,10 +12,10 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
-from gradsum.worker.compat.optimizers import INNER_SCHEDULERS, LAST_RATES
+from gradsum.worker.compat.optimizers import LAST_RATES
 from gradsum.worker.data_parallel.elastic.leaves import Keys
-from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers, unwrap_optimizer
 from gradsum.worker.steps.parts import Parts
+from gradsum.worker.steps.schedulers import list_outer_schedulers, select_schedulers
 
 Scalars = dict[Keys, Any]
 """The numbers and texts of a state dict, by the keys that lead to them."""
@@ -32,26 +31,13 @@ def find_schedulers(parts: Parts) -> list[tuple[str, LRScheduler]]:
     """
     if not parts.optimizers:
         return []
-    kinds: list[type] = [LRScheduler]
-    for kind in kinds:
-        kinds.extend(kind.__subclasses__())
-    found = [each for each in gc.get_referrers(*kinds) if issubclass(type(each), LRScheduler)]
-    held = {id(inner) for each in found for inner in getattr(each, INNER_SCHEDULERS, ())}
-    held.update(map(id, parts.values()))
+    held = set(map(id, parts.values()))
+    found = [each for each in list_outer_schedulers() if id(each) not in held]
     return [
         (name, each)
         for name, optimizer in parts.optimizers.items()
-        for each in found
-        if id(each) not in held and _steers(each, optimizer)
+        for each in select_schedulers(found, optimizer)
     ]
-
-
-def _steers(scheduler: LRScheduler, optimizer: Optimizer) -> bool:
-    own = getattr(scheduler, "optimizer", None)
-    if not isinstance(own, Optimizer):
-        return False
-    outer = unwrap_optimizer(optimizer)
-    return unwrap_optimizer(own) in (outer, *find_inner_optimizers(outer))
 
 
 def read_plain_state(scheduler: LRScheduler) -> dict[str, Any]:
