@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import AllgatherOptions as AllgatherOptions  # noqa: TID251
 from torch._C._distributed_c10d import FileStore as FileStore  # noqa: TID251
 from torch._C._distributed_c10d import HashStore as HashStore  # noqa: TID251
 from torch._C._distributed_c10d import PrefixStore as PrefixStore  # noqa: TID251
@@ -160,6 +161,12 @@ def register_backends(group: Any, gloo: Any, nccl: Any, other_device: str | None
     group._register_backend(torch.device("cuda"), *cuda)
     if other_device and other_device not in ("cpu", "cuda"):  # for barrier() and device_id=
         group._register_backend(torch.device(other_device), kinds.GLOO, gloo)
+
+
+@report_missing_names("torch")
+def share_name(group: Any, gloo: Any) -> None:
+    """Give a group the name that Gloo stores, but no backend for real tensors."""
+    group._register_backend(torch.device("meta"), ProcessGroup.BackendType.GLOO, gloo)
 
 
 @report_missing_names("torch")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from itertools import islice
 from types import CodeType, FrameType
@@ -132,12 +133,36 @@ _GATHER_SCHEDULERS: Final = (
 )
 
 
+class _ThreadState(threading.local):
+    gap: tuple[FrameType | None, FrameType | None] = (None, None)
+    """Two frames, the inner one first, between which searches see no others."""
+
+
+_thread: Final = _ThreadState()
+
+
 def _walk() -> Iterator[FrameType]:
     """Yield the frames outward, from the caller of the function that iterates."""
     frame: FrameType | None = sys._getframe(2)  # noqa: TID251
+    inner, outer = _thread.gap
     while frame is not None:
         yield frame
-        frame = frame.f_back
+        frame = outer if frame is inner else frame.f_back
+
+
+def find_calling_frame() -> FrameType:
+    """Return the frame that has called the caller of this function."""
+    return sys._getframe(2)  # noqa: TID251
+
+
+def call_from_frame(frame: FrameType, function: Callable[[], Any]) -> Any:
+    """Call a function, whose searches then see a running ``frame`` as its caller."""
+    former = _thread.gap
+    _thread.gap = (sys._getframe(), frame)  # noqa: TID251
+    try:
+        return function()
+    finally:
+        _thread.gap = former
 
 
 def find_trainer_phase() -> str:

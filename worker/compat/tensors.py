@@ -70,7 +70,7 @@ FOREACH_PREFIX: Final = "_foreach_"
 CONVERSIONS: Final = ("aten::_to_copy", "aten::_pin_memory", "aten::clone")
 COPIES: Final = ("aten::copy_", "aten::_foreach_copy_")
 
-_disable_modes = resolve_private(lambda: torch.utils._python_dispatch._disable_current_modes)
+disable_modes = resolve_private(lambda: torch.utils._python_dispatch._disable_current_modes)
 
 
 @contextmanager
@@ -80,7 +80,7 @@ def suspend_debugging(device: torch.device) -> Iterator[None]:
     A mode that looks for NaN or for synchronization would otherwise blame the script.
     """
     with ExitStack() as stack:
-        stack.enter_context(_disable_modes())
+        stack.enter_context(disable_modes())
         if device.type == "cuda" and (mode := torch.cuda.get_sync_debug_mode()):
             torch.cuda.set_sync_debug_mode(0)
             stack.callback(torch.cuda.set_sync_debug_mode, mode)

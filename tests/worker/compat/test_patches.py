@@ -37,6 +37,7 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
     "c10d": "distributed.distributed_c10d cuda",
     "dcp": "distributed.checkpoint.filesystem serialization",
     "ddp": "nn.parallel.distributed",
+    "dispatch": "",
     "dynamo": "_compile _dynamo.eval_frame _dynamo.compiled_autograd",
     "fsdp": f"{FSDP}._fsdp_state {FSDP}._fsdp_param distributed.fsdp._flat_param "
     "distributed.fsdp.fully_sharded_data_parallel distributed.fsdp._common_utils "

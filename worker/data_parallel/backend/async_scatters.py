@@ -19,6 +19,7 @@ import torch
 
 from gradsum.errors import StallTimeout
 from gradsum.worker.compat.autograd import call_after_backward, get_running_node, is_in_backward
+from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
@@ -135,6 +136,7 @@ class ScatterWork(PythonWork):
         self.join(timeout)
         return True
 
+    @hidden_from_modes
     @raises_runtime_errors
     def join(self, timeout: timedelta = NO_TIMEOUT) -> None:
         """Like ``wait``, for a caller that does not ask for this call's outputs."""

@@ -18,6 +18,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradsum.worker.compat.autograd import call_after_backward
+from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, CarriedWork
@@ -42,6 +43,7 @@ class LaunchedWork(CarriedWork):
         self._reader = callback
         return True
 
+    @hidden_from_modes
     def wait(self, timeout: timedelta = NO_TIMEOUT) -> bool:
         self._lanes.wait_event(self._end)
         if (reader := self._reader) is not None:

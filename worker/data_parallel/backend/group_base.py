@@ -37,6 +37,7 @@ class GroupBase(ProcessGroup):
 
     Attributes:
         device: The device to which torch would have bound this group, if any.
+        stand_in: The group that dispatch modes see in its carried calls (dispatch_modes.py).
     """
 
     _backend: Any  # NCCL, or Gloo in a group without it
@@ -48,6 +49,7 @@ class GroupBase(ProcessGroup):
         self._store = store
         self._plain: Any = ProcessGroup(*arguments)
         self._gloo: Any = ProcessGroup(*arguments)
+        self.stand_in: Any = ProcessGroup(*arguments)
         self._splits = itertools.count()
         self._hook_ids = itertools.count(-1, -1)  # torch counts upward
         self._pre_hooks: dict[int, Callable[[Any], None]] = {}

@@ -32,6 +32,7 @@ from gradsum.worker.compat.ddp import (
     is_inside_join,
     read_reducer,
 )
+from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp_reduce import find_fsdp_conversion
 from gradsum.worker.compat.stack import (
@@ -279,6 +280,7 @@ class ModelCalls:
             call_after_backward(self.collect)
 
     @untraced
+    @hidden_from_modes
     def collect(self) -> None:
         """Complete the buckets that have been started, also by a backward pass that has failed."""
         uncollected, self._uncollected = self._uncollected, []

@@ -27,6 +27,7 @@ from gradsum.errors import StallTimeout, UsageError
 from gradsum.strict import warn_of_result
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward
+from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
@@ -219,6 +220,7 @@ class CallOrder:
         else:
             self._calls.forget_ordered(only)
 
+    @hidden_from_modes
     def _wait_for(self, calls: list[OpenCall], timeout: timedelta = NO_TIMEOUT) -> None:
         try:
             for call in calls:
@@ -242,7 +244,7 @@ class OrderedWork(WrappedWork):
         self._call = call
         self._future: torch.futures.Future[Any] | None = None
 
-    @untraced
+    @hidden_from_modes
     def wait(self, timeout: timedelta | float = NO_TIMEOUT) -> bool:
         if isinstance(timeout, float | int):  # torch's own Work accepts seconds
             timeout = timedelta(seconds=timeout)

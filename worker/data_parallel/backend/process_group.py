@@ -8,6 +8,7 @@
   machines (sharded_calls.py).
 - Each call has one record (open_calls.py), which order, stalls, losses and barriers read.
 - A group that replaces NCCL keeps its order among all of these calls (order.py).
+- Dispatch modes see a carried call as torch's own operator (dispatch_modes.py).
 - With the setting ``verify``, Gloo or NCCL also sums samples of the first carried calls (verify/).
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
@@ -47,6 +48,7 @@ from gradsum.worker.compat.c10d import (
     FLAT_COLLECTIVES,
     Store,
     register_backends,
+    share_name,
     start_sequence_numbers,
 )
 from gradsum.worker.compat.ddp import find_hook_group, is_inside_join
@@ -65,6 +67,7 @@ from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.compared_shards import ShardRoutes
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
+from gradsum.worker.data_parallel.backend.dispatch_modes import dispatch_call, must_dispatch
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.group_base import GroupBase
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
@@ -172,6 +175,11 @@ def _read_all_reduce(
     return tensors, _Request(op, timeout, getattr(opts, "asyncOp", True))
 
 
+def _is_plain_sum(op: Any) -> bool:
+    """Return whether an all-reduce has an operation that the servers run."""
+    return bool(op == ReduceOp.SUM or op == ReduceOp.AVG)
+
+
 def _call(
     start: Callable[..., Any], name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Any:
@@ -184,10 +192,13 @@ def _call(
 
 def _make_method(route: str, name: str) -> Callable[..., Any]:
     def method(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
+        shards = self.parts.shards
+        if shards is not None and name in shards.methods and must_dispatch():
+            return dispatch_call(self, name, *args, **kwargs)
         for timeout in self.parts.timeouts.values():
             timeout.follow_backend()
         backward_calls.note_call()
-        shards, arguments = self.parts.shards, args or list(kwargs.values())
+        arguments = args or list(kwargs.values())
         if shards is None or name not in shards.methods:
             self._report_plaintext(name, arguments)
             traffic.count_transfer(name, [*args, *kwargs.values()], self.parts.remote_ranks)
@@ -245,6 +256,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             start_sequence_numbers(backend)
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
             register_backends(group, gloo, cuda, find_accelerator_type())
+        share_name(self.stand_in, gloo)
 
         session = parts.client.session
         timeout = parts.timeouts["cuda" if self.has_nccl else "cpu"]
@@ -351,6 +363,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     ) -> Any:
         """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
         tensors, request = _read_all_reduce(args, kwargs)
+        if _is_plain_sum(request.op) and must_dispatch():
+            return dispatch_call(self, "allreduce", *args, after_division=after_division, **kwargs)
         request = request._replace(after_division=after_division)
         call = self._open_call("all_reduce", tensors)
         origin = find_origin(self)
@@ -390,6 +404,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
+        if _is_plain_sum(opts.reduceOp) and must_dispatch():
+            return dispatch_call(self, "allreduce_coalesced", tensors, opts)
         backward_calls.note_call()
         call = self._open_call("all_reduce", tensors)
         method = "allreduce_coalesced"
@@ -478,7 +494,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Start an all-reduce on the servers and return its Work, or None if it is unsupported."""
         sums, op = self.parts.sums, request.op
         average = op == ReduceOp.AVG
-        if sums is None or self._calls.batch or not tensors or not (average or op == ReduceOp.SUM):
+        if sums is None or self._calls.batch or not tensors or not _is_plain_sum(op):
             return None
         if any(t.device.type in self._excluded_devices or not sums.supports(t) for t in tensors):
             return None

@@ -18,6 +18,7 @@ from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.calls.allreduce import future_of_all
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
+from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
@@ -215,6 +216,7 @@ class _Outputs:
                 self._reader = reader
             return bool(self._pending)
 
+    @hidden_from_modes
     def finish(self) -> list[torch.Tensor]:
         """Return the outputs for use on the current stream. All sums must have arrived."""
         with self._lock:

@@ -1,0 +1,237 @@
+"""Shows carried calls to dispatch modes, such as those of ``make_fx`` and fake tensors.
+
+While a mode is active, a group passes its call to a stand-in, which is a plain group and so issues
+torch's ``c10d`` operator. A kernel below all modes hands that operator back to the group. So a mode
+sees one operator and none of gradsum's own, and a traced graph makes a carried call when it runs.
+
+The stand-in has no backend for real tensors, so no operator can reach Gloo or NCCL unnoticed. The
+kernels are registered at the first call under a mode, since the calls of all groups pass them.
+
+Torch promises none of this, so a sum of one rank is tried at that moment. If it goes wrong, modes
+do not see carried calls, and those that trace them are refused.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache, partial
+from types import FrameType
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch.distributed import ProcessGroup, ReduceOp
+
+from gradsum.errors import UsageError
+from gradsum.worker.compat.c10d import (
+    FLAT_COLLECTIVES,
+    AllgatherOptions,
+    HashStore,
+    list_group_arguments,
+)
+from gradsum.worker.compat.dispatch import (
+    OperatorLog,
+    has_dispatch_mode,
+    is_meta_call,
+    is_tracing,
+    redispatch_below,
+)
+from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.compat.missing import describe_missing_name
+from gradsum.worker.compat.stack import call_from_frame, find_calling_frame
+from gradsum.worker.compat.tensors import disable_modes, get_schema, tree_leaves
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.work import KEPT_BY_TORCH, HandledWork
+
+log = logging.getLogger(__name__)
+
+_OPTIONS: Final[dict[str, Any]] = {
+    "allreduce": dist.AllreduceOptions,
+    "allreduce_coalesced": dist.AllreduceCoalescedOptions,
+    "allgather": AllgatherOptions,
+    "allgather_coalesced": AllgatherOptions,
+    "allgather_into_tensor_coalesced": AllgatherOptions,
+    FLAT_COLLECTIVES[0]: AllgatherOptions,
+    "reduce_scatter": dist.ReduceScatterOptions,
+    "reduce_scatter_tensor_coalesced": dist.ReduceScatterOptions,
+    FLAT_COLLECTIVES[1]: dist.ReduceScatterOptions,
+}
+"""The options of each method that may be carried. Its operator's name has a final underscore."""
+
+_KEY: Final = "BackendSelect"  # the dispatch key between the modes and the kernels of the devices
+
+
+@dataclass
+class _Issued:
+    """A call of a group's method whose operator is passing through the modes."""
+
+    group: Any
+    start: partial[Any]
+    frame: FrameType
+    has_started: bool = False
+    work: Any = None
+
+
+class _ThreadState(threading.local):
+    issued: _Issued | None = None
+    is_in_kernel = False
+
+
+_thread: Final = _ThreadState()
+_groups: Final[weakref.WeakKeyDictionary[Any, weakref.ref[Any]]] = weakref.WeakKeyDictionary()
+_registration_lock: Final = threading.Lock()
+
+
+def must_dispatch() -> bool:
+    """Return whether a mode has yet to see the running call. Raise if a tracer would miss it."""
+    return has_dispatch_mode() and not _thread.is_in_kernel and _can_dispatch()
+
+
+@raises_runtime_errors
+def _can_dispatch() -> bool:
+    with _registration_lock:
+        is_supported = _load_kernels() is not None
+    if not is_supported and is_tracing():
+        name = "c10d operators that a kernel in Python can run"
+        raise describe_missing_name("torch", name, "a collective under make_fx or FakeTensorMode")
+    return is_supported
+
+
+def dispatch_call(group: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Make a call of a group's method through the active modes, and return its Work."""
+    _groups[group.stand_in] = weakref.ref(group)
+    issued = _Issued(group, partial(getattr(group, name), *args, **kwargs), find_calling_frame())
+    kwargs.pop("after_division", None)  # torch's method does not know it
+    outer = _thread.issued
+    _thread.issued = issued
+    try:
+        work = getattr(group.stand_in, name)(*args, **kwargs)
+    finally:
+        _thread.issued = outer
+    return issued.work if issued.has_started else work
+
+
+@cache
+def _load_kernels() -> torch.library.Library | None:
+    """Register the kernels, and return what keeps them registered, or None if they do not work."""
+    if not KEPT_BY_TORCH:
+        return None
+    try:
+        with disable_modes():
+            library = _register_kernels()
+            return library if _passes_trial() else None
+    except Exception:  # a dispatcher that has changed may fail in any way
+        log.debug("the trial of c10d's operators has failed", exc_info=True)
+        return None
+
+
+class _DoublingGroup:
+    """A group that does not communicate. It sums as if a second rank had this rank's values."""
+
+    def __init__(self) -> None:
+        self.stand_in = ProcessGroup(*list_group_arguments(HashStore(), 0, 1))
+
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> HandledWork:
+        if options.reduceOp == ReduceOp.SUM:
+            tensors[0].mul_(2)
+        return HandledWork()
+
+
+def _passes_trial() -> bool:
+    """Return whether a mode sees a sum as one operator, which sums again when it is repeated."""
+    group = _DoublingGroup()
+    first = torch.ones(1, device="cpu")
+    second = torch.full((1,), 3.0, device="cpu")
+    with OperatorLog() as mode:
+        dispatch_call(group, "allreduce", [first], dist.AllreduceOptions()).wait()
+    ((operator, args),) = mode.calls
+    _, boxed = operator([second], *args[1:])
+    return dist.Work.unbox(boxed).wait() and first.item() == 2 and second.item() == 6
+
+
+def _register_kernels() -> torch.library.Library:
+    library = torch.library.Library("c10d", "IMPL")
+    for name in _OPTIONS:
+        operator = getattr(torch.ops.c10d, f"{name}_").default
+        kernel = partial(_run_operator, name, operator)
+        library.impl(operator, kernel, _KEY, with_keyset=True)
+    return library
+
+
+@untraced
+def _run_operator(name: str, operator: Any, keys: Any, *args: Any) -> Any:
+    """Hand an operator on a stand-in's real tensors to its group, and pass on any other."""
+    schema = get_schema(operator)
+    names = [argument.name for argument in schema.arguments]
+    position = names.index("process_group")
+    reference = _groups.get(ProcessGroup.unbox(args[position]))
+    group = None if reference is None else reference()
+    if group is None or is_meta_call(keys):
+        return redispatch_below(_KEY, operator, keys, args)
+    was_in_kernel = _thread.is_in_kernel
+    _thread.is_in_kernel = True
+    try:
+        work = _start_call(group, name, args[:position], dict(zip(names, args, strict=False)))
+    finally:
+        _thread.is_in_kernel = was_in_kernel
+    boxed = ProcessGroup.barrier(_WorkSource(work), dist.BarrierOptions()).boxed()
+    return boxed if len(schema.returns) == 1 else (args[0], boxed)
+
+
+def _start_call(group: Any, name: str, tensors: tuple[Any, ...], given: dict[str, Any]) -> Any:
+    """Start the call of an operator. Wait for it unless the script is going to."""
+    issued = _thread.issued
+    if issued is None or issued.group is not group or issued.has_started:
+        work = getattr(group, name)(*tensors, _create_options(name, given))
+        must_wait = True  # a traced graph contains no wait()
+    else:
+        start = issued.start
+        if _identify_tensors(tensors) != _identify_tensors((start.args, start.keywords)):
+            start = partial(getattr(group, name), *tensors, _create_options(name, given))
+        issued.has_started = True
+        # The caller decides the path, which must not change if only some ranks have a mode.
+        work = issued.work = call_from_frame(issued.frame, start)
+        must_wait = not given.get("async_op", True)  # the mode may read the outputs
+    if work is None:
+        return HandledWork()
+    if must_wait:
+        work.wait()
+    return work
+
+
+def _identify_tensors(arguments: Any) -> set[int]:
+    return {id(leaf) for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)}
+
+
+@raises_runtime_errors
+def _create_options(name: str, given: dict[str, Any]) -> Any:
+    """Return the options of a group's method for the arguments of its operator."""
+    options = _OPTIONS[name]()
+    if "reduce_op" in given:
+        kind = ReduceOp.RedOpType(given["reduce_op"].op())
+        if kind.name == "PREMUL_SUM":
+            raise UsageError(
+                f"{name}() with PREMUL_SUM cannot be traced, since torch hides its factor",
+                hint="multiply the input by the factor, and use ReduceOp.SUM",
+            )
+        options.reduceOp = kind
+    if "timeout" in given:
+        options.timeout = timedelta(milliseconds=given["timeout"])
+    if hasattr(options, "asyncOp"):
+        options.asyncOp = given.get("async_op", True)
+    return options
+
+
+class _WorkSource(ProcessGroup):
+    """Gives a Work to torch, which keeps its Python part alive only if a group has returned it."""
+
+    def __init__(self, work: Any) -> None:
+        super().__init__(0, 1)  # type: ignore[call-arg]
+        self._work = work
+
+    def barrier(self, *args: Any, **kwargs: Any) -> Any:
+        return self._work
