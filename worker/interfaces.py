@@ -392,6 +392,9 @@ class Session(Protocol):
     def abort(self, message: str) -> None:
         """Report to the job that this rank has failed."""
 
+    def excuse_lost_pushes(self, key: int) -> None:
+        """Do not report that a running value has lost the last pushes of a departed rank (R6)."""
+
     def fail(self, error: GradsumError) -> None:
         """Fail the job with ``error``, which is also raised in waiting threads."""
 

@@ -31,8 +31,8 @@ def old_release():
     ("mode", "strict", "departure", "old", "message"),
     [
         ("push_pull", "0", "leaves", (), LOST),
-        ("slack", "1", "leaves", (), LOST),
-        ("slack", "1", "killed", (), DOUBT),
+        ("slack", "1", "leaves", (), ""),
+        ("slack", "1", "killed", (), ""),
         ("push_pull", "1", "killed", (), DOUBT),
         ("push_pull", "1", "leaves", ("server",), LOST),
         ("push_pull", "1", "leaves", ("server", "coordinator"), LOST),
@@ -71,12 +71,15 @@ def test_r6_a_rank_departs_while_the_only_server_is_down(
         until(lambda: daemons.coordinator.err.count(" is active") > 1, START, "the job recovers")
         (tmp_path / "read").touch()
         code = reader.wait(START)
-        if message == LOST and strict == "1":
-            assert code == 1 and "StrictError" in reader.err and "read" not in reader.out
+        if message == LOST:
+            assert code == 1 and "read" not in reader.out
         else:
             assert code == 0 and reader.out == "read 2.0\n"
-        assert message in reader.err
-        daemons.coordinator.wait_for_log("the last pushes of rank 1", START)
+        if message:
+            assert message in reader.err
+            daemons.coordinator.wait_for_log("the last pushes of rank 1", START)
+        else:
+            assert "last pushes" not in reader.err
         assert "Traceback" not in daemons.coordinator.err
         assert "Gather" not in daemons.coordinator.err
     finally:

@@ -8,7 +8,7 @@ the reader was told.
 import itertools
 import random
 from collections import deque
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from unittest.mock import patch
 
@@ -18,6 +18,7 @@ from gradsum.errors import GradsumError, PeerLost
 from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.network import server_io
+from gradsum.worker.network.job_state import DriftError
 from gradsum.worker.session.session import Session
 from tests.scheduler.driver import spec
 from tests.sim import threads
@@ -384,11 +385,12 @@ def run_job(case, jobs=0):
 
     def record(self, loss):
         job.workers[self.core.rank].told |= dict.fromkeys(loss.ranks, loss.is_certain)
-        report(self, loss)
+        with suppress(DriftError):  # the ranks go on, so that their later reads are judged too
+            report(self, loss)
 
     with (
         simulate_sessions(job.coordinator, **job.common),
-        patch.multiple(server_io, log=Idle(), strict=Idle()),
+        patch.multiple(server_io, log=Idle()),
         patch.object(server_io.ServerIO, "_report_lost_pushes", record),
     ):
         try:

@@ -403,6 +403,8 @@ class NaiveSession:
     def abort(self, message: str) -> None:
         raise NotImplementedError
 
+    def excuse_lost_pushes(self, key: int) -> None: ...
+
     def fail(self, error: GradsumError) -> None:
         with self.cluster.changed:
             self.cluster.failure = self.cluster.failure or error

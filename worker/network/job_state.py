@@ -21,7 +21,7 @@ from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
 
 
 class DriftError(MismatchError):
-    """Replicas differ. This is found in the background, possibly after the script's last call."""
+    """Replicas differ, or a running value lacks pushes. The script may have made its last call."""
 
     raised = False
     """Whether the script has been given the error."""

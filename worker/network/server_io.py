@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Any, cast
 
-from gradsum import strict
 from gradsum.errors import ProtocolError
 from gradsum.proto.control import Gather
 from gradsum.proto.shm.shared_memory import SharedMemory
@@ -24,7 +23,7 @@ from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits
 from gradsum.worker.network.completions import Completions
-from gradsum.worker.network.job_state import JobState
+from gradsum.worker.network.job_state import DriftError, JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.network.timeline import Timeline
@@ -175,12 +174,11 @@ class ServerIO:
                 self._report_lost_pushes(action)
 
     def _report_lost_pushes(self, loss: protocol.LostPushes) -> None:
-        """Warn here and in the coordinator's log. With ``strict``, a certain loss raises."""
-        if loss.is_certain:
-            strict.warn_of_result(log, "%s", loss.text)
-        else:
-            log.warning("%s", loss.text)
+        """Tell the coordinator. A certain loss fails the job, and a possible one only warns."""
         self._coordinator_protocol.outbox.append(Gather(0, FINDING, NOTICE, loss.text.encode()))
+        if loss.is_certain:
+            raise DriftError(loss.text)
+        log.warning("%s", loss.text)
 
     def report_outcomes(self) -> None:
         """Complete or fail the handles of finished operations, unless sums remain to be written.

@@ -81,6 +81,7 @@ class PushAudit:
     """Tracks this rank's pushes for its receipt, and judges those of ranks that have departed."""
 
     def __init__(self, operations: Operations, actions: list[Action]) -> None:
+        self.excused: set[int] = set()  # the keys of values for which a lost push does no harm
         self._operations = operations
         self._actions = actions
         self._tallies: dict[Place, Tally] = {}
@@ -241,6 +242,8 @@ class PushAudit:
     def _report(self, place: Place, verdicts: Mapping[int, Verdict]) -> None:
         """Report each rank's doubt and each rank's loss once, for the first value that shows it."""
         key, _ = place
+        if key in self.excused:
+            return
         news = {
             r: found for r, found in verdicts.items() if found > self._told.get(r, Verdict.KEPT)
         }

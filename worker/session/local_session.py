@@ -291,6 +291,9 @@ class LocalSession:
     def abort(self, message: str) -> None:
         """Do nothing, since there are no other ranks to notify of a failure."""
 
+    def excuse_lost_pushes(self, key: int) -> None:
+        """Do nothing, since no push is lost without a server."""
+
     def fail(self, error: GradsumError) -> None:
         """Keep a StrictError for the next call. A single rank cannot disagree with others."""
         if isinstance(error, StrictError):

@@ -480,6 +480,10 @@ class Session:
         self._waits.pushed[key] = version
         return self._start(Op(key, spec.name, version, source, sink, priority, None, ready), spec)
 
+    def excuse_lost_pushes(self, key: int) -> None:
+        if (core := self.io_thread.core) is not None:
+            core.audit.excused.add(key)
+
     @property
     def layout(self) -> slicing.Layout | None:
         core = self.io_thread.core

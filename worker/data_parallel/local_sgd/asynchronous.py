@@ -43,6 +43,7 @@ class RunningParameters:
         self._baselines = [to_local(p).clone() for p in parameters]  # without unsent updates
         flat = self._allocate().zero_()
         (self._entry,) = group.register([name], flat, op=STATE, root=group.root)
+        group.session.excuse_lost_pushes(self._entry.key)  # a lost delta is like a skipped batch
         if group.session.rank == group.root:
             foreach_copy_(split_like(flat, self._baselines), self._baselines)
         self._open: Sum | None = self._push(flat)
