@@ -117,9 +117,10 @@ def test_flush_raises_if_a_neighbor_has_not_gathered(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("crosses", "01")
-def test_shutdown_warns_if_it_aborts_a_gather(tmp_path, crosses):
+def test_shutdown_raises_if_it_aborts_a_gather(tmp_path, crosses):
     job = run(tmp_path, ["shutdown_without_a_neighbor"], CROSSES=crosses)
-    assert "rank 0 has aborted the last sum on its GPU" in job.logs[0], job.tail
+    record = json.loads((tmp_path / "crossing.shutdown_without_a_neighbor.0.json").read_text())
+    assert "rank 0 has aborted the last sum on its GPU" in record["error"], job.tail
 
 
 @pytest.mark.long

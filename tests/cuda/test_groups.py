@@ -50,8 +50,16 @@ def test_a_rank_that_is_late_for_nccl_is_named(ours):
     assert "waiting for rank 1;" in warning
 
 
-def test_a_send_of_an_open_sum_warns(ours):
-    assert "send of 6 x float32 uses the memory of an unfinished all_reduce" in ours.logs[0]
+def test_a_send_of_an_open_sum_sends_its_result(ours):
+    assert ours.read("stalls.send_of_an_open_sum")[1] == 3.0
+
+
+def test_a_failure_that_the_script_has_not_seen_is_raised_once(ours):
+    assert ours.read("stalls.synchronize_after_an_unseen_failure")[0] == [
+        "MismatchError",
+        "returned",
+    ]
+    assert ours.read("stalls.destroy_after_an_unseen_failure")[0] == "MismatchError"
 
 
 def test_the_barrier_of_another_thread_does_not_wait_for_sums(ours):

@@ -84,7 +84,10 @@ class Client:
         return self.features.select(Component)
 
     def close(self) -> None:
-        """Apply all delayed optimizer steps, then leave the job."""
+        """Apply all delayed optimizer steps, then leave the job.
+
+        If the job's failure spoils a result that the script already has, raise that failure.
+        """
         last: list[Resource] = []
         spoiled_by: GradsumError | None = None
         try:
@@ -109,12 +112,11 @@ class Client:
         for resource in last:
             resource.close()
         if spoiled_by is not None:
-            strict.warn_of_result(
-                _LOG,
-                "rank %d has aborted the last sum on its GPU, so its weights and gradients are "
-                "probably wrong: %s; do not save them, and resume from the last checkpoint",
-                self.session.rank,
-                spoiled_by.message,
+            raise type(spoiled_by)(
+                f"rank {self.session.rank} has aborted the last sum on its GPU, so its weights and "
+                f"gradients are not valid: {spoiled_by.message}",
+                peer=spoiled_by.peer,
+                hint="do not save them, and resume from the last checkpoint",
             )
 
     def _abort_resources(self) -> None:

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Final
 
 from gradsum import log
-from gradsum.errors import ConfigError, GradsumError, MismatchError, Refused, UsageError
+from gradsum.errors import ConfigError, GradsumError, Refused, UsageError
 from gradsum.settings.leader_notes import LeaderNotes, Stage
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
@@ -103,8 +103,8 @@ class GlobalSession:
             self.close()
         except SystemExit:  # the job has released this rank already
             pass
-        except MismatchError as drift:
-            logging.getLogger("gradsum.worker").error("%s", drift)
+        except GradsumError as failure:
+            logging.getLogger("gradsum.worker").error("%s", failure)
             if error is None:  # an exception at this point would not change the exit code
                 for stream in (sys.stdout, sys.stderr):
                     with contextlib.suppress(OSError, ValueError, AttributeError):

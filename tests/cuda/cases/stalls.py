@@ -72,14 +72,33 @@ def barrier_of_another_thread():
 
 
 def send_of_an_open_sum():
-    tensor = _own(6)
+    tensor, received = _own(6), _own(6)
+    if RANK == 1:
+        time.sleep(1)  # so that the sum is open when rank 0 sends
+    dist.all_reduce(tensor, async_op=True)
     if RANK == 0:
-        dist.all_reduce(tensor, async_op=True)
         dist.send(tensor, 1)
     else:
-        dist.recv(_own(6), 0)
-        dist.all_reduce(tensor)
+        dist.recv(received, 0)
     dist.barrier()
+    return received[0].item()
+
+
+def _fail_unseen(act):
+    """Return what ``act`` does with a group whose sum has failed without the script's knowledge."""
+    group = dist.new_group()
+    work = dist.all_reduce(_own(RANK + 1), group=group, async_op=True)
+    while not work.is_completed():
+        time.sleep(0.01)
+    return act(group)
+
+
+def synchronize_after_an_unseen_failure():
+    return _fail_unseen(lambda _: [_attempt(torch.cuda.synchronize) for _ in range(2)])
+
+
+def destroy_after_an_unseen_failure():
+    return _fail_unseen(lambda group: _attempt(lambda: dist.destroy_process_group(group)))
 
 
 def future_behind_a_late_sum():

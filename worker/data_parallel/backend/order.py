@@ -1,6 +1,6 @@
 """Keeps NCCL's order among a group's collectives on GPUs, although several engines run them.
 
-- A call starts after the earlier ones whose memory it shares.
+- A call starts after the earlier ones whose memory it shares. So does a send or receive.
 - Waiting for a call also waits for the earlier ones, and synchronizing a device for all on it.
 - Only a stream waits for a call of NCCL. For any other call, the host blocks.
 - gradsum's own threads never block here, since they complete the sums and run their callbacks.
@@ -12,8 +12,8 @@ Nothing here takes a lock, since a signal handler or a finalizer may synchronize
 from __future__ import annotations
 
 import itertools
-import logging
 import math
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,7 +24,6 @@ from typing import Any, Final
 import torch
 
 from gradsum.errors import StallTimeout, UsageError
-from gradsum.strict import warn_of_result
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward
 from gradsum.worker.compat.dispatch import hidden_from_modes
@@ -47,8 +46,6 @@ from gradsum.worker.interfaces import Session
 from gradsum.worker.polling import poll
 from gradsum.worker.tensors.accelerators import is_capturing, is_own_synchronization
 from gradsum.worker.tensors.nested import list_tensors
-
-log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 0.0005
 
@@ -78,8 +75,6 @@ class CallOrder:
         self._calls = calls
         self._monitor = monitor
         self._numbers = itertools.count()
-        self._has_warned_of_failure = False
-        self._has_warned_of_transfer = False
         if is_enabled:
             _orders.append(weakref.ref(self, _orders.remove))
             patches.SYNCHRONIZE.install_each(_synchronize)
@@ -124,22 +119,17 @@ class CallOrder:
             return work  # adapting it would cost functional collectives their overlap
         return adapt_work(OrderedWork(self, call, work))
 
-    def check_transfer(self, transfer: OpenCall, arguments: Any) -> None:
-        """Warn if a send or receive, which has no order, uses the memory of an open sum."""
-        calls = self._calls.list_ordered()
-        if not calls or self._has_warned_of_transfer:
+    def begin_transfer(self, transfer: OpenCall, arguments: Any) -> None:
+        """Wait for the calls whose memory a send or receive shares, unless NCCL runs them."""
+        calls = [call for call in self._calls.list_ordered() if not call.is_nccl]
+        if not calls:
             return
         tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
-        if not tensors:
+        if not tensors or is_capturing(tensors[0].device):
             return
         transfer.set_tensors(tensors)
         transfer.release_tensors()  # only their addresses are needed
-        for call in transfer.select_overlapping(calls):
-            if call.would_block():
-                self._has_warned_of_transfer = True
-                text = "%s uses the memory of an unfinished %s; call wait() on that first"
-                warn_of_result(log, text, transfer.description, call.description)
-                return
+        self._wait_for(transfer.select_overlapping(calls))
 
     def follow_in_backward(self, call: OpenCall) -> None:
         """Take a sum of DDP or FSDP2 out of the order, but end its pass after the earlier calls."""
@@ -174,18 +164,15 @@ class CallOrder:
     def wait_for_device(self, index: int | None = None) -> None:
         """Wait for the calls on a GPU, or on all, that synchronizing it would not wait for.
 
-        A call that has already failed only warns, since the script may be handling that error.
+        Raise the error of a call once, unless the script is handling that error.
         """
         if self.device is None or is_capturing(self.device):
             return
         calls = [it for it in self.list_calls() if index in (None, it.device.index)]
-        failed = next((call for call in calls if call.find_error() is not None), None)
-        if failed is None:
+        if any(_is_being_handled(call.find_error()) for call in calls):
+            self.forget_calls()
+        else:
             self._wait_for([call for call in calls if not call.is_nccl])
-        elif not self._has_warned_of_failure:
-            self._has_warned_of_failure = True
-            text = "the result of an earlier %s is not valid, so do not save or use it: %s"
-            warn_of_result(log, text, failed.description, failed.find_error())
 
     @raises_runtime_errors
     def wait_for_stream(self, device: torch.device, timeout: timedelta | None) -> None:
@@ -205,11 +192,8 @@ class CallOrder:
             raise StallTimeout(text, hint=ORDER_HINT)
 
     def close(self) -> None:
-        """Wait for the remaining calls, as NCCL's shutdown does. An error only warns."""
-        try:
-            self.wait_for_device()
-        except RuntimeError as error:
-            warn_of_result(log, "a call has failed while its group was destroyed: %s", error)
+        """Wait for the remaining calls, as NCCL's shutdown does."""
+        self.wait_for_device()
         self.forget_calls()
 
     def forget_calls(self, only: OpenCall | None = None) -> None:
@@ -303,6 +287,11 @@ class OrderedWork(WrappedWork):
             return super().get_future_result()
         self._order.wait_for_earlier(self._call)
         return self.inner.get_future_result()  # type: ignore[no-any-return]
+
+
+def _is_being_handled(error: Exception | None) -> bool:
+    """Return whether the caller handles this error, which may have passed through torch's C++."""
+    return error is not None and str(error) in str(sys.exception())
 
 
 def _has_future(work: Any) -> bool:

@@ -29,7 +29,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
@@ -209,7 +209,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         call = self._open_call(name, [*args, *kwargs.values()])
         start = partial(getattr(self, route), call, name)
         if name in TRANSFERS:
-            self._order.check_transfer(call, arguments)
+            self._order.begin_transfer(call, arguments)
             return _call(start, name, args, kwargs)
         self._order.begin_call(call, [args, kwargs], is_nccl=self.has_nccl)
         work = _call(start, name, args, kwargs)
@@ -333,26 +333,26 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def shutdown(self) -> None:
         """Shut down the group, and leave the job if the group has joined it."""
         self._monitor.stop_comparing()
-        try:
-            try:
-                self._order.close()
-            finally:
-                self._monitor.stop()
-            if self.parts.sampler is not None:
-                self.parts.sampler.close()
-            if self.parts.shards is not None:
-                self.parts.shards.prepare_to_leave(0.0)
-                self.parts.shards.close()
-                self._calls.forget_last_nccl()
-            if self.has_nccl and self.parts.sums is not None and self.parts.sums.has_failed():
-                self.abort()  # NCCL's shutdown would wait for the lost rank
-            else:
-                if self.parts.losses is not None:
-                    self.parts.losses.disconnect_if_incomplete(self._watched)
-                self._plain.shutdown()
-        finally:
+        with ExitStack() as stack:  # the order may raise the error of a call
             if self.parts.leave is not None:
-                self.parts.leave()
+                stack.callback(self.parts.leave)
+            stack.callback(self._close_parts)
+            self._order.close()
+
+    def _close_parts(self) -> None:
+        self._monitor.stop()
+        if self.parts.sampler is not None:
+            self.parts.sampler.close()
+        if self.parts.shards is not None:
+            self.parts.shards.prepare_to_leave(0.0)
+            self.parts.shards.close()
+            self._calls.forget_last_nccl()
+        if self.has_nccl and self.parts.sums is not None and self.parts.sums.has_failed():
+            self.abort()  # NCCL's shutdown would wait for the lost rank
+            return
+        if self.parts.losses is not None:
+            self.parts.losses.disconnect_if_incomplete(self._watched)
+        self._plain.shutdown()
 
     # -- all-reduce ----------------------------------------------------------------------------
 
