@@ -35,6 +35,11 @@ def test_a_deadlock_names_its_remedy_and_raises_once(ours):
     assert any("an earlier all_reduce of 4 x float32" in line for line in warnings), ours.tail
 
 
+def test_the_usual_hooks_keep_their_overlap(ours):
+    first, second = ours.read("stalls.hooks_of_torch_do_not_wait")
+    assert first == second == pytest.approx([first[0]] * 3, rel=0.05)
+
+
 def test_a_stalled_future_names_the_earlier_sum(ours):
     assert ours.read("stalls.future_behind_a_late_sum") == [3.0, 3.0]
     assert "an earlier all_reduce of 7 x float32, to keep NCCL's order" in ours.logs[0]

@@ -38,7 +38,7 @@ from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import pool_of
 from gradsum.worker.compat.profiler import profiled
-from gradsum.worker.interfaces import Handle
+from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import NULL_TIMER
 from gradsum.worker.protocol.handle import Handle as TimedHandle
@@ -77,6 +77,18 @@ class _ThreadState(threading.local):
 
 
 _thread: Final = _ThreadState()
+
+
+def require_no_completion(session: Session) -> None:
+    """Fail the job if a collective starts in a callback on the thread that completes sums."""
+    if _thread.completing:
+        error = UsageError(
+            "this collective is not allowed in a callback of another sum's future: it would block "
+            "the thread that completes sums, and ranks could start their calls in different orders",
+            hint="wait() for the sum, and then start the collective",
+        )
+        session.fail(error.renew())  # the script may never read the future
+        raise error
 
 
 def await_small_input(tensors: Sequence[torch.Tensor]) -> None:
@@ -154,14 +166,8 @@ class AllReduce:
         ``staging`` is the pool of pinned memory; it defaults to the process-wide one. A ``series``
         runs the sum instead, and the caller must collect it.
         """
-        if _thread.completing:
-            raise UsageError(
-                "all_reduce() is not allowed in a callback of another sum's future: "
-                "it would block the thread that completes sums, "
-                "and ranks could start their calls in different orders",
-                hint="wait() for the first all-reduce, then start the second one",
-            )
         session = self._client.session
+        require_no_completion(session)
         session.check()
         if not self._policy.ranks:
             session.mark_step()

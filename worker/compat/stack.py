@@ -116,6 +116,12 @@ _TRAINER_PHASES: Final = {
     "_inner_training_loop": "end",
 }
 _AUTOGRAD: Final = ("torch.autograd", "torch.autograd.graph")
+_DDP: Final = "torch.nn.parallel.distributed"
+_AVERAGING_HOOKS: Final = (
+    DEFAULT_HOOKS,
+    "torch.distributed.algorithms.ddp_comm_hooks",  # of register_ddp_comm_hook()
+    "torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook",
+)
 _CALLERS: Final = ("torch.distributed.", "torch.autograd", "torch.nn.")
 _GATHER_LIBRARIES: Final = (
     *_WRAPPERS,
@@ -278,6 +284,18 @@ def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:
                 shards = None  # FSDP2 has called a hook of the script, which has sums of its own
         return Origin(module, is_wrapped=is_wrapped, shards=shards)
     return Origin(is_autograd=is_direct)
+
+
+def is_called_for_reducer() -> bool:
+    """Return whether DDP's reducer is calling, at most through torch's hooks that only average.
+
+    No other code can then add a callback to the future that the call returns.
+    """
+    for frame in _walk():
+        module: str = frame.f_globals.get("__name__", "")
+        if not module.startswith(_WRAPPERS) and module not in _AVERAGING_HOOKS:
+            return module in (*_AUTOGRAD, _DDP)
+    return True
 
 
 def is_scheduled_gather() -> bool:

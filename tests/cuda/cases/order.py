@@ -1,12 +1,18 @@
 """Scripts that rely on NCCL's order. Without it, a slow link gives them wrong values."""
 
 import time
+from functools import partial
 
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from torch.cuda import synchronize
+from torch.distributed.algorithms.ddp_comm_hooks.ddp_zero_hook import (
+    hook_with_zero_step_interleaved,
+)
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.distributed_c10d import _coalescing_manager
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from tests.cuda.cases.common import DEVICE, RANK, SIZE, compute_loss, make_batch, make_model
@@ -161,6 +167,74 @@ def the_callback_of_a_broadcast_sums():
 
     tensor = _start_sum()
     return _read(dist.broadcast(_small(), 0, async_op=True).get_future().then(add).wait())
+
+
+def _race_with_a_callback(attach, start):
+    """Return the values of two equal calls, of which a callback starts the first."""
+    first, second = _large(), _large() * 100
+    works = []
+    future = dist.all_reduce(_large(), async_op=True).get_future()
+    attach(future, lambda _: works.append(start(first)))
+    assert works, "the callback has not run at once"
+    works.append(start(second))
+    for work in works:
+        work.wait()
+    return [_read(first), _read(second)]
+
+
+def callbacks_keep_the_places_of_their_calls():
+    group = dist.new_group()
+
+    def gather(tensor):
+        return dist.all_gather_into_tensor(tensor, tensor[: LENGTH // SIZE].clone(), async_op=True)
+
+    def then(future, callback):
+        future.then(callback)
+
+    def chain(future, callback):
+        future.then(lambda done: done.value()).then(callback)
+
+    def collect(future, callback):
+        torch.futures.collect_all([future]).then(callback)
+
+    def add(future, callback):
+        future.add_done_callback(callback)
+
+    return [
+        _race_with_a_callback(then, partial(dist.broadcast, src=0, async_op=True)),
+        _race_with_a_callback(chain, partial(dist.all_reduce, async_op=True)),
+        _race_with_a_callback(add, partial(dist.all_reduce, op=dist.ReduceOp.MAX, async_op=True)),
+        _race_with_a_callback(collect, partial(dist.all_reduce, group=group, async_op=True)),
+        _race_with_a_callback(then, gather),
+    ]
+
+
+def _train_with_hook(make_hook):
+    model = DistributedDataParallel(make_model(width=8), device_ids=[DEVICE], bucket_cap_mb=1e-4)
+    optimizer = ZeroRedundancyOptimizer(
+        model.parameters(), torch.optim.SGD, lr=0.5, overlap_with_ddp=True
+    )
+    model.register_comm_hook(None, make_hook(model, optimizer))
+    for _ in range(5):
+        model.zero_grad()
+        compute_loss(model(make_batch(width=8))).backward()
+    return [[it.sum().item(), it.grad.sum().item()] for it in model.parameters()]
+
+
+def a_callback_behind_a_hook_of_torch_sums():
+    def normalize(done):
+        total = done.value().abs().sum() + RANK
+        dist.all_reduce(total)
+        return done.value() / total
+
+    def hook(state, bucket):
+        return allreduce_hook(state, bucket).then(normalize)
+
+    return _train_with_hook(lambda *_: hook)
+
+
+def a_hook_of_zero_broadcasts_in_callbacks():
+    return _train_with_hook(partial(hook_with_zero_step_interleaved, allreduce_hook))
 
 
 def the_result_of_a_later_sum_is_awaited():

@@ -6,8 +6,10 @@ from datetime import timedelta
 
 import torch
 import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.nn.parallel import DistributedDataParallel
 
-from tests.cuda.cases.common import DEVICE, RANK
+from tests.cuda.cases.common import DEVICE, RANK, make_batch, make_model
 
 TIMEOUT = timedelta(seconds=3)
 
@@ -101,12 +103,33 @@ def destroy_after_an_unseen_failure():
     return _fail_unseen(lambda group: _attempt(lambda: dist.destroy_process_group(group)))
 
 
+def hooks_of_torch_do_not_wait():
+    """Rank 1 begins its pass only when rank 0 has got past the bucket of the last layer."""
+    gloo = dist.new_group(backend="gloo")
+    hooks = default_hooks.allreduce_hook, default_hooks.fp16_compress_hook
+    gradients = []
+    for hook in *hooks, default_hooks.bf16_compress_wrapper(hooks[0]):
+        layers = make_model(width=8)
+        model = DistributedDataParallel(layers, bucket_cap_mb=1e-4)
+        model.register_comm_hook(None, hook)
+        for step in range(3):  # the first two arrange the buckets
+            batch = make_batch(width=8).requires_grad_()
+            loss = model(batch).sum()
+            if step == 2 and RANK == 0:
+                batch.register_hook(lambda _: dist.barrier(gloo))
+            elif step == 2:
+                dist.barrier(gloo)
+            loss.backward()
+        gradients.append(layers[0][0].bias.grad.sum().item())
+    return gradients
+
+
 def future_behind_a_late_sum():
     group, tensor = dist.new_group(), _own(7)
     dist.all_reduce(_own(), group=group)
     if RANK == 0:
         dist.all_reduce(tensor, group=group, async_op=True)
-    dist.all_reduce(_own(), group=group, async_op=True).get_future().wait()
+    dist.all_reduce(_own(), group=group, async_op=True).get_future_result().wait()
     if RANK == 1:
         time.sleep(6)  # three times the job's stall_warning
         dist.all_reduce(tensor, group=group)

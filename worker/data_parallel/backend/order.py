@@ -3,6 +3,7 @@
 - A call starts after the earlier ones whose memory it shares. So does a send or receive.
 - Waiting for a call also waits for the earlier ones, and synchronizing a device for all on it.
 - Only a stream waits for a call of NCCL. For any other call, the host blocks.
+- A script gets the future of a call only once it is complete, so callbacks keep their places too.
 - gradsum's own threads never block here, since they complete the sums and run their callbacks.
 - A wait raises the error of an earlier call, unless the script has already got an error.
 
@@ -28,6 +29,7 @@ from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import call_after_backward
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
+from gradsum.worker.compat.stack import is_called_for_reducer
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
@@ -74,6 +76,7 @@ class CallOrder:
         self._timeout = timeout
         self._calls = calls
         self._monitor = monitor
+        self.watch_wait = monitor.watch_wait
         self._numbers = itertools.count()
         if is_enabled:
             _orders.append(weakref.ref(self, _orders.remove))
@@ -256,6 +259,17 @@ class OrderedWork(WrappedWork):
 
     @untraced
     def get_future(self) -> torch.futures.Future[Any]:
+        """Return the call's future, whose callbacks a script must find running on its thread."""
+        if self._call.has_instant_future or is_own_thread() or is_called_for_reducer():
+            return self.follow_outputs()
+        if not isinstance(self.inner, ScatterWork):  # whose own method waits, and says so
+            with self._order.watch_wait(f"the future of {self._call.description}"):
+                self.wait()
+        future = self.follow_outputs()
+        future.wait()
+        return future
+
+    def follow_outputs(self) -> torch.futures.Future[Any]:
         if self._future is not None:
             return self._future
         order, call, own = self._order, self._call, self.inner.get_future()

@@ -8,6 +8,7 @@
   machines (sharded_calls.py).
 - Each call has one record (open_calls.py), which order, stalls, losses and barriers read.
 - A group that replaces NCCL keeps its order among all of these calls (order.py).
+- The callbacks of a script's futures may start collectives (callbacks.py).
 - Dispatch modes see a carried call as torch's own operator (dispatch_modes.py).
 - With the setting ``verify``, Gloo or NCCL also sums samples of the first carried calls (verify/).
 - Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
@@ -28,7 +29,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
@@ -39,7 +40,12 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
-from gradsum.worker.calls.allreduce import AllReduce, announce_captured_sums, await_small_input
+from gradsum.worker.calls.allreduce import (
+    AllReduce,
+    announce_captured_sums,
+    await_small_input,
+    require_no_completion,
+)
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
@@ -64,6 +70,7 @@ from gradsum.worker.compat.stack import (
     find_origin,
 )
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
+from gradsum.worker.data_parallel.backend.callbacks import CallbackThreads, wait_for_future
 from gradsum.worker.data_parallel.backend.compared_shards import ShardRoutes
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
@@ -117,6 +124,7 @@ _ALL_TO_ALL: Final = (
     "all_to_all_single" if hasattr(ProcessGroup, "all_to_all_single") else "alltoall_base"
 )
 _SUMS: Final = (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM)
+_FORWARDED: Final = ("forwarded",)  # the kind of all calls that ranks match by their order alone
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
 
@@ -180,6 +188,15 @@ def _is_plain_sum(op: Any) -> bool:
     return bool(op == ReduceOp.SUM or op == ReduceOp.AVG)
 
 
+def _list_kinds(tensors: list[torch.Tensor], op: Any) -> Iterator[Hashable]:
+    """Yield what the ranks use, besides its order, to match each tensor of an all-reduce."""
+    for tensor in tensors:
+        if _is_plain_sum(op) and not tensor.is_sparse:
+            yield tensor.dtype, tensor.numel()
+        else:
+            yield from _FORWARDED
+
+
 def _call(
     start: Callable[..., Any], name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Any:
@@ -195,6 +212,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         shards = self.parts.shards
         if shards is not None and name in shards.methods and must_dispatch():
             return dispatch_call(self, name, *args, **kwargs)
+        self._admit_call(() if name in TRANSFERS else _FORWARDED)
         for timeout in self.parts.timeouts.values():
             timeout.follow_backend()
         backward_calls.note_call()
@@ -265,6 +283,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         # A Work that the script keeps holds the monitor, and must not keep the store's port open.
         self._monitor = StallMonitor(session, weakref.proxy(store), self._calls, timeout, is_strict)
         self._order = CallOrder(session, timeout, self._calls, self._monitor, parts.keeps_order)
+        self._callbacks = CallbackThreads(session)
         if parts.losses is not None:
             self._watched = WatchedGroup(self._plain, self._calls)
             parts.losses.add_group(self._watched)
@@ -279,6 +298,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             watch_forwards(self, _prepare_division)
         if parts.drift is not None:
             parts.drift.follow(self)
+
+    @raises_runtime_errors
+    def _admit_call(self, kinds: Iterable[Hashable]) -> None:
+        """Raise unless a call may enter the group now, and from this thread."""
+        require_no_completion(self.parts.client.session)
+        self._callbacks.record_call(kinds)
 
     def _open_call(self, name: str, arguments: Any) -> OpenCall:
         """Create the record of a call that enters the group."""
@@ -341,6 +366,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _close_parts(self) -> None:
         self._monitor.stop()
+        self._callbacks.close()
         if self.parts.sampler is not None:
             self.parts.sampler.close()
         if self.parts.shards is not None:
@@ -365,6 +391,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         tensors, request = _read_all_reduce(args, kwargs)
         if _is_plain_sum(request.op) and must_dispatch():
             return dispatch_call(self, "allreduce", *args, after_division=after_division, **kwargs)
+        self._admit_call(_list_kinds(tensors, request.op))
         request = request._replace(after_division=after_division)
         call = self._open_call("all_reduce", tensors)
         origin = find_origin(self)
@@ -406,6 +433,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             opts = dist.AllreduceCoalescedOptions()
         if _is_plain_sum(opts.reduceOp) and must_dispatch():
             return dispatch_call(self, "allreduce_coalesced", tensors, opts)
+        self._admit_call(_list_kinds(tensors, opts.reduceOp))
         backward_calls.note_call()
         call = self._open_call("all_reduce", tensors)
         method = "allreduce_coalesced"
@@ -539,6 +567,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             each.tensor = tensor
         call.is_bucket = isinstance(series, GpuSums)
         work = self._calls.add_sums(call, started, timeout, limit)
+        if caller is None and not call.is_ordered:
+            work.create_script_future = self._callbacks.create_future
+            if not call.uses_gloo:
+                work.create_script_future = wait_for_future
         self._monitor.start()
         if call.sampled and request.after_division is not None:
             request.after_division.append(call.sampled.sample_results)

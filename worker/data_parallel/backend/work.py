@@ -20,7 +20,7 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
-from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
+from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module, is_called_for_reducer
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.sharded.meter import Meter
@@ -81,6 +81,10 @@ class PythonWork(dist.Work):
     def block_current_stream(self) -> None:
         self.wait()
 
+    def follow_outputs(self) -> torch.futures.Future[Any]:
+        """Like ``get_future``, for a caller whose callbacks neither block nor start collectives."""
+        return self.get_future()
+
     def get_future_result(self) -> torch.futures.Future[Any]:
         """Return a future that resolves to the value of a ``WorkResult``, as NCCL's does."""
         result: torch.futures.Future[Any] = torch.futures.Future()
@@ -104,7 +108,7 @@ class PythonWork(dist.Work):
             copies = [lanes.record_event() for lanes in used]
             threading.Thread(target=succeed, args=(copies,), name="gradsum-result").start()
 
-        self.get_future().add_done_callback(resolve)
+        self.follow_outputs().add_done_callback(resolve)
         return result
 
     @raises_runtime_errors
@@ -129,7 +133,11 @@ for _name in WORK_QUERIES:
 
 
 class SumWork(PythonWork):
-    """The Work handle of an all-reduce that runs on gradsum's servers."""
+    """The Work handle of an all-reduce that runs on gradsum's servers.
+
+    Attributes:
+        create_script_future: If set, makes the future to which a script may add any callback.
+    """
 
     def __init__(
         self, sums: list[Sum], timeout: timedelta, on_finish: Callable[[], object] = lambda: None
@@ -146,7 +154,9 @@ class SumWork(PythonWork):
         self.since = time.monotonic()
         self.is_awaited = False
         self._outputs = _Outputs(sums, on_finish)
+        self.create_script_future: Callable[[SumWork], torch.futures.Future[Any]] | None = None
         self._future: torch.futures.Future[Any] | None = None
+        self._script_future: torch.futures.Future[Any] | None = None
 
     def list_open(self) -> list[tuple[int, Sum]]:
         """Return the sums that have not arrived, with their numbers in the group."""
@@ -189,6 +199,13 @@ class SumWork(PythonWork):
 
     def get_future(self) -> torch.futures.Future[Any]:
         """Return a device-aware future that resolves to the outputs or to the first error."""
+        if self.create_script_future is None or is_called_for_reducer():
+            return self.follow_outputs()
+        if self._script_future is None:
+            self._script_future = self.create_script_future(self)
+        return self._script_future
+
+    def follow_outputs(self) -> torch.futures.Future[Any]:
         if self._future is None:  # a handle takes only one callback
             self._future = future_of_all(
                 [started.handle for started in self._sums],
