@@ -392,6 +392,15 @@ class Session(Protocol):
     def abort(self, message: str) -> None:
         """Report to the job that this rank has failed."""
 
+    def abandon_sums(
+        self, prefixes: tuple[str, ...], error: GradsumError, *, were_steps: bool
+    ) -> None:
+        """Fail the pending and later sums whose names have one of these prefixes.
+
+        The job goes on. Once this returns, nothing more is pushed or written for those sums.
+        If they ``were_steps``, ranks may have passed different numbers of fence points.
+        """
+
     def excuse_lost_pushes(self, key: int) -> None:
         """Do not report that a running value has lost the last pushes of a departed rank (R6)."""
 

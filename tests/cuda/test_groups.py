@@ -107,3 +107,10 @@ def test_variants_end_cleanly(variants):
     jobs.assert_success(variants[1])
     stock, ours = (job.log.count("finalize") for job in variants)
     assert ours <= stock, variants[1].tail  # torch itself does not finalize an aborted group
+
+
+def test_an_abort_frees_the_ranks_of_all_machines(tmp_path):
+    options = {"backend": None, "flags": "--collectives all"}
+    job = jobs.run_job(tmp_path, "gradsum", ["aborts.every_wait"], **options)
+    assert all(job.read("aborts.every_wait"))
+    jobs.assert_success(job)

@@ -35,13 +35,13 @@ def make_calls(done):
     return [it[-1].item() for it in (total, largest, gathered, nested)]
 
 
-def normalize(_, bucket):
-    def divide(done):
+def rescale(_, bucket):
+    def multiply(done):
         total = done.value()[0][:1].clone()
         dist.all_reduce(total)
-        return done.value()[0] / total
+        return done.value()[0] * (total / done.value()[0][0])  # twice, if the ranks agree
 
-    return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(divide)
+    return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(multiply)
 
 
 class Weights(torch.nn.Module):
@@ -56,11 +56,11 @@ class Weights(torch.nn.Module):
 def check_results():
     assert start_early(lambda it: it.then(make_calls)).wait() == [6, 2, 2, 3]
     model = DistributedDataParallel(Weights(), bucket_cap_mb=1e-4)
-    model.register_comm_hook(None, normalize)
+    model.register_comm_hook(None, rescale)
     for _ in range(4):
         model.zero_grad()
         model(RANK + 1.0).backward()
-        assert all(it.grad.eq(0.5).all() for it in model.parameters())
+        assert [it.grad[-1].item() for it in model.parameters()] == [6, 10, 14, 18, 22, 26]
     print(f"rank {RANK} has right results")
 
 

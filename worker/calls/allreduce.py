@@ -142,6 +142,11 @@ class AllReduce:
             return True
         return False
 
+    def abort(self, error: GradsumError) -> None:
+        """Fail the group's pending and later sums, also those of its models. The job goes on."""
+        prefixes = f"{self.name}/", f"{self.name} "
+        self._client.session.abandon_sums(prefixes, error, were_steps=not self.ranks)
+
     @classmethod
     def among(cls, client: Client, ranks: Iterable[int], kind: str) -> Self:
         """Create a subgroup of ranks.

@@ -182,6 +182,11 @@ class ChunkedSums:
     def collect(self) -> None:
         """Do nothing, since these sums complete on their own."""
 
+    def abort(self, error: GradsumError) -> None:
+        """Release the host memory of these sums, which the session has abandoned."""
+        for ring in list(self._rings.values()):
+            ring.abandon()
+
 
 def _join_handles(name: str, handles: list[Any]) -> Any:
     return handles[0] if len(handles) == 1 else HandleGroup(name, handles)

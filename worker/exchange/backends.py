@@ -51,7 +51,7 @@ class Backends:
         ``channel``, which gets a backend of its own within the machine.
         """
         peers, key = self._peers, _Key(ranks, gpus, channel)
-        check = partial(peers.check, what, ranks)
+        check = partial(peers.check, what, ranks, channel)
         try:
             communicator = self._open.get(key)
             if communicator is None:
@@ -93,6 +93,12 @@ class Backends:
                     self._peers.check("NCCL", key.ranks)
             communicator.abort()
             self._open.pop(key, None)
+
+    def start_abort(self, channel: str) -> None:
+        """Abort the kernels of a channel's NCCL in the background."""
+        for key, communicator in list(self._open.items()):
+            if key.gpus and key.channel == channel:
+                communicator.start_abort()
 
     def close(self, channel: str | None = None) -> None:
         """Shut down this process's Gloo and NCCL backends: all, or those of a channel."""

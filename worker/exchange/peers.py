@@ -87,6 +87,7 @@ class Peers:
         self.lost: set[int] = set()
         """The ranks without which an elastic job has continued."""
         self._labels = labels
+        self._abandoned: list[tuple[str, GradsumError]] = []  # by the prefix of the channels
         self._forwards_failures = False
         self._on_demand: set[int] = set()  # the ranks that are connected at their first use
         self._queues: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
@@ -240,6 +241,19 @@ class Peers:
         self._received[key] += 1
         return queue.popleft()
 
+    def abandon_channels(self, prefix: str, error: GradsumError) -> None:
+        """Make the waits on some channels raise, and drop their messages. The job goes on."""
+        self._abandoned.append((prefix, error))
+        for key in list(self._queues):
+            if key[1].startswith(prefix):
+                del self._queues[key]  # not cleared, since a thread may be about to take a message
+
+    def _find_abandonment(self, channel: str) -> GradsumError | None:
+        for prefix, error in self._abandoned:
+            if channel.startswith(prefix):
+                return error
+        return None
+
     def take_arrived(self, rank: int, channel: str) -> list[Message]:
         """Return the messages from ``rank`` that have been read, without waiting for more."""
         queue = self._queues[rank, channel]
@@ -256,7 +270,7 @@ class Peers:
             self.read(ready, CHECK_INTERVAL)
             if ready():
                 return
-            self.check(wait.what, wait.ranks)
+            self.check(wait.what, wait.ranks, channel=wait.need[1])
             name, peer, waited = self.describe(rank), f"rank {rank}", time.monotonic() - start
             if exited:
                 text = f"{name} has exited while {self.describe(self.rank)} waits for it"
@@ -280,7 +294,8 @@ class Peers:
     def _deliver(self, rank: int, header: Any, frames: list[Any]) -> None:
         match header:
             case "data", channel, value:
-                self._queues[rank, channel].append(Message(value, frames))
+                if self._find_abandonment(channel) is None:
+                    self._queues[rank, channel].append(Message(value, frames))
             case "probe", stamp, path:
                 self._handle_probe(stamp, path)
             case "failed", kind, text, peer, hint:
@@ -358,8 +373,10 @@ class Peers:
             if error.peer in (f"rank {rank}", f"worker {rank}") and label not in error.message:
                 error.message = f"{label} failed: {error.message}"
 
-    def check(self, what: str, ranks: Sequence[int]) -> None:
-        """Raise an error if the job has failed or has lost one of ``ranks``."""
+    def check(self, what: str, ranks: Sequence[int], channel: str = "") -> None:
+        """Raise if the job has failed or has lost one of ``ranks``, or ``channel`` is abandoned."""
+        if (abandonment := self._find_abandonment(channel)) is not None:
+            raise abandonment.renew()
         try:
             if self.failure is not None:
                 raise self.failure.renew()

@@ -189,6 +189,10 @@ class IOThread:
         """Report that training has paused for a plan change, after the work posted so far."""
         self.post(lambda now: self._coordinator.reach_fence())
 
+    def withdraw_from_fence(self) -> None:
+        """Release a thread that has paused for a plan change, which other ranks may never reach."""
+        self.post(lambda now: self._coordinator.withdraw_from_fence())
+
     @property
     def relayed(self) -> bool:
         """Whether this machine's ranks send to a relay, a local process that sums them first.

@@ -17,6 +17,7 @@ from gradsum.proto.plans import IMMEDIATE, PlanMessage
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
+from gradsum.worker.protocol.events import Abandon
 from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
 
 
@@ -73,6 +74,7 @@ class JobState:
         self.handles: set[Handle] = set()
         self._futures: set[Future] = set()
         self.refusals: dict[str, GradsumError] = {}  # by tensor name
+        self.abandoned: list[Abandon] = []
         self._coordinator_protocol = coordinator_protocol
 
     @property
@@ -139,7 +141,11 @@ class JobState:
 
     def refused(self, name: str) -> GradsumError | None:
         """Return the error with which operations on this tensor fail, if any."""
-        return self.failure or self.refusals.get(name)
+        error = self.failure or self.refusals.get(name)
+        for each in self.abandoned:
+            if name.startswith(each.prefixes):
+                return error or each.error
+        return error
 
     def idle_for(self, now: float) -> float:
         """Return seconds since a training thread last called gradsum."""

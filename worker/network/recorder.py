@@ -96,7 +96,7 @@ class Recorder(FlightRecorder):
                 self.note("disconnect", peer=event.server)
             case Departed(ranks):
                 self.note("left", text=f"ranks {sorted(ranks)}")
-            case _:  # Pause, Resume, Join, FailTensor
+            case _:  # Pause, Resume, Join, FailTensor, Abandon
                 self.note(type(event).__name__.lower())
 
     def dump(self, reason: str, core: Core, idle: float, step: int) -> None:

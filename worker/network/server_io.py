@@ -53,6 +53,13 @@ class StagedOps:
         stream = getattr(op.ready, "stream", None)
         self._queues.setdefault(id(op.ready if stream is None else stream), deque()).append(op)
 
+    def discard(self, prefixes: tuple[str, ...]) -> None:
+        """Forget the operations whose names have one of these prefixes."""
+        for stream, queue in list(self._queues.items()):
+            self._queues[stream] = deque(op for op in queue if not op.name.startswith(prefixes))
+            if not self._queues[stream]:
+                del self._queues[stream]
+
     def pop_ready(self) -> list[Op]:
         """Remove and return the operations whose input has been copied to the host."""
         found = []
@@ -123,6 +130,12 @@ class ServerIO:
                 self.staged.add(op)
         else:
             self._job.finish(op.handle, error)
+
+    def abandon(self, event: protocol.Abandon, now: float) -> None:
+        """Fail the pending and later sums of some names, and write no more to their tensors."""
+        self._job.abandoned.append(event)
+        self.staged.discard(event.prefixes)
+        self.feed(event, now)
 
     def turn(self, events: Collection[Any], now: float) -> None:
         """Process completed device copies, and messages on the readable sockets in ``events``."""

@@ -30,6 +30,7 @@ from gradsum.scheduler.transfer.savings import name_counters
 from gradsum.worker.protocol.backups import Backups
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import (
+    Abandon,
     Action,
     Adopt,
     Connected,
@@ -115,6 +116,7 @@ class Core:
             Departed: self._receiver.record_departures,
             Receipts: self.audit.record_receipts,
             FailTensor: self._fail_tensor,
+            Abandon: self._abandon,
             Pause: lambda event, now: self.operations.pause(),
             Resume: self._resume,
             Join: lambda event, now: self._declare_absent((rank,)),
@@ -229,6 +231,20 @@ class Core:
         for op in self.operations.waiting():
             if op.name == event.name:
                 self.operations.fail(op, event.error)
+
+    def _abandon(self, event: Abandon, now: float) -> None:
+        """Give up sums. The servers keep their open rounds until the next planned epoch (E1)."""
+        operations = self.operations
+        for op in operations.waiting():
+            if not op.name.startswith(event.prefixes):
+                continue
+            operations.abandoned_keys.add(op.key)
+            stream = operations.streams.get(op.key)
+            if stream is not None and stream.round is not None:
+                self._sender.forget_pushes(stream.round)
+                operations.abandon(stream.round, lambda _: event.error)
+                stream.round.release_source()
+            operations.fail(op, event.error)
 
     # -- plan and table -----------------------------------------------------------------------
 

@@ -100,6 +100,14 @@ class FailTensor:
 
 
 @dataclass(slots=True)
+class Abandon:
+    """Event: fail the sums whose names have one of these prefixes, and never send them again."""
+
+    prefixes: tuple[str, ...]
+    error: GradsumError
+
+
+@dataclass(slots=True)
 class Pause:
     """Event: defer new operations during a plan change, until the next plan or Resume."""
 

@@ -47,6 +47,7 @@ class Operations:
         self.epoch = 0  # of the plan
         self.layout: Layout | None = None
         self.streams: dict[int, Stream] = {}  # by the key of the unit
+        self.abandoned_keys: set[int] = set()  # of tensors whose sums this rank no longer wants
         self._ops: dict[int, dict[int, Op]] = {}
         self._paused = False
         self._held: list[Op] = []  # deferred until the fence completes
@@ -194,6 +195,8 @@ class Operations:
         )
 
     def _concerned(self, key: int) -> bool:
+        if key in self.abandoned_keys:
+            return False
         spec = self.table.get(key)
         return spec is None or self.concerns(spec.policy)
 

@@ -291,6 +291,11 @@ class LocalSession:
     def abort(self, message: str) -> None:
         """Do nothing, since there are no other ranks to notify of a failure."""
 
+    def abandon_sums(
+        self, prefixes: tuple[str, ...], error: GradsumError, *, were_steps: bool
+    ) -> None:
+        """Do nothing, since the sums of a single rank wait for no other."""
+
     def excuse_lost_pushes(self, key: int) -> None:
         """Do nothing, since no push is lost without a server."""
 

@@ -12,6 +12,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Self
 
 from gradsum.errors import ConfigError, GradsumError, Refused, StallTimeout, UsageError
@@ -41,7 +43,7 @@ from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import DriftError, JobState
 from gradsum.worker.network.timeline import Timeline, make_handle
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
-from gradsum.worker.protocol.events import Join
+from gradsum.worker.protocol.events import Abandon, Join
 from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
@@ -75,6 +77,7 @@ class Session:
         self.local_rank = settings.local_rank
         self.local_size = settings.local_size
         self.joined = False
+        self.are_steps_aligned = True  # all ranks are known to count the same fence points
         self._obstacle = ""  # why sums cannot resume after join()
         self.turns: dict[str, int] = {}
         self._pid = os.getpid()
@@ -480,6 +483,27 @@ class Session:
         self._waits.pushed[key] = version
         return self._start(Op(key, spec.name, version, source, sink, priority, None, ready), spec)
 
+    def abandon_sums(
+        self, prefixes: tuple[str, ...], error: GradsumError, *, were_steps: bool
+    ) -> None:
+        if were_steps:
+            self.are_steps_aligned = False
+        if self.closed or self.job.failure is not None or os.getpid() != self._pid:
+            return
+        self.io_thread.post(partial(self.io_thread.server_io.abandon, Abandon(prefixes, error)))
+        self.io_thread.withdraw_from_fence()
+        limit = self.settings.shutdown_timeout
+        with suppress(GradsumError):  # the job has ended, and with it these sums
+            self.wait_until(lambda core: True, limit, "abandoning sums")
+            self.io_thread.completions.drain(limit)
+
+    def align_steps(self) -> None:
+        """Give all ranks the highest count of fence points, and count them again. Collective."""
+        gate = self.job.step_gate
+        highest = max(self.gather("steps after an abort", gate.step).values())
+        gate.raise_counters(gate.counters() | {"step": highest})
+        self.are_steps_aligned = True
+
     def excuse_lost_pushes(self, key: int) -> None:
         if (core := self.io_thread.core) is not None:
             core.audit.excused.add(key)
@@ -584,9 +608,11 @@ class Session:
     def mark_step(self, *, call: bool = False) -> None:
         """Allow a plan change at the end of a step or, with ``call``, at a blocking collective.
 
-        Collectives do not count in elastic jobs.
+        Collectives do not count in elastic jobs. While ranks may differ in their counts, nothing
+        does, and plans change at immediate fences (E10).
         """
-        if self.job.step_gate.is_fence_point(call) and not (call and self.job.least):
+        is_fence_point = self.job.step_gate.is_fence_point(call) and self.are_steps_aligned
+        if is_fence_point and not (call and self.job.least):
             self.pass_fence_point()
         else:
             self.check()

@@ -63,6 +63,11 @@ class SegmentPool:
         """Take back a segment whose sums have all started their copies to the device."""
         self._idle[segment.lanes].append(segment)
 
+    def write_off(self, count: int) -> None:
+        """Allow new segments in place of some that will never be returned."""
+        with self.lock:
+            self._unallocated += count
+
     def drop_idle(self) -> None:
         """Drop the unused segments. Torch keeps their memory until its copies have ended."""
         with self.lock:
@@ -138,6 +143,14 @@ class StagingRing:
         sink = TensorSink(destination, wire, average)
         return attach_push(sink, PushSource(wire_bytes(host), copy))
 
+    def abandon(self) -> None:
+        """Give up the segments of sums that will never arrive."""
+        with self._pool.lock:
+            count = len(self._newest)
+            self._newest.clear()
+            self._waiting.clear()
+        self._pool.write_off(count)
+
     def _find_room(self, nbytes: int) -> _Filling:
         pool, newest = self._pool, self._newest
         if newest and newest[-1].used + nbytes <= pool.segment_bytes:
@@ -158,6 +171,8 @@ class StagingRing:
             if filling.pending:
                 return
             successor, filling.successor = filling.successor, None
+            if successor is None and filling not in self._newest:  # it has been abandoned
+                return
             if successor is None:
                 self._newest.remove(filling)
                 self._pool.return_segment(filling.segment)

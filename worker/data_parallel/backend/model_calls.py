@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
+from gradsum.errors import GradsumError
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.chunked_sums import ChunkedSums, Series
 from gradsum.worker.calls.client import Client
@@ -286,6 +287,11 @@ class ModelCalls:
         uncollected, self._uncollected = self._uncollected, []
         for series in dict.fromkeys(uncollected):
             series.collect()
+
+    def abort(self, error: GradsumError) -> None:
+        """End the series of the group's models, after ``AllReduce.abort``."""
+        for series in list(self._series.values()):
+            series.abort(error)
 
     def defer_shards(
         self, caller: Caller, tensor: torch.Tensor, wait: Callable[[], object]

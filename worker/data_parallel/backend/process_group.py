@@ -39,7 +39,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup, ReduceOp
 
-from gradsum.errors import UsageError
+from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.calls.allreduce import (
     AllReduce,
     announce_captured_sums,
@@ -259,6 +259,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.is_replacement = parts.is_replacement
         self.job_start = parts.job_start
         self._calls = parts.calls
+        self._abort_error: GradsumError | None = None
+        self._gloo_works: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._rank_count: Any = None  # the Work with which join() has last counted active ranks
         self._divisors: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self._training_thread = threading.current_thread()
@@ -284,8 +286,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._monitor = StallMonitor(session, weakref.proxy(store), self._calls, timeout, is_strict)
         self._order = CallOrder(session, timeout, self._calls, self._monitor, parts.keeps_order)
         self._callbacks = CallbackThreads(session)
+        self._watched = WatchedGroup(self._plain, self._calls)
         if parts.losses is not None:
-            self._watched = WatchedGroup(self._plain, self._calls)
             parts.losses.add_group(self._watched)
 
         if parts.models is not None:
@@ -302,6 +304,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     @raises_runtime_errors
     def _admit_call(self, kinds: Iterable[Hashable]) -> None:
         """Raise unless a call may enter the group now, and from this thread."""
+        if self._abort_error is not None:
+            raise self._abort_error.renew()
         require_no_completion(self.parts.client.session)
         self._callbacks.record_call(kinds)
 
@@ -346,13 +350,31 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return self.parts.timeouts["cpu" if call.uses_gloo else "cuda"]
 
     def abort(self) -> None:
-        """Abort the group's backends, and stop waiting for its calls."""
+        """Make the group's running and later calls raise. The job and its other groups go on."""
+        parts = self.parts
+        error = UsageError("the process group has been aborted", hint="create a new group")
+        self._abort_error = error
+        self._monitor.stop_comparing()
         self._order.forget_calls()
-        if self.parts.sampler is not None:
-            self.parts.sampler.abort()
-        if self.parts.shards is not None:
-            self.parts.shards.release_optimizers()
+        if parts.sampler is not None:
+            parts.sampler.abort()
+        # NCCL's aborted kernels leave invalid values, which must not reach other ranks.
+        if parts.sums is not None:
+            parts.sums.abort(error)
+        if parts.shards is not None:
+            parts.shards.abandon(error)
+        if parts.models is not None:
+            parts.models.abort(error)
         self._forward(self._open_call("abort", ()), "abort")
+        self._interrupt_gloo()
+        if parts.shards is not None:
+            parts.shards.release_abandoned()
+
+    def _interrupt_gloo(self) -> None:
+        """Make Gloo's running calls raise. It has no abort, and runs NCCL's barriers too."""
+        works = [reference() for reference in self._gloo_works.valuerefs()]
+        if any(work is not None and not work.is_completed() for work in works):
+            self._watched.disconnect_gloo()
 
     @raises_runtime_errors
     def shutdown(self) -> None:
@@ -730,8 +752,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _forward(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
         start = partial(self._calls.forward, call, self._plain, name, *args, **kwargs)
         if name in TRANSFERS and self._calls.batch is None:  # the pair has its own communicator
-            return start()
-        return self._launch(call, start, call.device)
+            work = start()
+        else:
+            work = self._launch(call, start, call.device)
+        if call.uses_gloo and isinstance(work, dist.Work):
+            self._gloo_works[id(work)] = work
+            if self._abort_error is not None:  # another thread has missed this call
+                self._interrupt_gloo()
+        return work
 
     def _launch(self, call: OpenCall, start: Callable[[], Any], device: torch.device | None) -> Any:
         links = self.parts.nccl_links

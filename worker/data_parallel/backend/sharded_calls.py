@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from gradsum.errors import UsageError
+from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
@@ -369,6 +369,23 @@ class ShardedCalls(Resource):
             self._async.forget_all()
         for levels in self._levels.values():
             forget_gathers(levels.confirmations)
+
+    def abandon(self, error: GradsumError) -> None:
+        """Make the running and later calls raise, since their group has been aborted."""
+        self.release_optimizers()
+        for levels in self._levels.values():
+            levels.abandon(error)
+
+    def release_abandoned(self) -> None:
+        """End the threads and free the memory of those calls. NCCL must have been aborted."""
+        if not self._gpu_lock.acquire(timeout=self._client.session.settings.shutdown_timeout):
+            return  # a call still waits for its GPU, so all this is left to the end of the job
+        try:
+            self.abort()
+            for levels in self._levels.values():
+                levels.release_abandoned()
+        finally:
+            self._gpu_lock.release()
 
     def prepare_to_leave(self, timeout: float) -> None:
         self.wait_for_calls()  # as long as Gloo would, since a late rank needs them

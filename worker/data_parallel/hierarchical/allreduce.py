@@ -6,6 +6,7 @@ import socket
 
 import torch
 
+from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.entry import Sum
@@ -43,6 +44,14 @@ class MachineAllReduce(AllReduce):
         if device not in self._machine:
             self._machine[device] = self._open(device)
         return self._machine[device]
+
+    def abort(self, error: GradsumError) -> None:
+        super().abort(error)
+        for series in list(self._machine.values()):
+            if isinstance(series, GpuSums):
+                series.abort(error)
+            elif series is not None:
+                series.fail(error)
 
     def _open(self, device: torch.device) -> GpuSums | TwoLevelSums | None:
         """Set up the sums of a device, or return None if they go directly to the servers."""

@@ -325,7 +325,10 @@ class GpuSums:
     def collect(self) -> None:
         """Wait for the shards of all started sums, and launch their all-gathers in order."""
         begun, self._begun = self._begun, []
-        if not begun or self._failure is not None:
+        if self._failure is not None:
+            self._end_sums(self._failure, begun)
+            return
+        if not begun:
             return
         if self.has_collected and not begun[0].is_launched:
             reason = "with find_unused_parameters or static_graph they follow its other collectives"
@@ -402,12 +405,21 @@ class GpuSums:
         """Fail the pending sums, and abort NCCL, whose calls no longer match those of the peers."""
         if not isinstance(error, GradsumError):
             error = convert_error(self._client.session, self._ranks, failed.name, error)
+        self._end_sums(error, begun)
+        return error
+
+    def abort(self, error: GradsumError) -> None:
+        """Fail the pending and later sums, whose shards the session has abandoned. Any thread."""
+        self._end_sums(error, list(self._begun))
+        self._shards.abort(error)
+        self._whole.abort(error)
+
+    def _end_sums(self, error: GradsumError, begun: list[_GpuSum]) -> None:
         self._failure = self._failure or error
         if self._machine is not None:
             self._machine.start_abort()
         for pending in begun:
             pending.end(error)
-        return error
 
 
 def _divide(values: torch.Tensor, divisor: float) -> torch.Tensor:

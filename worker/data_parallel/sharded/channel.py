@@ -79,7 +79,11 @@ class Channel:
         self.description, self.timeout = description, timeout
         place = f"call {self._calls} of the group of ranks {self._members}"
         self.what = what or f"{description} ({place})"
-        self._peers.check(self.what, ())
+        self.check()
+
+    def check(self) -> None:
+        """Raise if the job has failed, or the channel's group has been aborted."""
+        self._peers.check(self.what, (), self.name)
 
     def announce_call(self) -> None:
         """Describe a call whose pieces take another channel, to counterparts that may differ."""

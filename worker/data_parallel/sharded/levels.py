@@ -99,7 +99,7 @@ class TwoLevels:
         """Wait for a scatter's sums, and for their copies unless others order those."""
         self._channel.what = scatter.what
         with self._run_part():
-            self._job.peers.check(scatter.what, ())  # an interrupted upload must not be repeated
+            self._channel.check()  # an interrupted upload must not be repeated
             self.scatters.finish_scatter(scatter)
             if not scatter.is_redirected and not isinstance(scatter, AsyncScatter):
                 wait_for_device(self._job, self._channel, scatter.lanes)
@@ -109,6 +109,16 @@ class TwoLevels:
         for thread in self.threads:
             thread.wait_for_tasks()
         self.confirmations.require_all()
+
+    def abandon(self, error: GradsumError) -> None:
+        """Make the running and later calls raise, without failing the job. Any thread."""
+        self._job.peers.abandon_channels(self._channel.name, error)
+        self._job.backends.start_abort(self._channel.name)
+
+    def release_abandoned(self) -> None:
+        """Free the cache and the staging memory of abandoned calls, once none of them runs."""
+        self._job.close_channel(self._channel.name)
+        self.scatters.drop_windows()
 
     def release(self, timeout: float) -> None:
         """Free all that these calls hold, while the job goes on. They must have ended."""

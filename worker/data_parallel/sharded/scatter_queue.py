@@ -138,6 +138,11 @@ class ScatterQueue:
         while scatter.received < scatter.count:
             self._receive_window()
 
+    def drop_windows(self) -> None:
+        """Forget the windows whose sums will never arrive."""
+        self._pool.write_off(len({id(each.segment) for each in self._staged}))
+        self._staged.clear()
+
     def _find_room(self, lanes: Lanes, nbytes: int) -> tuple[Pinned, Tensor]:
         """Return a segment, and its memory from the start of ``nbytes`` that are free."""
         segment = None

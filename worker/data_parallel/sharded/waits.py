@@ -23,13 +23,13 @@ def wait_for_device(
         for _ in poll(channel.timeout):
             if event.done():
                 break
-            peers.check(channel.what, ())
+            channel.check()
         else:
             rank = f"rank {peers.rank}"
             text = f"{rank} has waited {channel.timeout:.0f} s for {lanes.device} in {channel.what}"
             hint = "look for an earlier call of NCCL that not all ranks have made"
             peers.fail(StallTimeout(text, peer=rank, hint=hint))
-    peers.check(channel.what, ())
+    channel.check()
 
 
 @contextmanager
