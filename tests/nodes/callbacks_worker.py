@@ -15,11 +15,19 @@ def own(count=1 << 15):
     return torch.full((count,), RANK + 1.0)
 
 
-def start_early(attach):
-    """Return ``attach`` of a sum's future. Rank 1 starts the sum only after rank 0 has done so."""
+def start_sum():
+    return dist.all_reduce(own(), async_op=True)
+
+
+def start_gather():
+    return dist.all_gather_into_tensor(torch.empty(2 << 15), own(), async_op=True)
+
+
+def start_early(start, attach):
+    """Return ``attach`` of a call's future. Rank 1 starts the call only after rank 0 has."""
     if RANK == 1:
         dist.barrier(SIDE)
-    result = attach(dist.all_reduce(own(), async_op=True).get_future())
+    result = attach(start().get_future())
     if RANK == 0:
         dist.barrier(SIDE)
     return result
@@ -54,7 +62,8 @@ class Weights(torch.nn.Module):
 
 
 def check_results():
-    assert start_early(lambda it: it.then(make_calls)).wait() == [6, 2, 2, 3]
+    assert start_early(start_sum, lambda it: it.then(make_calls)).wait() == [6, 2, 2, 3]
+    assert start_early(start_gather, lambda it: it.then(make_calls)).wait() == [4, 2, 2, 3]
     model = DistributedDataParallel(Weights(), bucket_cap_mb=1e-4)
     model.register_comm_hook(None, rescale)
     for _ in range(4):
@@ -72,7 +81,7 @@ def race():
         dist.all_reduce(own(5), async_op=True)
         return future
 
-    start_early(attach).wait()
+    start_early(start_sum, attach).wait()
 
 
 {"results": check_results, "race": race}[sys.argv[1]]()

@@ -89,6 +89,7 @@ def send_of_an_open_sum():
 def _fail_unseen(act):
     """Return what ``act`` does with a group whose sum has failed without the script's knowledge."""
     group = dist.new_group()
+    dist.all_reduce(_own(), group=group)  # a group's first call blocks
     work = dist.all_reduce(_own(RANK + 1), group=group, async_op=True)
     while not work.is_completed():
         time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Runs the callbacks that a script adds to the futures of sums, which may start collectives.
+"""Runs the callbacks that a script adds to the futures of calls, which may start collectives.
 
 NCCL's future is complete at once, so its callbacks run on the script's thread, in the program's
 order. For GPU tensors, ``get_future`` therefore waits for the sum.
@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
-from gradsum.worker.data_parallel.backend.work import SumWork, is_own_thread
+from gradsum.worker.data_parallel.backend.work import BackgroundWork, is_own_thread
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
 
@@ -36,7 +36,7 @@ class _RaceError(DriftError):
 
 @dataclass(eq=False)
 class _Turn:
-    """The future that a script has got for a sum.
+    """The future that a script has got for a call.
 
     Attributes:
         time: The value of ``_clock`` at which the script got it.
@@ -46,7 +46,7 @@ class _Turn:
 
     owner: CallbackThreads
     time: int
-    sum: torch.futures.Future[Any]
+    own: torch.futures.Future[Any]
     start: torch.futures.Future[Any]
     limit: float
     previous: threading.Event
@@ -71,7 +71,7 @@ _open_turns: Final[set[_Turn]] = set()
 _last_starts: Final[dict[Hashable, _Start]] = {}  # by group and kind, while any turn is open
 
 
-def wait_for_future(work: SumWork) -> torch.futures.Future[Any]:
+def wait_for_future(work: BackgroundWork) -> torch.futures.Future[Any]:
     """Wait for a sum, and return its completed future."""
     future = work.follow_outputs()
     if not is_own_thread():
@@ -81,18 +81,18 @@ def wait_for_future(work: SumWork) -> torch.futures.Future[Any]:
 
 
 class CallbackThreads:
-    """Completes the futures of one group's sums, each after the callbacks of the previous one."""
+    """Completes the futures of one group's calls, each after the callbacks of the previous one."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._waiting: deque[_Turn] = deque()  # for their own sums, or for earlier ones
+        self._waiting: deque[_Turn] = deque()  # for their own calls, or for earlier ones
         self._last_ended = threading.Event()
         self._last_ended.set()
         # The second thread waits for the first, and so gives a callback that blocks a deadline.
         self._threads = ThreadPoolExecutor(2, "callbacks-of-gradsum")
 
-    def create_future(self, work: SumWork) -> torch.futures.Future[Any]:
-        """Return a future of a sum, whose callbacks may block and start collectives."""
+    def create_future(self, work: BackgroundWork) -> torch.futures.Future[Any]:
+        """Return a future of a call, whose callbacks may block and start collectives."""
         own = work.follow_outputs()
         if _thread.turn is not None:  # a turn would come only after the running callback
             with suppress(RuntimeError):  # the future keeps the error
@@ -105,8 +105,8 @@ class CallbackThreads:
         def finish(started: torch.futures.Future[Any]) -> Any:
             if not started.value():
                 raise StallTimeout(
-                    f"a callback of an earlier sum's future has not returned after {limit:g} s",
-                    hint="a callback must not wait for the future of a later sum",
+                    f"a callback of an earlier future has not returned after {limit:g} s",
+                    hint="a callback must not wait for the future of a later call",
                 )
             return own.wait()
 
@@ -125,7 +125,7 @@ class CallbackThreads:
     def _submit_ready(self, _: object) -> None:
         refused = []
         with _lock:
-            while self._waiting and self._waiting[0].sum.done():
+            while self._waiting and self._waiting[0].own.done():
                 turn = self._waiting.popleft()
                 try:
                     self._threads.submit(_run_turn, turn)
@@ -137,7 +137,7 @@ class CallbackThreads:
     def record_call(self, kinds: Iterable[Hashable]) -> None:
         """Record a collective of this group, which ranks match by its number in each of ``kinds``.
 
-        Fail the job if it comes from a callback, and that number depends on when a sum arrives.
+        Fail the job if it comes from a callback, and that number depends on when a result arrives.
         """
         if not _open_turns:
             return
@@ -148,7 +148,7 @@ class CallbackThreads:
                 last = _last_starts.get((self, kind))
                 if turn and last and last.time > turn.time and last.owner is not owner:
                     error = _RaceError(
-                        "a collective in the callback of a sum's future has raced with another "
+                        "a collective in the callback of a future has raced with another "
                         "call of its process group, so ranks could exchange the data of the two",
                         hint="wait() for that future before the next collective, or give the "
                         "callback a process group of its own",

@@ -55,9 +55,9 @@ class LaunchedWork(CarriedWork):
     def is_completed(self) -> bool:
         return self._end.done()
 
-    def get_future(self) -> torch.futures.Future[Any]:
+    def follow_outputs(self) -> torch.futures.Future[Any]:
         self.wait()  # the future follows the current stream
-        return super().get_future()
+        return super().follow_outputs()
 
 
 def guard_gather(confirmations: Confirmations) -> None:

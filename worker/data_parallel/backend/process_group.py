@@ -92,7 +92,13 @@ from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
 from gradsum.worker.data_parallel.backend.verify.group import GroupSampler, SampledCall
-from gradsum.worker.data_parallel.backend.work import ChainedWork, HandledWork, SumWork, adapt_work
+from gradsum.worker.data_parallel.backend.work import (
+    CarriedWork,
+    ChainedWork,
+    HandledWork,
+    SumWork,
+    adapt_work,
+)
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
@@ -701,6 +707,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         work = self.run_with_hooks(
             operation, call.inputs, call.outputs, start, is_async=call.is_async
         )
+        if isinstance(work, CarriedWork) and call.device.type == "cpu":
+            work.create_script_future = self._callbacks.create_future
         return self._order.add_call(opened, work)
 
     def _divert(self, routes: ShardRoutes, call: Call) -> Any:

@@ -132,12 +132,27 @@ for _name in WORK_QUERIES:
     setattr(WrappedWork, _name, property(attrgetter(f"inner.{_name}")))
 
 
-class SumWork(PythonWork):
-    """The Work handle of an all-reduce that runs on gradsum's servers.
+class BackgroundWork(PythonWork):
+    """A base class for a call that one of gradsum's threads completes.
 
     Attributes:
         create_script_future: If set, makes the future to which a script may add any callback.
     """
+
+    create_script_future: Callable[[BackgroundWork], torch.futures.Future[Any]] | None = None
+    _script_future: torch.futures.Future[Any] | None = None
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        """Return a device-aware future that resolves to the outputs or to the first error."""
+        if self.create_script_future is None or is_called_for_reducer():
+            return self.follow_outputs()
+        if self._script_future is None:
+            self._script_future = self.create_script_future(self)
+        return self._script_future
+
+
+class SumWork(BackgroundWork):
+    """The Work handle of an all-reduce that runs on gradsum's servers."""
 
     def __init__(
         self, sums: list[Sum], timeout: timedelta, on_finish: Callable[[], object] = lambda: None
@@ -154,9 +169,7 @@ class SumWork(PythonWork):
         self.since = time.monotonic()
         self.is_awaited = False
         self._outputs = _Outputs(sums, on_finish)
-        self.create_script_future: Callable[[SumWork], torch.futures.Future[Any]] | None = None
         self._future: torch.futures.Future[Any] | None = None
-        self._script_future: torch.futures.Future[Any] | None = None
 
     def list_open(self) -> list[tuple[int, Sum]]:
         """Return the sums that have not arrived, with their numbers in the group."""
@@ -196,14 +209,6 @@ class SumWork(PythonWork):
 
     def result(self) -> list[torch.Tensor]:
         return [started.tensor for started in self._sums]
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        """Return a device-aware future that resolves to the outputs or to the first error."""
-        if self.create_script_future is None or is_called_for_reducer():
-            return self.follow_outputs()
-        if self._script_future is None:
-            self._script_future = self.create_script_future(self)
-        return self._script_future
 
     def follow_outputs(self) -> torch.futures.Future[Any]:
         if self._future is None:  # a handle takes only one callback
@@ -326,7 +331,7 @@ class ChainedWork(PythonWork):
         return self._future
 
 
-class CarriedWork(PythonWork):
+class CarriedWork(BackgroundWork):
     """The Work of an all-gather or reduce-scatter on the exchange, which has its own deadline."""
 
     def __init__(self, what: str, outputs: list[torch.Tensor], meter: Meter | None = None) -> None:
@@ -376,7 +381,7 @@ class CarriedWork(PythonWork):
     def result(self) -> list[torch.Tensor]:
         return self._outputs
 
-    def get_future(self) -> torch.futures.Future[Any]:
+    def follow_outputs(self) -> torch.futures.Future[Any]:
         outputs = self._outputs
         accelerators: list[Any] = [] if outputs[0].is_cpu else [outputs[0].device]
         raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
