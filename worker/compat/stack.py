@@ -286,6 +286,14 @@ def find_origin(group: Any, *, is_scatter: bool = False) -> Origin:
     return Origin(is_autograd=is_direct)
 
 
+def locate_caller() -> tuple[CodeType, int] | None:
+    """Return the position that has called the backend. Two calls from C++ code share one."""
+    for frame in _walk():
+        if not frame.f_globals.get("__name__", "").startswith(_WRAPPERS):
+            return frame.f_code, frame.f_lasti
+    return None
+
+
 def is_called_for_reducer() -> bool:
     """Return whether DDP's reducer is calling, at most through torch's hooks that only average.
 

@@ -195,7 +195,7 @@ def callbacks_keep_the_places_of_their_calls():
         future.then(lambda done: done.value()).then(callback)
 
     def collect(future, callback):
-        torch.futures.collect_all([future]).then(callback)
+        torch.futures.collect_all([future]).then(callback).wait()
 
     def add(future, callback):
         future.add_done_callback(callback)
@@ -229,6 +229,23 @@ def a_callback_behind_a_hook_of_torch_sums():
 
     def hook(state, bucket):
         return allreduce_hook(state, bucket).then(normalize)
+
+    return _train_with_hook(lambda *_: hook)
+
+
+def a_hook_collects_futures_and_sums():
+    def hook(state, bucket):
+        def normalize(_):
+            work.wait()  # the future of collect_all() orders no streams
+            total = bucket.buffer().abs().sum() + RANK
+            dist.all_reduce(total)
+            return bucket.buffer() / total
+
+        work = dist.group.WORLD.allreduce([bucket.buffer()])
+        normalized = torch.futures.collect_all([work.get_future()]).then(normalize)
+        result = torch.futures.Future(devices=[DEVICE])
+        result.set_result(normalized.wait())
+        return result
 
     return _train_with_hook(lambda *_: hook)
 

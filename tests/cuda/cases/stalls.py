@@ -130,7 +130,7 @@ def future_behind_a_late_sum():
     dist.all_reduce(_own(), group=group)
     if RANK == 0:
         dist.all_reduce(tensor, group=group, async_op=True)
-    dist.all_reduce(_own(), group=group, async_op=True).get_future_result().wait()
+    dist.all_reduce(_own(), group=group, async_op=True).get_future().wait()
     if RANK == 1:
         time.sleep(6)  # three times the job's stall_warning
         dist.all_reduce(tensor, group=group)

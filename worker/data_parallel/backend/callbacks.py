@@ -1,11 +1,12 @@
 """Runs the callbacks that a script adds to the futures of calls, which may start collectives.
 
 NCCL's future is complete at once, so its callbacks run on the script's thread, in the program's
-order. For GPU tensors, ``get_future`` therefore waits for the sum.
+order. For GPU tensors, adding a callback therefore waits for the sum.
 
 Gloo runs callbacks on threads of its own, where they may block. So does ``CallbackThreads``, but in
 the order of the futures, which is the same on all ranks. A callback's collective can still race
 with one of the script's. Ranks could then pair different calls, so the job fails instead.
+These threads also run what torch's C++ code adds to a future on GPUs, as in ``collect_all``.
 """
 
 from __future__ import annotations
@@ -13,15 +14,18 @@ from __future__ import annotations
 import itertools
 import threading
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import torch
 
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
+from gradsum.worker.compat.autograd import is_in_backward
+from gradsum.worker.compat.stack import locate_caller
 from gradsum.worker.data_parallel.backend.work import BackgroundWork, is_own_thread
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
@@ -41,6 +45,7 @@ class _Turn:
     Attributes:
         time: The value of ``_clock`` at which the script got it.
         start: Completes it. The value tells whether the earlier callbacks have ended in time.
+        is_on_gpu: Whether its callbacks need NCCL's order, which spans all groups.
         previous: The ``ended`` of the group's previous future.
     """
 
@@ -49,6 +54,7 @@ class _Turn:
     own: torch.futures.Future[Any]
     start: torch.futures.Future[Any]
     limit: float
+    is_on_gpu: bool
     previous: threading.Event
     ended: threading.Event = field(default_factory=threading.Event)
 
@@ -64,6 +70,8 @@ class _ThreadState(threading.local):
     turn: _Turn | None = None
 
 
+_ANY_CALL: Final = "any call of any group"
+
 _thread: Final = _ThreadState()
 _clock: Final = itertools.count()
 _lock: Final = threading.RLock()
@@ -71,19 +79,52 @@ _open_turns: Final[set[_Turn]] = set()
 _last_starts: Final[dict[Hashable, _Start]] = {}  # by group and kind, while any turn is open
 
 
-def wait_for_future(work: BackgroundWork) -> torch.futures.Future[Any]:
-    """Wait for a sum, and return its completed future."""
-    future = work.follow_outputs()
-    if not is_own_thread():
-        work.wait()
-        future.wait()
-    return future
+class _GpuFuture(torch.futures.Future[Any]):
+    """A future that waits wherever a script can rely on NCCL's being complete at once."""
+
+    def __init__(self, work: BackgroundWork, source: torch.futures.Future[Any]) -> None:
+        super().__init__(devices=work.list_devices())
+        self._work: BackgroundWork | None = work  # until it has succeeded
+        source.add_done_callback(self._complete)
+
+    def _complete(self, source: torch.futures.Future[Any]) -> None:
+        try:
+            value = source.wait()
+        except RuntimeError as error:
+            self.set_exception(error)
+            return
+        self._work = None
+        self.set_result(value)
+
+    def wait(self) -> Any:
+        if (work := self._work) is not None:
+            work.wait()  # tells the group's order if the script gets an error
+        return super().wait()
+
+    def value(self) -> Any:
+        self.wait()
+        return super().value()
+
+    def then(
+        self, callback: Callable[[torch.futures.Future[Any]], Any]
+    ) -> torch.futures.Future[Any]:
+        self.wait()
+        return super().then(callback)
+
+    def add_done_callback(self, callback: Callable[[torch.futures.Future[Any]], None]) -> None:
+        self.wait()
+        super().add_done_callback(callback)
 
 
 class CallbackThreads:
-    """Completes the futures of one group's calls, each after the callbacks of the previous one."""
+    """Completes the futures of one group's calls, each after the callbacks of the previous one.
+
+    Attributes:
+        has_hook: Whether a DDP model of the group has a communication hook.
+    """
 
     def __init__(self, session: Session) -> None:
+        self.has_hook = False
         self._session = session
         self._waiting: deque[_Turn] = deque()  # for their own calls, or for earlier ones
         self._last_ended = threading.Event()
@@ -91,15 +132,34 @@ class CallbackThreads:
         # The second thread waits for the first, and so gives a callback that blocks a deadline.
         self._threads = ThreadPoolExecutor(2, "callbacks-of-gradsum")
 
-    def create_future(self, work: BackgroundWork) -> torch.futures.Future[Any]:
+    def serve_gpu_call(self, work: BackgroundWork) -> None:
+        """Give a call on GPUs, which is being started, a future whose callbacks act like NCCL's."""
+        work.create_script_future = partial(self._create_gpu_future, locate_caller())
+
+    def _create_gpu_future(
+        self, starter: object, work: BackgroundWork
+    ) -> torch.futures.Future[Any]:
+        if is_own_thread():
+            return work.follow_outputs()
+        # C++ code would see neither a Python future's error, nor its methods. And a hook of DDP is
+        # about to add a callback, which must keep its place even if it uses collect_all().
+        if starter != locate_caller() and not (self.has_hook and is_in_backward()):
+            return _GpuFuture(work, self.create_future(work, is_on_gpu=True))
+        work.wait()
+        future = work.follow_outputs()
+        future.wait()
+        return future
+
+    def create_future(
+        self, work: BackgroundWork, *, is_on_gpu: bool = False
+    ) -> torch.futures.Future[Any]:
         """Return a future of a call, whose callbacks may block and start collectives."""
         own = work.follow_outputs()
         if _thread.turn is not None:  # a turn would come only after the running callback
             with suppress(RuntimeError):  # the future keeps the error
                 own.wait()
             return own
-        devices: list[Any] = list({it.device for it in work.result() if not it.is_cpu})
-        start: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+        start: torch.futures.Future[Any] = torch.futures.Future(devices=work.list_devices())
         limit = self._session.settings.stall_timeout
 
         def finish(started: torch.futures.Future[Any]) -> Any:
@@ -115,7 +175,7 @@ class CallbackThreads:
             if own.done() and self._last_ended.is_set():
                 start.set_result(True)
                 return future
-            turn = _Turn(self, next(_clock), own, start, limit, self._last_ended)
+            turn = _Turn(self, next(_clock), own, start, limit, is_on_gpu, self._last_ended)
             self._last_ended = turn.ended
             self._waiting.append(turn)
             _open_turns.add(turn)
@@ -143,19 +203,22 @@ class CallbackThreads:
             return
         turn = _thread.turn
         owner = None if turn is None else turn.owner
+        keys: list[Hashable] = [(self, kind) for kind in kinds]
         with _lock:
-            for kind in kinds:
-                last = _last_starts.get((self, kind))
-                if turn and last and last.time > turn.time and last.owner is not owner:
-                    error = _RaceError(
-                        "a collective in the callback of a future has raced with another "
-                        "call of its process group, so ranks could exchange the data of the two",
-                        hint="wait() for that future before the next collective, or give the "
-                        "callback a process group of its own",
-                    )
-                    self._session.fail(error)
-                    raise error.renew()
-                _last_starts[self, kind] = _Start(next(_clock), owner)
+            if turn is not None:
+                self._require_no_race(turn, [_ANY_CALL] if turn.is_on_gpu else keys)
+            _last_starts.update(dict.fromkeys([*keys, _ANY_CALL], _Start(next(_clock), owner)))
+
+    def _require_no_race(self, turn: _Turn, keys: list[Hashable]) -> None:
+        for last in filter(None, map(_last_starts.get, keys)):
+            if last.time > turn.time and last.owner is not turn.owner:
+                error = _RaceError(
+                    "a collective in the callback of a future has raced with another call, so "
+                    "ranks could exchange the data of the two",
+                    hint="wait() for that future before the next collective",
+                )
+                self._session.fail(error)
+                raise error.renew()
 
     def close(self) -> None:
         """End the threads after the callbacks that are due."""

@@ -3,7 +3,7 @@
 - A call starts after the earlier ones whose memory it shares. So does a send or receive.
 - Waiting for a call also waits for the earlier ones, and synchronizing a device for all on it.
 - Only a stream waits for a call of NCCL. For any other call, the host blocks.
-- A script gets the future of a call only once it is complete, so callbacks keep their places too.
+- The calls of a script's callbacks keep their places too (callbacks.py).
 - gradsum's own threads never block here, since they complete the sums and run their callbacks.
 - A wait raises the error of an earlier call, unless the script has already got an error.
 
@@ -31,6 +31,7 @@ from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.stack import is_called_for_reducer
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
+from gradsum.worker.data_parallel.backend.callbacks import CallbackThreads
 from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.stalls import ORDER_HINT, StallMonitor
@@ -38,6 +39,7 @@ from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
 from gradsum.worker.data_parallel.backend.work import (
     KEPT_BY_TORCH,
     NO_TIMEOUT,
+    BackgroundWork,
     HandledWork,
     PythonWork,
     WrappedWork,
@@ -60,6 +62,7 @@ class CallOrder:
     Attributes:
         is_enabled: If false, no call gets a place in the order, and so none waits.
         device: The GPU of the last call that has got one, if any.
+        callbacks: Makes the futures of the group's calls, with or without the order.
     """
 
     def __init__(
@@ -71,12 +74,12 @@ class CallOrder:
         is_enabled: bool,
     ) -> None:
         self.is_enabled = is_enabled
+        self.callbacks = CallbackThreads(session)
         self.device: torch.device | None = None
         self._session = session
         self._timeout = timeout
         self._calls = calls
         self._monitor = monitor
-        self.watch_wait = monitor.watch_wait
         self._numbers = itertools.count()
         if is_enabled:
             _orders.append(weakref.ref(self, _orders.remove))
@@ -222,7 +225,7 @@ class CallOrder:
             raise
 
 
-class OrderedWork(WrappedWork):
+class OrderedWork(WrappedWork, BackgroundWork):
     """The Work of a call, which completes only after the earlier calls of its group."""
 
     def __init__(self, order: CallOrder, call: OpenCall, work: Any) -> None:
@@ -230,6 +233,8 @@ class OrderedWork(WrappedWork):
         self._order = order
         self._call = call
         self._future: torch.futures.Future[Any] | None = None
+        if not call.has_instant_future and not isinstance(work, ScatterWork):  # which waits itself
+            order.callbacks.serve_gpu_call(self)
 
     @hidden_from_modes
     def wait(self, timeout: timedelta | float = NO_TIMEOUT) -> bool:
@@ -257,18 +262,10 @@ class OrderedWork(WrappedWork):
                 return False
         return True
 
-    @untraced
-    def get_future(self) -> torch.futures.Future[Any]:
-        """Return the call's future, whose callbacks a script must find running on its thread."""
-        if self._call.has_instant_future or is_own_thread() or is_called_for_reducer():
-            return self.follow_outputs()
-        if not isinstance(self.inner, ScatterWork):  # whose own method waits, and says so
-            with self._order.watch_wait(f"the future of {self._call.description}"):
-                self.wait()
-        future = self.follow_outputs()
-        future.wait()
-        return future
+    def list_devices(self) -> list[Any]:
+        return [self._call.device]
 
+    @untraced
     def follow_outputs(self) -> torch.futures.Future[Any]:
         if self._future is not None:
             return self._future
@@ -279,13 +276,15 @@ class OrderedWork(WrappedWork):
         if call.has_instant_future:
             # Its callbacks may launch collectives, so they must still run on this thread.
             order.wait_for_earlier(call)
+        reaches_script = not is_called_for_reducer()  # which may never read its error
         start: torch.futures.Future[Any] = torch.futures.Future(devices=[call.device])
 
         def finish(_: object) -> Any:
             try:
                 value = own.wait()
             except RuntimeError:
-                order.forget_calls()
+                if not reaches_script:
+                    order.forget_calls()
                 raise
             if not call.is_nccl:
                 call.record_end()

@@ -57,7 +57,7 @@ from gradsum.worker.compat.c10d import (
     share_name,
     start_sequence_numbers,
 )
-from gradsum.worker.compat.ddp import find_hook_group, is_inside_join
+from gradsum.worker.compat.ddp import find_hook_group, get_comm_hooks, is_inside_join
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, overrides
 from gradsum.worker.compat.profiler import profiled
@@ -70,7 +70,6 @@ from gradsum.worker.compat.stack import (
     find_origin,
 )
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
-from gradsum.worker.data_parallel.backend.callbacks import CallbackThreads, wait_for_future
 from gradsum.worker.data_parallel.backend.compared_shards import ShardRoutes
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
@@ -291,7 +290,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         # A Work that the script keeps holds the monitor, and must not keep the store's port open.
         self._monitor = StallMonitor(session, weakref.proxy(store), self._calls, timeout, is_strict)
         self._order = CallOrder(session, timeout, self._calls, self._monitor, parts.keeps_order)
-        self._callbacks = CallbackThreads(session)
+        self._callbacks = self._order.callbacks
         self._watched = WatchedGroup(self._plain, self._calls)
         if parts.losses is not None:
             parts.losses.add_group(self._watched)
@@ -330,6 +329,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Record that a DDP model of this group starts a pass, and on which thread."""
         if not is_in_backward():
             self._training_thread = threading.current_thread()
+        if get_comm_hooks(ddp):
+            self._callbacks.has_hook = True
         if self.parts.models is not None:
             self.parts.models.begin_forward(ddp)
 
@@ -596,9 +597,10 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         call.is_bucket = isinstance(series, GpuSums)
         work = self._calls.add_sums(call, started, timeout, limit)
         if caller is None and not call.is_ordered:
-            work.create_script_future = self._callbacks.create_future
-            if not call.uses_gloo:
-                work.create_script_future = wait_for_future
+            if call.uses_gloo:
+                work.create_script_future = self._callbacks.create_future
+            else:
+                self._callbacks.serve_gpu_call(work)
         self._monitor.start()
         if call.sampled and request.after_division is not None:
             request.after_division.append(call.sampled.sample_results)

@@ -19,6 +19,7 @@ from gradsum.worker.calls.allreduce import future_of_all
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
 from gradsum.worker.compat.dispatch import hidden_from_modes
+from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module, is_called_for_reducer
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
@@ -142,6 +143,7 @@ class BackgroundWork(PythonWork):
     create_script_future: Callable[[BackgroundWork], torch.futures.Future[Any]] | None = None
     _script_future: torch.futures.Future[Any] | None = None
 
+    @untraced
     def get_future(self) -> torch.futures.Future[Any]:
         """Return a device-aware future that resolves to the outputs or to the first error."""
         if self.create_script_future is None or is_called_for_reducer():
@@ -149,6 +151,10 @@ class BackgroundWork(PythonWork):
         if self._script_future is None:
             self._script_future = self.create_script_future(self)
         return self._script_future
+
+    def list_devices(self) -> list[Any]:
+        """Return the accelerators that have the call's outputs."""
+        return list({tensor.device for tensor in self.result() if not tensor.is_cpu})
 
 
 class SumWork(BackgroundWork):
