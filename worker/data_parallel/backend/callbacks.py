@@ -29,6 +29,7 @@ from gradsum.worker.compat.stack import locate_caller
 from gradsum.worker.data_parallel.backend.work import BackgroundWork, is_own_thread
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
+from gradsum.worker.tensors.accelerators import get_module
 
 
 class _RaceError(DriftError):
@@ -54,6 +55,7 @@ class _Turn:
     own: torch.futures.Future[Any]
     start: torch.futures.Future[Any]
     limit: float
+    devices: list[Any]
     is_on_gpu: bool
     previous: threading.Event
     ended: threading.Event = field(default_factory=threading.Event)
@@ -159,7 +161,8 @@ class CallbackThreads:
             with suppress(RuntimeError):  # the future keeps the error
                 own.wait()
             return own
-        start: torch.futures.Future[Any] = torch.futures.Future(devices=work.list_devices())
+        devices = work.list_devices()
+        start: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
         limit = self._session.settings.stall_timeout
 
         def finish(started: torch.futures.Future[Any]) -> Any:
@@ -175,7 +178,9 @@ class CallbackThreads:
             if own.done() and self._last_ended.is_set():
                 start.set_result(True)
                 return future
-            turn = _Turn(self, next(_clock), own, start, limit, is_on_gpu, self._last_ended)
+            turn = _Turn(
+                self, next(_clock), own, start, limit, devices, is_on_gpu, self._last_ended
+            )
             self._last_ended = turn.ended
             self._waiting.append(turn)
             _open_turns.add(turn)
@@ -228,6 +233,8 @@ class CallbackThreads:
 def _run_turn(turn: _Turn) -> None:
     _thread.turn = turn
     try:
+        for device in turn.devices:  # a new thread would create a context on GPU 0
+            get_module(device.type).set_device(device)
         turn.start.set_result(turn.previous.wait(turn.limit))
     finally:
         _thread.turn = None
