@@ -44,10 +44,10 @@ def test_e3_what_a_lost_rank_has_pushed_is_summed_and_then_unmapped(host: Host) 
     lender.kill()
     server.step(Adopt(plan(2, epoch=2), 0))
     host.memory.forget(2)
-    assert lender.mapped, "the first payload is the sum so far"
+    assert lender.mapped, "the payload waits for its turn"
     server.push(0, 1, array(1, 2, 3, 4))
-    assert not lender.mapped, "it was added to"
     server.push(1, 1, array(4, 8, 12, 16))
+    assert not lender.mapped, "it was added"
     assert [values(one.payload) for one in server.sums] == [[21.0, 42.0, 63.0, 84.0]] * 2
 
 

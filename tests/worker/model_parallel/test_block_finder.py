@@ -149,9 +149,14 @@ class Towers(nn.Module):
 def test_two_towers_are_named(is_listed, caplog):
     optimizer = torch.optim.SGD((model := Towers(is_listed)).parameters(), 0.1)
     auto_freeze(model, optimizer, schedule=[1])
-    train(model, optimizer, 2)
-    (warning,) = list_warnings(caplog)
-    assert all(f"'towers.{name}.layers'" in warning for name in model.towers._modules)
+    if is_listed:  # the towers themselves would be the blocks, but run side by side
+        with pytest.raises(UsageError, match="do not run one after another") as caught:
+            train(model, optimizer, 2)
+        message = str(caught.value)
+    else:
+        train(model, optimizer, 2)
+        (message,) = list_warnings(caplog)
+    assert all(f"'towers.{name}.layers'" in message for name in model.towers._modules)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ import torch
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.c10d import count_collectives, list_process_groups
 from gradsum.worker.data_parallel.elastic.boundary import Boundary
 from gradsum.worker.data_parallel.elastic.feeds import Source
 from gradsum.worker.data_parallel.elastic.rescue import Position
@@ -99,6 +98,9 @@ class LoopBoundary:
         node = self._client.features.find(Node)
         if node is None or node.size == 1:
             return 0
+        # This imports torch.distributed's bindings, which a plain optimizer must not need.
+        from gradsum.worker.compat.c10d import count_collectives, list_process_groups
+
         return sum(map(count_collectives, list_process_groups()))
 
     def record(self) -> None:

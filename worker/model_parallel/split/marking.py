@@ -21,7 +21,7 @@ from gradsum.worker.features.trials import forbid_in_trial
 from gradsum.worker.model_parallel.split import ddp as split_ddp
 from gradsum.worker.model_parallel.split.grad_scaler import unscale_and_agree
 from gradsum.worker.model_parallel.split.guards import guard_save_pretrained
-from gradsum.worker.model_parallel.split.optimizers import check_before_step
+from gradsum.worker.model_parallel.split.optimizers import check_before_step, watch_steps
 from gradsum.worker.steps.clip_grad import redirect_clipping
 from gradsum.worker.steps.split_jobs import add_split_client, list_split_clients
 from gradsum.worker.steps.tracker import parameters_of
@@ -73,6 +73,7 @@ def _patch_torch() -> None:
 
     patches.SCALER_AGREE.install(unscale_and_agree)
     patches.ADD_PARAM_GROUP.install(_check_param_group)
+    watch_steps()
     patches.UPDATE_AVERAGE.install(update_average)
     _patch_clipping()
     patch_lightning()

@@ -64,11 +64,11 @@ def check_before_step(optimizer: Optimizer, world_size: int) -> None:
         with _lock:
             _passed.discard(optimizer)
             _unchecked[optimizer] = world_size
-            _install_hook()
 
 
 @functools.cache
-def _install_hook() -> None:
+def watch_steps() -> None:
+    """Run the checks of ``check_before_step``. torch allows no new hook during a step."""
     register_optimizer_step_pre_hook(_before_step)
 
 
