@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from gradsum.errors import GradsumError
+from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.freezing.feature_cache import FeatureCache
 from gradsum.worker.model_parallel.blocks import find_candidates
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
