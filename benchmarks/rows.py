@@ -168,10 +168,10 @@ def _list_link_rows() -> Iterator[Row]:
         short, rate = _name_rate(mbit)
         late = in_lab(mbit).with_keys().with_options(delay=0.3)
         crowded = late.with_settings(PARK_BYTES="4M")  # a server gets 24 MB before their turn
+        strict = crowded.with_options(deterministic=True)
         yield _gloo(f"late-{short}", f"{rate}, rank 0 is late", late, None)
-        yield _gloo(
-            f"late-{short}-park", f"{rate}, rank 0 is late, above park_bytes", crowded, None
-        )
+        yield _gloo(f"late-{short}-park", f"{rate}, late, above park_bytes", crowded, None)
+        yield _gloo(f"late-{short}-strict", f"{rate}, the same, deterministic", strict, None)
     for count, mbit in {8: 25, 16: 12}.items():
         ours = Spec(6 * MB, workers=count, servers=count, mbit=mbit)
         target = round(0.95 * 2 * (count - 1) / count, 3)  # 95% of the ideal speedup

@@ -18,6 +18,9 @@ SUM: Final = 3
 GIVEN: Final = 4  # a sum that a worker returns to the new owner of a slice (E4)
 KINDS: Final = {PUSH: "PUSH", ABSENT: "ABSENT", SUM: "SUM", GIVEN: "GIVEN"}
 
+STRICT_ORDER: Final = 1
+"""The ``exponent`` of a push that must be added in rank order, even if it is sent twice (S6)."""
+
 PLAIN: Final = 0  # the body of the message is the payload
 PLACED: Final = 1  # it is a reference to the sender's shared memory
 CONDENSED: Final = 2  # it is the condensed payload (condensing.py), unless that was no shorter
@@ -35,7 +38,7 @@ Grant = tuple[int, int, int]
 class Header(NamedTuple):
     """The header of a data frame, which carries one slice of a tensor or of its sum.
 
-    - exponent: the sum is payload * 2**exponent (S2).
+    - exponent: the sum is payload * 2**exponent (S2). In a push, STRICT_ORDER or 0.
     - length: bytes of the whole payload, in whichever form it is sent.
     - members: the divisor that is left for the reader; in a push, 0 if the sum itself is wanted. In
       the push of a relay, the ranks that it represents, negative if one of them wants the sum.

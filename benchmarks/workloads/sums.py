@@ -31,10 +31,12 @@ class Sum(Workload):
     gradients: bool = False
     asynchronous: bool = False  # makes no blocking call and marks no step
     delay: float = 0.0  # seconds by which rank 0 is late; they are not counted
+    deterministic: bool = False  # torch's mode
 
     def set_up(self) -> None:
         spec = self.spec
         self.nbytes = spec.nbytes
+        torch.use_deterministic_algorithms(self.deterministic)
         memory = np.empty(spec.nbytes, np.uint8)
         whole = torch.from_numpy(memory).view(getattr(torch, self.dtype))
         wire = {"float32": "fp32", "bfloat16": "bf16"}[self.dtype]

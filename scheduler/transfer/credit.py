@@ -19,6 +19,7 @@ FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frame
 
 IN_WINDOW: Final = 8  # slices that one sender may have in flight by default
 MEMORY_SHARE: Final = 16  # at most this fraction of a process's memory is in flight to it
+MIN_PARKING: Final = 256 << 20  # bytes
 
 
 class Bounds(NamedTuple):
@@ -35,6 +36,12 @@ class Bounds(NamedTuple):
     def limit_pipe(self, pipe: float, senders: int) -> int:
         """Return the bytes that one sender needs in flight, as far as memory allows them."""
         return int(min(pipe, self.memory / MEMORY_SHARE / (2 * max(senders, 1))))
+
+    def limit_parking(self, configured: int | None) -> int:
+        """Return the bytes that a server may keep of pushes that come before their turn (S6)."""
+        if configured is not None:
+            return configured
+        return max(self.memory // MEMORY_SHARE, MIN_PARKING)
 
     def window(self, slice_bytes: int, slices: int = 0, pipe: int = 0) -> int:
         """Return the bytes that one sender may have in flight.

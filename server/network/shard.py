@@ -99,11 +99,10 @@ class Shard:
         self._poller.start_threads(threads - self._postponed_threads)
         delegates = threads > 0 and isinstance(self._poller, NativePoller)
         self._memory = SharedMemory(settings.transport != "tcp")
+        bounds = Bounds(settings.credit_bytes, settings.skew_bytes, machine_limits.memory().total)
         self._engine = Engine(
-            bounds=Bounds(
-                settings.credit_bytes, settings.skew_bytes, machine_limits.memory().total
-            ),
-            park_bytes=settings.park_bytes,
+            bounds=bounds,
+            park_bytes=bounds.limit_parking(settings.park_bytes),
             adder=Adder(self._memory.take),
             schedule=SCHEDULES[settings.schedule],
             level=RelayLevel if relay else Level,

@@ -130,8 +130,9 @@ class Rounds:
         present = header.present if ranks > 1 else 1
         link = self._links.by_peer[rank]
         nbytes = 0 if link.local else header.length
+        is_strict = header.exponent == data.STRICT_ORDER or self._state.is_deterministic
         # For speed: Push(...) would cost a Python call.
-        push = tuple.__new__(Push, (payload, mask, ranks, present, wide, nbytes))
+        push = tuple.__new__(Push, (payload, mask, ranks, present, wide, nbytes, is_strict))
         if header.members <= 0:  # see Header
             slot.wants_sum = True
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
@@ -176,7 +177,7 @@ class Rounds:
     def _progress(self, slot: Slot) -> None:
         """Complete a slice's sum if possible, and request any dropped push that can now be added.
 
-        Pushes are added in rank order, and early ones that cannot be parked are dropped (S6).
+        A strict round drops the early pushes that cannot be parked (S6).
         """
         open_ = slot.open
         if open_ is None:

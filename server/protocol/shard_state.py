@@ -28,6 +28,7 @@ class ShardState:
         self.plan: Plan | None = None
         self.epoch = 0  # version of the current plan
         self.relays: frozenset[int] = frozenset()  # peers that represent several ranks
+        self.is_deterministic = False
         self.index = -1
         self.table = Table()
         self.exhausted: set[int] = set()
@@ -74,7 +75,9 @@ class ShardState:
         self.exhausted = {absent for absent in self.exhausted if absent % MAX_RANKS not in ended}
         if plan.reopens and not plan.follows(self.plan):
             self.exhausted = set()
-        self.plan, self.epoch = plan, plan.epoch
+        self.plan = plan
+        self.epoch = plan.epoch
+        self.is_deterministic = plan.message.deterministic
         self.relays = frozenset(peer for peer, each in plan.peers.items() if len(each.ranks) > 1)
         self._update_rosters()
         return gone

@@ -30,6 +30,7 @@ class Push(NamedTuple):
         present: Number of those ranks that contributed data.
         wide: Whether the payload uses the wider dtype; see ``PartialSum``.
         nbytes: The memory that parking it costs, which is none if it is in its sender's memory.
+        is_strict: Whether its sum must keep rank order even if it cannot be parked (S6).
     """
 
     payload: Any
@@ -38,6 +39,7 @@ class Push(NamedTuple):
     present: int = 1
     wide: bool = False
     nbytes: int = 0
+    is_strict: bool = False
 
 
 class OpenRound:
@@ -47,6 +49,7 @@ class OpenRound:
         arrived: Peers whose push has arrived, whether or not it has been added.
         contributed: Number of ranks in the push of each peer.
         forwarded: Whether a relay has sent its partial sum and awaits the global one (L1).
+        is_strict: Whether any push has demanded rank order.
         turn: A place in ``order`` before which all peers have contributed.
         parked: Pushes buffered until they are next in rank order (S6).
         later: Peers whose early push was dropped and must be requested again (S6).
@@ -56,6 +59,7 @@ class OpenRound:
         "arrived",
         "contributed",
         "forwarded",
+        "is_strict",
         "later",
         "mask",
         "order",
@@ -71,6 +75,7 @@ class OpenRound:
         self.version = version
         self.order = order
         self.turn = 0
+        self.is_strict = False
         self.forwarded = False
         self.arrived: set[int] = set()
         self.contributed: dict[int, int] = {}
@@ -300,18 +305,26 @@ class Slot:
         parking: ByteBudget,
         order: tuple[int, ...] | None,
     ) -> Verdict:
-        """Add a push that ``classify`` has accepted, or postpone it to preserve rank order."""
+        """Add a push that ``classify`` has accepted, or postpone it to preserve rank order.
+
+        An early push that cannot be parked must be sent again to keep the order. That takes time,
+        so only a strict round asks for it. Any other one goes on in the order of arrival.
+        """
         if self.open is None:
             self.open = OpenRound(self.base + 1, order)
         round_ = self.open
         round_.arrived.add(rank)
+        if push.is_strict:
+            round_.is_strict = True
         if round_.order and push.payload is not None and round_.find_next() not in (rank, None):
-            if not parking.reserve(push.nbytes):
+            if parking.reserve(push.nbytes):
+                round_.later.discard(rank)
+                round_.parked[rank] = push
+                return Verdict.PARKED
+            if round_.is_strict:
                 round_.later.add(rank)
                 return Verdict.LATER
-            round_.later.discard(rank)
-            round_.parked[rank] = push
-            return Verdict.PARKED
+            round_.order = None
         self._count(round_, rank, push, adder)
         if round_.parked:
             self._take_parked(round_, adder, parking)
@@ -342,7 +355,7 @@ class Slot:
         """Add the parked pushes whose turn has come."""
         while round_.parked:
             rank = round_.find_next()
-            if rank is None:  # the others are not required, so they come last
+            if rank is None:  # these have no place in the order
                 rank = min(round_.parked)
             if rank not in round_.parked:
                 return

@@ -55,7 +55,7 @@ class MachineRound(UnitRound):
             version=part.version,
             priority=part.priority,
             encoding=part.encoding,
-            exponent=0,
+            exponent=data.STRICT_ORDER if part.is_strict else 0,
             length=len(part.payload or b""),
             members=part.members,
             present=part.present,

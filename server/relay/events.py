@@ -25,6 +25,7 @@ class PushPartialSum(ToUpstream):
     members: int
     present: int
     mask: bytes
+    is_strict: bool = False
 
 
 @dataclass(slots=True)

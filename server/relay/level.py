@@ -83,6 +83,7 @@ class RelayLevel(Level):
                 members=-members if wants_sum else members,
                 present=round_.present,
                 mask=round_.mask.to_bytes(slot.mask_bytes, "little"),
+                is_strict=round_.is_strict,
             )
         )
         return done

@@ -26,7 +26,7 @@ def give(
     parking: ByteBudget | None = None,
     order: tuple[int, ...] | None = None,
 ) -> Verdict:
-    push = Push(array(*payload), nbytes=4 * len(payload)) if payload else Push(None)
+    push = Push(array(*payload), nbytes=4 * len(payload), is_strict=True) if payload else Push(None)
     return one.contribute(rank, push, ADDER, parking or ByteBudget(1 << 20), order)
 
 
@@ -134,6 +134,17 @@ def test_s6_dropped_ranks_are_asked_together_if_there_is_room(room: int, asked: 
     assert one.pop_due(ByteBudget(100)) == []
     give(one, 0, 1.0, order=order)
     assert one.pop_due(ByteBudget(room)) == asked  # rank 5 still waits behind rank 4
+
+
+def test_s6_a_round_that_is_not_strict_goes_on_in_the_order_of_arrival() -> None:
+    one, parking, order = slot(), ByteBudget(4), (0, 1, 2, 3)
+    verdicts = [
+        one.contribute(rank, Push(array(2.0**rank), nbytes=4), ADDER, parking, order)
+        for rank in (3, 2, 1, 0)
+    ]
+    assert verdicts == [Verdict.PARKED, *[Verdict.COUNTED] * 3]
+    assert parking.used == 0
+    assert values(one.complete(4, ()).payload) == [15.0]
 
 
 def test_s6_a_push_in_its_senders_memory_is_parked_for_free() -> None:

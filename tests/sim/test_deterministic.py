@@ -9,7 +9,7 @@ import random
 import numpy as np
 import pytest
 
-from gradsum.proto import peer
+from gradsum.proto import data, peer
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.build import OneServer, spec
@@ -35,15 +35,16 @@ def summed(order: tuple[int, ...], park: int) -> tuple[bytes, int]:
     server = OneServer(spec(elements=ELEMENTS), workers=RANKS, park=park)
     payloads = contributions(7)
     put_off = 0
+    demand = data.STRICT_ORDER if park < RANKS * ELEMENTS * 4 else 0
     for rank in order:
-        server.push(rank, 1, bytearray(payloads[rank]))
+        server.push(rank, 1, bytearray(payloads[rank]), exponent=demand)
     for _ in range(RANKS):
         for rank in range(RANKS):
             put_off += len(server.heard(rank, peer.Resend))
             again = server.heard(rank, peer.Resend)
             server.told[rank].clear()
             for _ in again:
-                server.push(rank, 1, bytearray(payloads[rank]))
+                server.push(rank, 1, bytearray(payloads[rank]), exponent=demand)
     assert server.engine._rounds.parking.used == 0
     return bytes(server.sums[0].payload), put_off
 
@@ -114,12 +115,13 @@ def bits(job: Job, network: int, patch: pytest.MonkeyPatch) -> dict[tuple[int, i
 @pytest.mark.parametrize("seed", [3, 8, 21])
 def test_s6_same_bits_over_any_network(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Broken and stalled connections, small budgets: the same bits on every rank of every run."""
+    park = random.Random(seed).choice((0, 64, 100_000))
     job = dataclasses.replace(
         draw(seed),
         workers=4,
         last=(3,) * 4,
-        deterministic=False,
-        park=random.Random(seed).choice((0, 64, 100_000)),
+        deterministic=park < 100_000,
+        park=park,
         fences=(),
         late=[],
     )

@@ -240,7 +240,7 @@ def test_s6_ranks_are_added_in_order_and_a_parked_frame_counts_once() -> None:
 
 
 def test_s6_beyond_the_budget_the_frame_is_dropped_and_asked_for_when_its_turn_comes() -> None:
-    server = OneServer(workers=3, park=16)
+    server = OneServer(workers=3, deterministic=True, park=16)
     server.push(1, 1, array(2, 2, 2, 2))
     server.push(2, 1, array(4, 4, 4, 4))
     assert not server.heard(2, peer.Resend)
@@ -251,7 +251,7 @@ def test_s6_beyond_the_budget_the_frame_is_dropped_and_asked_for_when_its_turn_c
 
 
 def test_s6_a_frame_that_is_next_in_order_is_never_deferred() -> None:
-    server = OneServer(workers=3, park=0)
+    server = OneServer(workers=3, deterministic=True, park=0)
     for rank in (0, 1, 2):
         server.push(rank, 1, array(1, 1, 1, 1))
     assert not any(server.heard(rank, peer.Resend) for rank in range(3))

@@ -79,6 +79,7 @@ class PartOp(Op):
             key, name, parent.version, source, sink, parent.priority, None, parent.ready
         )
         self.since = parent.since
+        self.is_strict = parent.is_strict
         self.parent = parent
         self._index = index
 

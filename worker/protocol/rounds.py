@@ -97,11 +97,12 @@ class Op:
 
     ``source`` is None if this rank contributes nothing (ABSENT) or receives a broadcast. ``ready``
     is the event to wait for while ``source`` is being copied from a device, otherwise None.
-    Until then, only its first ``staged`` bytes are valid.
+    Until then, only its first ``staged`` bytes are valid. ``is_strict`` demands rank order (S6).
     """
 
     __slots__ = (
         "handle",
+        "is_strict",
         "key",
         "members",
         "missing",
@@ -141,6 +142,7 @@ class Op:
         self.priority = priority
         self.handle = handle
         self.ready = ready
+        self.is_strict = False
         self.staged = 0
         self.since = 0.0
         self.present = False
@@ -220,6 +222,7 @@ class UnitRound:
         "dense",
         "error",
         "flights",
+        "is_strict",
         "left",
         "left_at_pull",
         "mask",
@@ -241,7 +244,10 @@ class UnitRound:
         self.ops = ops
         self.priority = ops[0].priority if ops else 0
         self.average = True
+        self.is_strict = False
         for op in ops:
+            if op.is_strict:
+                self.is_strict = True
             self.priority = min(self.priority, op.priority)
             if op.sink is not None and not op.sink.average:
                 self.average = False
@@ -273,7 +279,7 @@ class UnitRound:
         else:
             kind = data.PUSH
             payload = self.source[start : start + length]
-        exponent = 0
+        exponent = data.STRICT_ORDER if self.is_strict else 0
         members = 1 if self.average else 0  # 0 asks for the sum itself
         present = 0 if payload is None else 1
         # For speed, the fields are given in order: Header() would be a Python call for each slice.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -546,6 +547,7 @@ class Session:
                 tensor=spec.name,
                 hint="sum before join(), or give all ranks the same number of batches and omit it",
             )
+        op.is_strict = _is_torch_deterministic()
         job, timeout = self.job, self.settings.stall_timeout
         handle = op.handle = make_handle(op, timeout, self.timeline, job.waited)
         job.called = time.monotonic()
@@ -856,3 +858,9 @@ class PushSpeed:
         rate = (pushed - self._before) / seconds / 1e6
         self._then, self._before = now, pushed
         return int(time.time() * 1000), rate
+
+
+def _is_torch_deterministic() -> bool:
+    """Return whether the script has asked torch for reproducible results. It may not use torch."""
+    torch = sys.modules.get("torch")
+    return torch is not None and torch.are_deterministic_algorithms_enabled()
