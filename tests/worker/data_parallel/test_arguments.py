@@ -170,17 +170,14 @@ def test_the_first_values_of_a_later_state_are_results(client):
     assert state.best == 2
 
 
-def test_an_argument_that_both_have_changed_is_refused(client, caplog):
-    first = State(client, {"args": {"rate": 0.1, "steps": 4}, "stats": {"best": 0.1}})
-    first.args["rate"] /= 2
+@pytest.mark.parametrize("constants", [{}, {"steps": 4}])
+def test_an_entry_that_both_have_changed_may_be_a_first_measurement(client, constants, caplog):
+    first = State(client, {"stats": {"best": 0.1} | constants})
     first.stats["best"] = 0.9
-    state = State(client, {"args": {"rate": 0.2, "steps": 4}, "stats": {"best": 0.1}})
-    with pytest.raises(UsageError, match=r"both .* changed state.args\['rate'\]"):
-        state.load_state_dict(first.state_dict())
-    state = State(client, {"args": {"rate": 0.1, "steps": 4}, "stats": {"best": 0.2}})
+    state = State(client, {"stats": {"best": 0.2} | constants})
     state.load_state_dict(first.state_dict())
-    assert (state.args["rate"], state.stats["best"]) == (0.05, 0.9)
-    assert "State has taken state.stats['best']" in caplog.text
+    assert state.stats == {"best": 0.9} | constants
+    assert "has taken state.stats['best'] (0.2 here, 0.9 in the checkpoint)" in caplog.text
 
 
 @pytest.mark.parametrize(("changed", "steps"), [(["args['seen']"], 8), (None, 4)])

@@ -2,7 +2,8 @@
 
 A checkpoint has a mark of each value as the saved script had *first* built it. If this script has
 built another one, and the job has never changed that value, this script's holds. If both have
-changed it, that is an error where it is certain, and else a warning.
+changed it, that is an error for a scheduled rate. Any other value may be a first measurement, so it
+comes from the checkpoint, and is named.
 
 A value may also differ only because it is *drawn*, at random or from the clock. It then comes from
 the checkpoint. That is known if the ranks have built it differently, or if the same run restarts.
@@ -152,9 +153,6 @@ class Arguments(StepListener):
         Args:
             entry: The State's entry of that checkpoint.
             run: The ID of this run if it has restarted, or else "".
-
-        Raises:
-            UsageError: If both this launch and the job have changed an argument.
         """
         if not self._is_fresh:
             return
@@ -209,8 +207,6 @@ class Arguments(StepListener):
                     holder[keys[-1]] = copy.deepcopy(own)
                     kept.append(label)
             elif origin.first is not None and path in origin.first:
-                if origin.is_comparable and not is_doubtful:
-                    _refuse_among_arguments(keys, holder, origin, label)
                 if not isinstance(own, ARRAYS):  # which is trained from a random start
                     taken[keys] = label
             elif origin.first is None and origin.changed is None and isinstance(own, str):
@@ -395,21 +391,6 @@ def _may_be_drawn(leaf: Any, is_part: bool = False) -> bool:
     if not isinstance(leaf, str | bytes) and not hasattr(leaf, "__float__"):
         return False
     return len(re.sub(r"\D", "", str(leaf)).strip("0")) >= _DRAWN_DIGITS
-
-
-def _refuse_among_arguments(
-    keys: Keys, holder: dict[Any, Any], origin: _Origin, label: str
-) -> None:
-    """Raise if a changed leaf stands beside constants. Alone, it may be a first measurement."""
-    if len(keys) == 1:
-        return
-    for other, leaf in walk_leaves(keys[:-1], holder):
-        if origin.is_unchanged(format_keys(other), mark_leaf(leaf)):
-            raise UsageError(
-                f"both this launch and the saved job have changed {label}",
-                hint="create the State with the value of the earlier launch, and assign the new "
-                "one after loading",
-            )
 
 
 def _format_change(label: str, own: Any, saved: Any) -> str:
