@@ -188,6 +188,14 @@ def test_an_old_checkpoint_says_what_it_can(client, changed, steps):
     assert state.args == {"steps": steps, "seen": 3}
 
 
+@pytest.mark.parametrize("entry", [{"step": 0}, (0, 9.0), [0]])
+def test_an_old_checkpoint_does_not_say_that_a_nested_list_has_grown(client, entry):
+    saved = save_as_release(State(client, {"history": [entry] * 3}), [])
+    state = State(client, {"history": [entry]})
+    state.load_state_dict(saved)
+    assert state.history == [entry] * 3
+
+
 def test_a_rank_that_joins_gets_the_arguments_of_the_job(run, caplog):
     def work(client, rank):
         state = State(client, {"args": {"steps": 4 + rank}})

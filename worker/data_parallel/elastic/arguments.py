@@ -198,6 +198,8 @@ class Arguments(StepListener):
                 continue
             label = _format_change(f"state.{path}", own, saved)
             is_doubtful = origin.is_restart or _may_be_drawn(own, is_part=len(keys) == 1)
+            if origin.first is None and _has_nested_items(own):
+                continue  # releases up to 0.9 did not note that such a list has grown
             if origin.is_unchanged(path, mark_leaf(saved)):
                 if origin.is_restart or (is_doubtful and _may_be_drawn(saved, len(keys) == 1)):
                     taken[keys] = label
@@ -380,6 +382,12 @@ def _find_holder(values: dict[str, Any], keys: Keys) -> dict[Any, Any] | None:
 
 def _is_within(path: str, parent: str) -> bool:
     return path == parent or path.startswith(f"{parent}[")
+
+
+def _has_nested_items(leaf: Any) -> bool:
+    if not isinstance(leaf, list | tuple):
+        return False
+    return any(isinstance(item, (dict, *SEQUENCES)) for item in leaf)
 
 
 def _may_be_drawn(leaf: Any, is_part: bool = False) -> bool:
