@@ -186,6 +186,41 @@ def test_a_script_that_continues_by_itself_is_left_alone(way, formula):
     assert rates == list_uninterrupted(lambda optimizer: lr.LambdaLR(optimizer, formula))
 
 
+def warm_up_and_hold(step):
+    return min((step + 1) / 2, 1, 9 / (step + 1))
+
+
+def train_with_offset(formulas, stops):
+    """Return the rates of launches that read their first step before they create a scheduler."""
+    rates = []
+    saved = None
+    for formula, stop in zip(formulas, stops, strict=True):
+        optimizer = make_optimizer()
+        start = len(rates)
+        scheduler = lr.LambdaLR(optimizer, lambda n, f=formula, start=start: f(start + n))
+        state = gradsum.State(optimizer=optimizer)
+        if saved is not None:
+            state.load_state_dict(saved)
+        for _ in state.steps(stop):
+            take_step(optimizer, scheduler, rates)
+        saved = state.state_dict()
+    return rates
+
+
+@pytest.mark.parametrize("stops", [(1, 12), (3, 12), (2, 3, 5, 9, 12)])
+@pytest.mark.parametrize("formula", [hold_then_decay, warm_up_and_hold, lambda n: 0.1 ** (n // 7)])
+def test_an_offset_that_is_known_before_loading_counts_once(warned, formula, stops):
+    rates = train_with_offset([formula] * len(stops), stops)
+    assert rates == list_uninterrupted(lambda optimizer: lr.LambdaLR(optimizer, formula))
+    assert not warned
+
+
+def test_another_schedule_in_a_flat_phase_is_left_alone_with_a_warning(warned):
+    rates = train_with_offset([lambda n: 1 if n < 6 else 0, hold_then_decay], (3, 12))
+    assert rates == list_uninterrupted(SCHEDULERS["flat lambda"])
+    assert "has another schedule than the saved one" in warned.pop()
+
+
 def train_epochs(folder, stop, where):
     """Return the rates of three epochs of three steps, up to a failure before step ``stop``."""
     rates = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import copy
 import math
 import warnings
@@ -123,6 +124,21 @@ def compute_rates(scheduler: LRScheduler, position: int) -> list[float] | None:
 def sample_formula(scheduler: LRScheduler) -> list[list[float] | None]:
     """Return ``compute_rates`` at position 0, and at ever later ones."""
     return [compute_rates(scheduler, position) for position in _POSITIONS]
+
+
+def measure_hold(scheduler: LRScheduler, position: int) -> int | None:
+    """Return after how many more steps a LambdaLR leaves the rates of a position, if it does."""
+    if not isinstance(scheduler, LambdaLR):
+        return None
+    rates = compute_rates(scheduler, position)
+
+    def has_left(steps: int) -> bool:
+        return compute_rates(scheduler, position + steps) != rates
+
+    bound = next(filter(has_left, _POSITIONS[1:]), None)
+    if bound is None:
+        return None
+    return bisect.bisect_left(range(bound), True, lo=bound // 2 + 1, key=has_left)
 
 
 def are_close(first: list[float] | None, second: list[float]) -> bool:

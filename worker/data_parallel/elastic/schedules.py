@@ -33,6 +33,7 @@ from gradsum.worker.data_parallel.elastic.schedulers import (
     find_position,
     find_schedulers,
     list_scalars,
+    measure_hold,
     read_position,
     sample_formula,
     write_scalars,
@@ -62,6 +63,7 @@ class _Record(NamedTuple):
         only_epoch: The epoch in which it has run, or None if there have been several.
         rates: The optimizer's rates. They are kept only from a load until the record is applied.
         is_late: Whether a rank that has passed this record on had no such scheduler at its load.
+        hold: ``measure_hold`` at its position, which locates it within a flat phase.
     """
 
     optimizer: str
@@ -72,6 +74,7 @@ class _Record(NamedTuple):
     only_epoch: int | None
     rates: list[float] | None = None
     is_late: bool = False
+    hold: int | None = None
 
     @property
     def position(self) -> int:
@@ -141,7 +144,8 @@ class Schedules(StepListener):
                 early.add((followed.optimizer, followed.kind))
             if (followed.optimizer, followed.kind) not in waiting:
                 state = states[name] if name in states else scheduler.state_dict()
-                records.append(self._make_record(followed, list_scalars(state)))
+                record = self._make_record(followed, list_scalars(state))
+                records.append(record._replace(hold=measure_hold(scheduler, record.position)))
         for each in self._pending:
             is_late = each.is_late or (each.optimizer, each.kind) not in early
             records.append(each._replace(is_late=is_late))
@@ -292,6 +296,16 @@ class Schedules(StepListener):
         at_position = compute_rates(scheduler, record.position)
         is_same = are_close(at_position, rates)
         if is_shifted and not is_same:
+            return False
+        if is_shifted and measure_hold(scheduler, record.position) != record.hold:
+            if measure_hold(scheduler, 0) != record.hold:  # else it adds the resumed steps itself
+                warn_of_result(
+                    _LOG,
+                    "%s has another schedule than the saved one, which had taken %d steps. It "
+                    "begins anew, which is right only if its function adds those steps. "
+                    "Otherwise create it after loading, with last_epoch=",
+                    *(followed.label, record.position),
+                )
             return False
         if followed.at_load is not None and not record.is_late:
             return formula == followed.at_load[1] or (is_same and not is_shifted)
