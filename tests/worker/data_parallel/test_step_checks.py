@@ -120,6 +120,58 @@ def test_correct_beginnings_are_accepted(case):
     NaiveCluster(2, drift="off" if case == "drift off" else "auto").run(work)
 
 
+class Restoring(torch.optim.SGD):
+    """Returns from a rank's own perturbation inside its step, as SAM does."""
+
+    def perturb(self, noise):
+        (parameter,) = self.param_groups[0]["params"]
+        self.kept = parameter.detach().clone()
+        parameter.data.add_(noise)
+
+    def step(self, closure=None):
+        if closure is not None:
+            closure()
+        (parameter,) = self.param_groups[0]["params"]
+        parameter.data.copy_(self.kept - parameter.grad)
+
+
+@pytest.mark.parametrize("has_closure", [False, True])
+def test_noise_that_the_step_removes_is_no_difference(monkeypatch, has_closure):
+    reports = [[], []]
+    monkeypatch.setattr(
+        NaiveSession, "report_fingerprints", lambda self, sent: reports[self.rank].append(sent)
+    )
+
+    def work(client):
+        p = one()
+        optimizer = wrap(client, Restoring([p]), [("p", p)])
+        for _ in range(3):
+            optimizer.zero_grad()
+            optimizer.perturb(client.session.rank)
+            if has_closure:
+                optimizer.step(lambda: backward(p, 1.0))
+            else:
+                backward(p, 1.0)
+                optimizer.step()
+        return p.item()
+
+    assert NaiveCluster(2).run(work) == [one().item() - 3] * 2
+    assert len(reports[0]) >= 2
+    assert reports[0][:2] == reports[1][:2]
+
+
+def test_unequal_weights_of_an_unknown_optimizer_are_refused_in_its_first_step():
+    def work(client):
+        p = nn.Parameter(torch.ones(1) * client.session.rank)
+        optimizer = wrap(client, Restoring([p]), [("p", p)])
+        optimizer.perturb(0.0)
+        backward(p, 1.0)
+        with pytest.raises(MismatchError, match="begin with different weights"):
+            optimizer.step()
+
+    NaiveCluster(2).run(work)
+
+
 def test_a_rank_that_compares_nothing_keeps_no_other_waiting():
     def work(client):
         client.session.settings = load({"drift": "off"} if client.session.rank else {}, {})

@@ -137,7 +137,8 @@ class Distributed(WrappedOptimizer):
     def _delay_or_wait(self, closure: object) -> bool:
         """Delay the step and return True, or wait for the averaged gradients and return False."""
         groups = self.param_groups
-        self._gradients.drift.begin_step()
+        if not self._gradients.checks.may_remove_noise:
+            self._gradients.drift.begin_step()
         if self._delayed is not None and self._may_delay(closure):
             rounds = self._gradients.close_async(groups, stepping=True)
             confirm_sums = self._gradients.pushes.confirm_sums
@@ -165,7 +166,11 @@ class Distributed(WrappedOptimizer):
 
     @untraced
     def _end_distributed_step(self) -> None:
-        self._gradients.drift.end_step(self.windows, self.windows)
+        drift = self._gradients.drift
+        drift.end_step(self.windows, self.windows)
+        if self._gradients.checks.may_remove_noise:  # only now are the weights free of it
+            self._gradients.checks.require_equal_update(drift.model)
+            drift.begin_step()
         self._gradients.mark_applied()
         count_step(self)
         self._gradients.mark_step()
@@ -453,6 +458,7 @@ def wrap(
         average=average,
         sparse_model=model if sparse_gradients else None,
         has_steps=True,
+        may_remove_noise=not steps_per_parameter(type(optimizer)),
     )
     with defer_collection(sum(len(group["params"]) for group in groups)):
         gradients.track_parameters(groups)

@@ -79,13 +79,15 @@ class Gradients(Component):
         by_machine: bool = True,
         sparse_model: torch.nn.Module | None = None,
         has_steps: bool = False,
+        may_remove_noise: bool = False,
     ) -> None:
         """Prepare to reduce the gradients of ``groups``; ``track_parameters`` registers them.
 
         With ``average=False``, gradients are summed instead of averaged. With
         ``by_machine=False``, they are never summed within the machine first. The gradients of
         the sparse embeddings in ``sparse_model`` stay sparse. ``has_steps`` says that an optimizer
-        reports its steps, before which the ranks are compared.
+        reports its steps, in which the ranks are compared. For ``may_remove_noise``, see
+        ``StepChecks``.
         """
         self._client = client
         self._session = client.session
@@ -129,7 +131,7 @@ class Gradients(Component):
         client.features.add(self)
         self._order = order
         self.discards = DiscardCheck(self._session, self.group)
-        self.checks = StepChecks(client, self.group)
+        self.checks = StepChecks(client, self.group, may_remove_noise=may_remove_noise)
         self._has_steps = has_steps
         self._steps = 0
         self.drift = create_drift_check(client, self.group, naming, groups, self._tracked)
@@ -167,6 +169,7 @@ class Gradients(Component):
             average=self._average,
             sparse_model=self.sparse_model,
             has_steps=self._has_steps,
+            may_remove_noise=self.checks.may_remove_noise,
         )
         moved.track_parameters(groups)
         return moved

@@ -8,6 +8,8 @@ not wait for ranks that are lost or have called ``join()``. Rounding is not a di
   a window without a step. So a rank that skips a step alone does not shift the later ballots.
 - Weights are compared in the job's first step, which follows the script's own loads and broadcasts,
   and again when parameters are added. A rank that joins later finds that ballot counted.
+- An optimizer such as SAM removes a rank's own noise inside its step. So the weights of an unknown
+  optimizer are compared after the update, which keeps any other difference.
 - A split parameter is compared among its holders.
 """
 
@@ -82,9 +84,14 @@ class _Replicas:
 
 
 class StepChecks:
-    """Compares the ranks of one optimizer before each update."""
+    """Compares the ranks of one optimizer before each update.
 
-    def __init__(self, client: Client, group: str) -> None:
+    Attributes:
+        may_remove_noise: Whether the step is unknown code, so that weights are compared after it.
+    """
+
+    def __init__(self, client: Client, group: str, *, may_remove_noise: bool = False) -> None:
+        self.may_remove_noise = may_remove_noise
         self._client = client
         self._group = group
         self._replicas: list[_Replicas] = []
@@ -117,13 +124,23 @@ class StepChecks:
         for replicas in self._replicas:
             if replicas.rates.count >= window:
                 continue
-            if not replicas.weights.count:
-                judge = partial(_require_equal_weights, replicas.members)
-                self._send(replicas.weights, _describe_weights(replicas.members, model), judge)
+            if not self.may_remove_noise:
+                self._send_weights(replicas, model)
             rates = replicas.fold_rates(groups)
             own = [_read_rate(group) for group in groups]
             judge = partial(_require_equal_rates, self._group, self._client.session.rank, own)
             self._send(replicas.rates, np.concatenate([[1], rates, rates * rates]), judge)
+
+    def require_equal_update(self, model: torch.nn.Module | None) -> None:
+        """Compare the weights that ``begin`` has left out. Call it after the update."""
+        for replicas in self._replicas:
+            self._send_weights(replicas, model)
+        self.require_equal()
+
+    def _send_weights(self, replicas: _Replicas, model: torch.nn.Module | None) -> None:
+        if not replicas.weights.count:
+            judge = partial(_require_equal_weights, replicas.members)
+            self._send(replicas.weights, _describe_weights(replicas.members, model), judge)
 
     def _abstain_from_weights(self) -> None:
         """Let the ranks that have another setting complete their ballot."""
@@ -210,7 +227,7 @@ def _require_equal_weights(members: list[Tracked], total: Array) -> None:
     if len(differing):
         name = members[differing[0]].spec.name
         raise MismatchError(
-            f"the ranks begin with different weights: {name!r} differs before its first step() "
+            f"the ranks begin with different weights: {name!r} differs in its first step() "
             f"({len(differing)} of {len(members)} parameters do)",
             tensor=name,
             hint="call broadcast_parameters(model.state_dict(), root_rank=0) after you have "
