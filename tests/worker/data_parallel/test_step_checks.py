@@ -102,11 +102,15 @@ def test_unequal_weights_are_refused_before_the_first_update(loop, change, dtype
     NaiveCluster(3).run(work)
 
 
-@pytest.mark.parametrize("case", ["broadcast after wrapping", "rounding", "frozen", "drift off"])
+@pytest.mark.parametrize(
+    "case", ["broadcast after wrapping", "rounding", "frozen", "declared own", "drift off"]
+)
 def test_correct_beginnings_are_accepted(case):
     def work(client):
         model = net()
         weight = model[0].weight.requires_grad_(case != "frozen")
+        if case == "declared own":
+            model._ddp_params_and_buffers_to_ignore = ["0.weight"]
         optimizer = wrap_model(client, model)
         if client.session.rank == 1:
             weight.data.mul_(1 + 2e-7 if case == "rounding" else 2)

@@ -32,6 +32,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.data_parallel.optimizer.parameters import UNREGISTERED, Tracked
+from gradsum.worker.steps.summed import find_own
 from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.tensors.checksums import can_checksum
 from gradsum.worker.tensors.sinks import Discard
@@ -196,11 +197,12 @@ def _describe_weights(members: list[Tracked], model: torch.nn.Module | None) -> 
         for module in (() if model is None else model.modules())
         if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and module.max_norm
     }
+    own = set() if model is None else find_own(model)
     measured = [
         (row, parameter, _measure_weight(parameter.detach()))
         for row, parameter in zip(rows, parameters, strict=True)
         if parameter.requires_grad and can_checksum(parameter.detach())
-        if id(parameter) not in rescaled
+        if id(parameter) not in rescaled and id(parameter) not in own
         if not find_tables([parameter])  # a table rewrites its anchor
     ]
     for row, parameter, figures in measured:
