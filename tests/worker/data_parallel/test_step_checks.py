@@ -59,6 +59,36 @@ def test_unequal_rates_are_refused_on_all_ranks_in_any_step(loop, kind):
     NaiveCluster(3).run(work)  # the rate of rank 1 is the mean
 
 
+@pytest.mark.parametrize("loop", ["plain", "synchronized", "closure"])
+def test_rates_that_follow_the_size_are_made_equal_after_a_loss(loop):
+    def work(client):
+        session = client.session
+        session.elastic = True
+        model = net()
+        optimizer = wrap_model(client, model)
+        take_step(optimizer, model, loop, 0.003)
+        optimizer._gradients.checks._size += session.rank  # only rank 1 has heard of the loss
+        for _ in range(5):
+            take_step(optimizer, model, loop, 0.003 - 0.001 * session.rank)
+            assert optimizer.param_groups[0]["lr"] == 0.003 - 0.001 * session.rank
+        for _ in range(2):
+            take_step(optimizer, model, loop, 0.003)
+        with pytest.raises(MismatchError, match="learning rates of opt0 differ"):
+            take_step(optimizer, model, loop, 0.003 - 0.001 * session.rank)
+        return weights(model)
+
+    def work_with_equal_rates(client):
+        model = net()
+        optimizer = wrap_model(client, model)
+        for _ in range(8):
+            take_step(optimizer, model, loop, 0.003)
+        return weights(model)
+
+    expected = NaiveCluster(2).run(work_with_equal_rates)[0]
+    for found in NaiveCluster(2).run(work):
+        assert_equal(found, expected)
+
+
 def test_rates_may_be_rounded_and_grouped_differently():
     def work(client):
         rank = client.session.rank

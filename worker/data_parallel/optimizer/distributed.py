@@ -162,7 +162,7 @@ class Distributed(WrappedOptimizer):
     def _require_equal_ranks(self) -> None:
         gradients = self._gradients
         gradients.checks.begin(self.windows, self.param_groups, gradients.drift.model)
-        gradients.checks.require_equal()
+        gradients.checks.agree_on_step(self.windows, self.param_groups)
 
     @untraced
     def _end_distributed_step(self) -> None:
@@ -173,6 +173,7 @@ class Distributed(WrappedOptimizer):
             drift.begin_step()
         self._gradients.mark_applied()
         count_step(self)
+        self._gradients.checks.restore_rates()
         self._gradients.mark_step()
         self._gradsum_steps_taken += 1
         if self._gradsum_steps_taken == self._gradsum_flushing_step:

@@ -10,6 +10,8 @@ not wait for ranks that are lost or have called ``join()``. Rounding is not a di
   and again when parameters are added. A rank that joins later finds that ballot counted.
 - An optimizer such as SAM removes a rank's own noise inside its step. So the weights of an unknown
   optimizer are compared after the update, which keeps any other difference.
+- Ranks hear of a loss at different times, so rates that follow ``size()`` may differ after one.
+  The step then uses those of the lowest rank, unless it is delayed.
 - A split parameter is compared among its holders.
 """
 
@@ -97,6 +99,9 @@ class StepChecks:
         self._group = group
         self._replicas: list[_Replicas] = []
         self._started: deque[tuple[Sum, Callable[[Array], None]]] = deque()
+        self._size = 0  # at the last step
+        self._last_excused = 0  # the last window in which a loss explains unequal rates
+        self._replaced: list[tuple[dict[str, Any], Any, float]] = []  # group, own and agreed rate
 
     def register(self, tracked: Sequence[Tracked]) -> None:
         """Register the ballots for all of the optimizer's parameters, after some were added."""
@@ -166,6 +171,44 @@ class StepChecks:
             started.handle.wait()
             with np.errstate(all="ignore"):  # no comparison holds for NaN
                 judge(started.finish().numpy())
+
+    def agree_on_step(self, window: int, groups: Groups) -> None:
+        """Like ``require_equal``, but make the rates equal if a lost rank explains the difference.
+
+        Call ``restore_rates`` after the update.
+        """
+        session = self._client.session
+        if session.size < self._size:
+            self._last_excused = window + 2  # a scheduler sets the rate one step ahead
+        elif session.size > self._size:  # all ranks learn of a new one in the same step
+            self._last_excused = 0
+        self._size = session.size
+        try:
+            self.require_equal()
+        except MismatchError as error:
+            is_about_rates = error.tensor is None
+            if not (session.elastic and is_about_rates and self._adopt_rates(window, groups)):
+                raise
+
+    def _adopt_rates(self, window: int, groups: Groups) -> bool:
+        """Use the lowest rank's rates if any rank has just heard of a loss. Collective."""
+        own = window <= self._last_excused, [_read_rate(group) for group in groups]
+        seen = self._client.session.gather(f"rates of {self._group} in window {window}", own)
+        if not any(is_excused for is_excused, _ in seen.values()):
+            return False
+        self._last_excused = window + 2  # a script may set the rate once for an epoch
+        for group, rate in zip(groups, seen[min(seen)][1], strict=True):
+            if _read_rate(group) != rate:
+                self._replaced.append((group, group["lr"], rate))
+                group["lr"] = rate
+        return True
+
+    def restore_rates(self) -> None:
+        """Give the groups this rank's rates again, from which the script may compute the next."""
+        while self._replaced:
+            group, own, agreed = self._replaced.pop()
+            if group["lr"] is agreed:
+                group["lr"] = own
 
 
 def _read_rate(group: dict[str, Any]) -> float:
