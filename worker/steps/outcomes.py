@@ -9,6 +9,7 @@ the job. The coordinator compares the reports, so no rank waits for another or f
   if a DistributedSampler divides data within a node. They may otherwise be equal on purpose.
 - Learning rates and optimizer states must agree. They are reported at growing intervals, with a
   hash of the rates in between. Rates are rounded to float32, and states carry a measure.
+  An unknown optimizer may keep a rank's own values, so its state proves nothing.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from gradsum.proto.limits import MAX_INT, MAX_NAME
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.ddp import is_ignored_by_ddp
 from gradsum.worker.compat.tensors import get_sparse_values
-from gradsum.worker.features.components import Component, LocalStepper, Resource
+from gradsum.worker.features.components import Component, LocalStepper, Resource, WrappedOptimizer
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.drift import MAX_INTERVAL, describe_part, is_enabled
 from gradsum.worker.steps.input_hook import InputHook
@@ -41,6 +42,7 @@ from gradsum.worker.steps.instances import find_instances
 from gradsum.worker.steps.measures import Measures
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
 from gradsum.worker.steps.weights import to_local
+from gradsum.worker.steps.wrapping import has_torch_step, original_class
 from gradsum.worker.tensors.checksums import (
     Checksums,
     can_checksum,
@@ -340,9 +342,10 @@ class OutcomeCheck:
                 tensors[name, part] = select_section(local, 0, sections) if sections > 1 else local
         session = self._client.session
         checksums = Checksums([*tensors.values()])
-        measures = Measures(
-            session, dict(enumerate(tensors.values())), is_settled=session.settings.drift != "warn"
-        )
+        is_wrapped = isinstance(optimizer, WrappedOptimizer)
+        kind = original_class(optimizer) if is_wrapped else type(optimizer)
+        is_settled = session.settings.drift != "warn" and has_torch_step(kind)
+        measures = Measures(session, dict(enumerate(tensors.values())), is_settled=is_settled)
         keys = [*tensors]
         point = rates.point
 

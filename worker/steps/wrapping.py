@@ -89,6 +89,11 @@ def original_class(optimizer: torch.optim.Optimizer) -> Any:
     return next(kind for kind in type(optimizer).__mro__[2:] if kind is not WrappedOptimizer)
 
 
+def has_torch_step(kind: type[torch.optim.Optimizer]) -> bool:
+    """Return whether an optimizer class has the ``step`` of one in ``torch.optim``."""
+    return str(getattr(kind.step, "__module__", "")).startswith("torch.optim.")
+
+
 def reduce_unwrapped(optimizer: torch.optim.Optimizer) -> tuple[Any, ...]:
     """Return a ``__reduce_ex__`` result that rebuilds the optimizer without its mixin."""
     return object.__new__, (original_class(optimizer),), optimizer.__getstate__()

@@ -277,6 +277,26 @@ def certain_mistakes_between_nodes_fail_the_job(stage):
         script.train(range(4))
 
 
+class Remembering(torch.optim.SGD):
+    """Keeps a value of this rank in its state, as SAM keeps its perturbation."""
+
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            self.state[parameter]["own"] = torch.full_like(parameter, gradsum.rank())
+        return super().step(closure)
+
+
+@scenario(services=("keys elastic",), limit=60.0)
+def the_state_of_an_unknown_optimizer_may_differ(stage):
+    script = Script(stage, "ddp")
+    script.optimizer = Remembering(script.model.parameters(), 0.01)
+    with stage.listening():
+        script.train(range(4))
+        gradsum.assert_in_sync(script.model)
+    assert any("optimizer states differ" in text for text in stage.gather(stage.notices)[0])
+    leave()
+
+
 @scenario(services=("keys elastic",), limit=60.0)
 def a_model_that_is_not_attached_takes_no_step(stage):
     def require_refusal(script):

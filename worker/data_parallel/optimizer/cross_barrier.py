@@ -32,6 +32,7 @@ from gradsum.worker.data_parallel.optimizer.own_gradient import count_holders
 from gradsum.worker.data_parallel.optimizer.packed_gradients import PackedRound
 from gradsum.worker.data_parallel.optimizer.parameters import GradientRound
 from gradsum.worker.data_parallel.optimizer.pending_parameters import allow_access, intercept_access
+from gradsum.worker.steps.wrapping import has_torch_step
 from gradsum.worker.tensors import accelerators
 
 Group = dict[str, Any]
@@ -43,8 +44,7 @@ def steps_per_parameter(kind: type[torch.optim.Optimizer]) -> bool:
 
     Built-in optimizers do. Others may use a global norm or delegate, so they must opt in.
     """
-    module = getattr(kind.step, "__module__", "")
-    return bool(getattr(kind, "steps_per_parameter", module.startswith("torch.optim.")))
+    return bool(getattr(kind, "steps_per_parameter", has_torch_step(kind)))
 
 
 class GradAction(enum.Enum):
