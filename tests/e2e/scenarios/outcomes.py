@@ -184,7 +184,7 @@ def check_outcomes(stage, way):
         Script(stage, way, attach=False).train(range(4))
     with expect(stage):
         train_through_a_join(stage, way)
-    with expect_unequal_rates(stage, way, r"group 0 has 0\.\d+ and 0\.005;.*scheduler"):
+    with expect(stage):  # a scheduler that the State does not name is continued too
         train_through_a_join(stage, way, "scheduler")
     with expect_unequal_rates(
         stage, way, "learning rates", "optimizer states differ.*'step' of 'down.weight'"
