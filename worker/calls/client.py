@@ -164,9 +164,10 @@ class Client:
     ) -> int:
         """Return the bytes of all calls so far whose tensors have more than ``above`` bytes.
 
-        Tensors whose names start with any of ``skipped`` are left out.
+        Checks are left out, and so are tensors whose names start with any of ``skipped``.
         """
-        entries = [e for e in list(self._entries.values()) if not e.spec.name.startswith(skipped)]
+        entries = [entry for entry in list(self._entries.values()) if not entry.is_check]
+        entries = [entry for entry in entries if not entry.spec.name.startswith(skipped)]
         if not with_broadcasts:
             entries = [entry for entry in entries if entry.spec.policy.root < 0]
         return sum(e.count * e.spec.nbytes for e in entries if e.spec.nbytes > above)

@@ -38,7 +38,7 @@ class Sum:
 class Entry:
     """A registered tensor name with its key, round counter, encoder and pinned memory pool."""
 
-    __slots__ = ("_count", "_lock", "coder", "key", "spec", "staging")
+    __slots__ = ("_count", "_lock", "coder", "is_check", "key", "spec", "staging")
 
     def __init__(self, key: int, spec: TensorSpec, begun: int = 0) -> None:
         """Set up the state that this rank keeps for one registered tensor name.
@@ -47,6 +47,7 @@ class Entry:
         """
         self.key = key
         self.spec = spec
+        self.is_check = False  # its sums compare the ranks, and carry none of the script's values
         self.staging: Staging = shared_staging()
         self.coder = coder_of(spec)
         self._count = max(spec.first - 1, begun)

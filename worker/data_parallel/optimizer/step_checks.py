@@ -70,6 +70,8 @@ class _Replicas:
         name = f"{group}.{len(members)} weights{suffix}"
         weights = TensorSpec(name, "float64", "float64", shape, policy, 1)
         self.rates, self.weights = client.enter([rates, weights])
+        self.rates.is_check = True
+        self.weights.is_check = True
         self._sizes: list[int] | None = None
         self._counts = np.empty(0)  # of each group's parameters in each slot
 
