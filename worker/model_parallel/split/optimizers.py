@@ -167,7 +167,7 @@ def _differs(optimizer: Optimizer, kinds: list[_Kind], *, shares_groups: bool) -
                     differs = _compare(optimizer, whole, parts, sandbox, is_demanding=True)
                 except Exception:
                     raise error from None
-        if differs and (sandbox.is_random or before.has_changed()):
+        if differs and sandbox.is_random:
             raise InconclusiveTrial("its steps are random")
         return differs
     finally:
@@ -229,6 +229,9 @@ def _compare(
             wanted = expected[index][rows]
             limit = 1e-4 * wanted.dist(whole[index].weight[rows]) + 1e-6 * wanted.norm()
             if found.dist(wanted) > limit:
+                # The state of the generators would not tell, since other threads may draw too.
+                if not all(map(torch.equal, train(whole), expected)):
+                    raise InconclusiveTrial("its steps are random")
                 return True
     return False
 
