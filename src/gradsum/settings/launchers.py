@@ -164,8 +164,10 @@ def read_ranks(env: Mapping[str, str]) -> EnvValues:
 def multiprocess_hint(env: Mapping[str, str]) -> str:
     """Describe why the environment suggests a multi-process job, or return "" if it does not."""
     found = read_ranks(env)
-    if "rank" in found and "world_size" not in found:
-        return f"{found['rank'].variable} is {found['rank'].text}, but no world size is set"
+    # A container may set RANK=0 for a single process. If it has others, those are refused.
+    rank = found.get("rank")
+    if rank and "world_size" not in found and (rank.variable, rank.text) != ("RANK", "0"):
+        return f"{rank.variable} is {rank.text}, but no world size is set"
     if env.get("TORCHELASTIC_RUN_ID") or env.get("GRADSUM_LAUNCHER"):
         return ""  # the user asked for one process, regardless of outer launchers
     for launcher, read in _LAUNCHERS.items():

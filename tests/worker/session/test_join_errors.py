@@ -97,5 +97,6 @@ def test_the_first_of_several_processes_trains_alone_only_if_it_says_so():
     env = {"JOB_COMPLETION_INDEX": "0"}
     with pytest.raises(ConfigError, match="(?s)would train alone.*GRADSUM_WORLD_SIZE=1"):
         GlobalSession()._session(load({}, env, Path("/dev/null")))
-    for allowed in env | {"GRADSUM_WORLD_SIZE": "1"}, {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "5"}:
+    allocation = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "5"}
+    for allowed in env | {"GRADSUM_WORLD_SIZE": "1"}, allocation, {"RANK": "0"}:
         assert GlobalSession()._session(load({}, allowed, Path("/dev/null"))).alone
