@@ -184,7 +184,7 @@ class AutoFreeze(Plain):
         return super().make_optimizer()
 
     def set_up(self):
-        gradsum.AutoFreeze(self.forward, self.optimizer, schedule={MIDDLE - 1: 1})
+        gradsum.AutoFreeze(self.forward, self.optimizer, blocks="blocks", schedule={MIDDLE - 1: 1})
 
     def prepare(self, step):
         if self.way is None:

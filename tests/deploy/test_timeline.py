@@ -94,7 +94,7 @@ def test_every_slice_is_seen_on_both_sides_in_causal_order(processes: Processes)
     for kinds in summed:
         in_order(kinds)
     expected: dict[str, int] = {name: STEPS * -(-n * 4 // 2048) for name, n in PARAMETERS.items()}
-    expected["extra"] = 2
+    expected |= {"extra": 2, "opt0.rates": STEPS, "opt0.4 weights": 1}  # and the optimizer's checks
     counted: dict[str, int] = defaultdict(int)
     for kinds in summed:
         counted[kinds["push"][0]["name"]] += 1

@@ -14,6 +14,7 @@ from tests.support.polling import until
 
 WORKER = Path(__file__).with_name("stepping_worker.py")
 MIB = 1 << 20
+RATES, WEIGHTS = 264, 64  # bytes by which ranks compare these: in each step, and once
 
 
 def query(daemons, *words):
@@ -44,7 +45,8 @@ def test_ten_steps_of_one_mebibyte(transport, tmp_path):
             "WORLD_SIZE": "2",
         }
         workers = [daemons.spawn([sys.executable, str(WORKER)], RANK=rank, **job) for rank in "01"]
-        traffic = {"worker 0": 10 * MIB, "worker 1": 10 * MIB, "server 0": 20 * MIB}
+        sent = 10 * (MIB + RATES) + WEIGHTS
+        traffic = {"worker 0": sent, "worker 1": sent, "server 0": 2 * sent}
         expected = {
             "gradsum_steps_total": {"worker 0": 10, "worker 1": 10},
             "gradsum_sent_bytes_total": traffic,
@@ -56,7 +58,7 @@ def test_ten_steps_of_one_mebibyte(transport, tmp_path):
             return {name: scrape(daemons, name) for name in expected}
 
         until(lambda: read_metrics() == expected, START, lambda: f"right values: {read_metrics()}")
-        figures = {"job": "ann", "state": "running", "tensors": 1, "bytes": MIB}
+        figures = {"job": "ann", "state": "running", "tensors": 3, "bytes": MIB + RATES + WEIGHTS}
         status = query(daemons, "status")
         assert status.items() >= figures.items()
         assert [member["step"] for member in status["members"]] == [10, 10]
