@@ -209,11 +209,17 @@ def callbacks_keep_the_places_of_their_calls():
     ]
 
 
+class _ZeroWithoutRace(ZeroRedundancyOptimizer):
+    """Torch's hook moves the weights after its sum has started, so its first step can overtake."""
+
+    def _init_zero_for_overlap(self):
+        super()._init_zero_for_overlap()
+        torch.cuda.current_stream().synchronize()
+
+
 def _train_with_hook(make_hook):
     model = DistributedDataParallel(make_model(width=8), device_ids=[DEVICE], bucket_cap_mb=1e-4)
-    optimizer = ZeroRedundancyOptimizer(
-        model.parameters(), torch.optim.SGD, lr=0.5, overlap_with_ddp=True
-    )
+    optimizer = _ZeroWithoutRace(model.parameters(), torch.optim.SGD, lr=0.5, overlap_with_ddp=True)
     model.register_comm_hook(None, make_hook(model, optimizer))
     for _ in range(5):
         model.zero_grad()
