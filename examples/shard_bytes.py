@@ -28,6 +28,7 @@ from gradsum.worker.data_parallel.sharded import pieces
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Kind, Mirrors, Owner
 from gradsum.worker.data_parallel.sharded.channel import PIECE_BYTES
 from gradsum.worker.data_parallel.sharded.sums import add_parts
+from gradsum.worker.exchange.pieces import Format, condense_piece
 
 WIDTH = 256
 LORA_RANK = 4
@@ -65,7 +66,7 @@ class ShardLinks:
     def __init__(self, machines: int, gpus: int = 1) -> None:
         self.machines, self.gpus, self.ranks = machines, gpus, machines * gpus
         self.sent = self.ring = 0
-        self._form = pieces.Format("bfloat16", 2, condensing.find_level(is_enabled=True))
+        self._form = Format("bfloat16", 2, condensing.find_level(is_enabled=True))
         self._owners = [Owner(budget=sys.maxsize) for _ in range(self.ranks)]
         self._mirrors = Mirrors()  # all receivers of a shard have the same
 
@@ -118,7 +119,7 @@ class ShardLinks:
             pieces.decode_piece(out, mirror, form, is_difference, memoryview(body))
 
     def _send_gradients(self, data: Bytes) -> Bytes:
-        body = pieces.condense_piece(data, self._form, self.ranks)
+        body = condense_piece(data, self._form, self.ranks)
         self.sent += len(body)
         received = ~data  # so that a byte which is not decoded shows
         pieces.decode_piece(received, None, self._form, False, body)

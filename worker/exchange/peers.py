@@ -259,6 +259,14 @@ class Peers:
         queue = self._queues[rank, channel]
         return [queue.popleft() for _ in range(len(queue))]
 
+    def has_arrived(self, rank: int, channel: str) -> bool:
+        """Return whether ``take_arrived`` would return a message."""
+        return bool(self._queues.get((rank, channel)))
+
+    def has_exited(self, rank: int) -> bool:
+        """Return whether a rank has exited. If so, all its messages have been read."""
+        return rank in self._exited
+
     def _block(self, ready: Callable[[], object], wait: Wait, timeout: float) -> None:
         (rank,), start = wait.ranks, time.monotonic()
         probe_after, warn_after = PROBE_INTERVAL, self.session.settings.stall_warning
@@ -356,6 +364,17 @@ class Peers:
             kind = type(error).__name__
             self._notify(self._list_dialed(), "failed", kind, error.message, error.peer, error.hint)
             self.session.fail(error.renew())
+
+    def report_interruption(self, what: str, error: BaseException) -> None:
+        """Name a call in its error. Any other exception fails the job, since messages are lost."""
+        if isinstance(error, GradsumError):
+            if what not in error.message:
+                error.message = f"{what} has failed: {error.message}"
+            return
+        rank = f"rank {self.rank}"
+        text = f"{rank} was interrupted in {what}: {error!r:.2000}"
+        hint = f"see that rank's output, and {_RESTART}"
+        self.announce_failure(PeerLost(text, peer=rank, hint=hint))
 
     def report(self, error: Exception) -> None:
         """Fail the job on the other ranks because of an exception that this rank is raising."""

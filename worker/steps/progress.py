@@ -130,7 +130,7 @@ class StepCounter(Resource):
 
     def _take_turn(self, key: Hashable, ended: float) -> None:
         begins_round = self._tally.begins_round(key)
-        moved = traffic.forwarded + traffic.carried
+        moved = traffic.forwarded + traffic.sealed + traffic.carried
         self._tally.add_step(key, (self._session.job.step_gate.step, moved))
         if begins_round:
             self._advance(ended)
@@ -152,7 +152,7 @@ class StepCounter(Resource):
             plain = max(now.shards_plain - start.shards_plain, 1)
             coded = carried * (now.shards_sent - start.shards_sent) / plain
             notes[FORWARDED] = forwarded > 2 * (served + coded)
-        self._transfers.end_step(now.served + now.forwarded + now.carried)
+        self._transfers.end_step(now.served + now.forwarded + now.carried + traffic.sealed)
         if self._session.settings.compares_times:  # the path changes, so only the last step counts
             self._start = now
         self._bypass.check_steps(rounds, self._last - self._first)

@@ -29,6 +29,7 @@ class Traffic:
 
     Attributes:
         forwarded: Of all calls that Gloo or NCCL has run.
+        sealed: Of the calls on the general path, which replaces these two in a job with keys.
         carried: Of the all-gathers and reduce-scatters that the exchange has carried.
         all_reduced: Of all-reduces, on any path. This and the following leave out scalars.
         exchanged: Of all other calls.
@@ -42,6 +43,7 @@ class Traffic:
     """
 
     forwarded: int = 0
+    sealed: int = 0
     carried: int = 0
     all_reduced: int = 0
     exchanged: int = 0
@@ -64,14 +66,24 @@ class Traffic:
         """Record that the service runs an all-reduce that has been counted."""
         self.forwarded -= _count_bytes(tensors)
 
-    def count_forwarded(self, name: str, arguments: Sequence[object]) -> None:
-        """Count a call of the process group's method ``name`` that Gloo or NCCL runs."""
+    def count_sealed_sum(self, tensors: list[torch.Tensor]) -> None:
+        """Record that the general path runs an all-reduce that has been counted."""
+        self.count_served(tensors)
+        self.sealed += _count_bytes(tensors)
+
+    def count_forwarded(
+        self, name: str, arguments: Sequence[object], *, is_sealed: bool = False
+    ) -> None:
+        """Count a call of the group's method ``name`` on Gloo, on NCCL or on the general path."""
         if name == "allreduce":
             return
         if self.on_call is not None:
             self.on_call()
         nbytes = max(map(_count_bytes, arguments), default=0)
-        self.forwarded += nbytes
+        if is_sealed:
+            self.sealed += nbytes
+        else:
+            self.forwarded += nbytes
         if nbytes <= MAX_SCALAR:
             return
         self.exchanged += nbytes

@@ -45,6 +45,9 @@ SCATTER_THREAD: Final = "gradsum-scatters"
 GATHER_THREAD: Final = "gradsum-gathers"
 """The name of the threads that confirm the all-gathers of GPUs."""
 
+TRANSFER_THREAD: Final = "gradsum-transfers"
+"""The name of the threads that continue the sends and receives of process groups."""
+
 _OWN_THREADS: Final = (
     IO_THREAD,
     COMPLETION_THREAD,
@@ -52,6 +55,7 @@ _OWN_THREADS: Final = (
     STALL_THREAD,
     SCATTER_THREAD,
     GATHER_THREAD,
+    TRANSFER_THREAD,
 )
 
 RELAXED: Final = 2

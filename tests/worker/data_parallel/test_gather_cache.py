@@ -13,6 +13,7 @@ from gradsum.worker.data_parallel.sharded import cache, pieces
 from gradsum.worker.data_parallel.sharded.cache import LIFETIME, Kind, Mirrors, Owner
 from gradsum.worker.data_parallel.sharded.job import Terms, find_budget
 from gradsum.worker.data_parallel.sharded.samples import draw_sample
+from gradsum.worker.exchange.pieces import Format
 
 COUNT = 4096
 SIZE = 2 * COUNT
@@ -30,7 +31,7 @@ class Network:
         self.queues = {(rank, name): deque() for name in RECEIVERS for rank in RECEIVERS[name]}
 
     def send(self, data, channel="a", itemsize=2):
-        form = pieces.Format(DTYPES[itemsize], itemsize, condensing.find_level(True))
+        form = Format(DTYPES[itemsize], itemsize, condensing.find_level(True))
         kind = Kind(channel, RECEIVERS[channel], form.width, data.size, 0, data.size)
         self.owner.begin_gather()
         entry = self.owner.choose_entry(kind, data)

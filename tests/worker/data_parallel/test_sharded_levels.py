@@ -13,7 +13,7 @@ from gradsum.proto import kernels
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.sharded import channel, pieces
-from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.data_parallel.sharded.job import ShardedJob, gather_terms
 from gradsum.worker.data_parallel.sharded.sums import add_parts
 from gradsum.worker.exchange.frames import as_bytes
 from tests.worker.naive import LIMIT, NaiveCluster
@@ -58,7 +58,7 @@ def run(layout, work, **settings):
     """Run ``work`` on ranks whose machines are the letters of ``layout``."""
 
     def start(client):
-        job = ShardedJob(client, layout[client.session.rank].encode())
+        job = ShardedJob(client, gather_terms(client, layout[client.session.rank].encode()))
         try:
             return work(Rank(client, job, client.session.ranks))
         finally:

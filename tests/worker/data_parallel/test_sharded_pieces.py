@@ -8,12 +8,13 @@ from gradsum.proto import condensing, kernels
 from gradsum.worker.data_parallel.sharded import pieces
 from gradsum.worker.data_parallel.sharded.cache import Entry
 from gradsum.worker.data_parallel.sharded.sums import add_pieces
+from gradsum.worker.exchange.pieces import Format, condense_piece, count_sent, open_piece
 
 
 @pytest.fixture(params=[kernels.native, None], ids=["native", "numpy"])
 def form(request, monkeypatch):
     monkeypatch.setattr(kernels, "native", request.param)
-    return pieces.Format("bfloat16", 2, condensing.find_level(True))
+    return Format("bfloat16", 2, condensing.find_level(True))
 
 
 def draw(*shape):
@@ -35,7 +36,7 @@ def test_a_batch_may_mix_uncached_new_equal_changed_and_replaced_pieces(form):
     pieces.decode_pieces([(a, b, flag, memoryview(body)) for a, b, (flag, body) in arrived], form)
     assert np.array_equal([own, out], [data] * 2)
     assert np.array_equal([bases[1:], mirrors[1:]], [data[1:]] * 2)
-    assert pieces.count_sent([body for _, body in sent]) == sum(len(body) for _, body in sent)
+    assert count_sent([body for _, body in sent]) == sum(len(body) for _, body in sent)
 
 
 @pytest.mark.parametrize("own", range(3))
@@ -44,7 +45,7 @@ def test_a_mean_in_place_continues_where_the_kernel_declines(form, own):
     expected = (sum(values.float()) / 3).bfloat16()
     values[:, 5000] = expected[5000] = 3e38
     rows = values.view(torch.uint8).numpy()
-    parts = [pieces.open_piece(memoryview(pieces.condense_piece(x, form)), x.size) for x in rows]
+    parts = [open_piece(memoryview(condense_piece(x, form)), x.size) for x in rows]
     parts[own] = rows[own]
     add_pieces([(rows[own], tuple(parts))], torch.bfloat16, [1.0] * 3, 3)
     assert torch.equal(values[own], expected)

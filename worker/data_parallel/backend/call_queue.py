@@ -30,7 +30,7 @@ class CallQueue:
         self._unfinished: set[CarriedWork] = set()
         self._changed = threading.Condition()
         self._closed = threading.Event()
-        self._running = threading.Lock()
+        self._running = threading.RLock()  # a signal handler may interrupt ``run_call``
         self._threads = [
             threading.Thread(target=target, name=_THREAD, daemon=True)
             for target in (self._serve, self._stand_by)
@@ -46,6 +46,16 @@ class CallQueue:
             self._changed.notify()
         if threading.current_thread().name == _THREAD or self._closed.is_set():
             self._drain()
+
+    def run_call(self, run: Callable[[], None]) -> None:
+        """Run a call on this thread, after the queued ones."""
+        if self._calls:
+            if threading.current_thread().name == _THREAD:
+                self._drain()
+            else:
+                self.wait_for_calls()
+        with self._running:
+            run()
 
     def wait_for_calls(self) -> None:
         """Block until the calls so far have ended, each of which has its own deadline."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import threading
 import weakref
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, partial
@@ -32,6 +33,7 @@ from gradsum.worker.compat.c10d import (
     AllgatherOptions,
     HashStore,
     list_group_arguments,
+    unwrap_result,
 )
 from gradsum.worker.compat.dispatch import (
     OperatorLog,
@@ -59,8 +61,20 @@ _OPTIONS: Final[dict[str, Any]] = {
     "reduce_scatter": dist.ReduceScatterOptions,
     "reduce_scatter_tensor_coalesced": dist.ReduceScatterOptions,
     FLAT_COLLECTIVES[1]: dist.ReduceScatterOptions,
+    "alltoall": dist.AllToAllOptions,
+    "alltoall_base": dist.AllToAllOptions,
+    "broadcast": dist.BroadcastOptions,
+    "gather": dist.GatherOptions,
+    "reduce": dist.ReduceOptions,
+    "scatter": dist.ScatterOptions,
 }
-"""The options of each method that may be carried. Its operator's name has a final underscore."""
+"""The options of each collective that may be carried. Its operator's name ends with "_"."""
+
+_TRANSFERS: Final = {"send": "send", "recv": "recv_", "recv_anysource": "recv_any_source_"}
+"""The operator of each method that has no options."""
+
+_SCALARS: Final = ("output_split_sizes", "input_split_sizes", "dst", "src", "tag")
+"""The arguments of operators that their methods take as they are, in this order."""
 
 _KEY: Final = "BackendSelect"  # the dispatch key between the modes and the kernels of the devices
 
@@ -86,9 +100,21 @@ _groups: Final[weakref.WeakKeyDictionary[Any, weakref.ref[Any]]] = weakref.WeakK
 _registration_lock: Final = threading.Lock()
 
 
-def must_dispatch() -> bool:
-    """Return whether a mode has yet to see the running call. Raise if a tracer would miss it."""
-    return has_dispatch_mode() and not _thread.is_in_kernel and _can_dispatch()
+def must_dispatch(tensors: Sequence[torch.Tensor] = ()) -> bool:
+    """Return whether a mode, or the class of a tensor, has yet to see the running call.
+
+    Raise if a tracer would miss it.
+    """
+    if _thread.is_in_kernel:
+        return False
+    return (has_dispatch_mode() or any(map(has_own_dispatch, tensors))) and _can_dispatch()
+
+
+def has_own_dispatch(tensor: torch.Tensor) -> bool:
+    """Return whether the class of a tensor runs operators itself, as that of a DTensor does."""
+    if type(tensor) is torch.Tensor:
+        return False
+    return type(unwrap_result(tensor)).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
 
 
 @raises_runtime_errors
@@ -155,8 +181,8 @@ def _passes_trial() -> bool:
 
 def _register_kernels() -> torch.library.Library:
     library = torch.library.Library("c10d", "IMPL")
-    for name in _OPTIONS:
-        operator = getattr(torch.ops.c10d, f"{name}_").default
+    for name in (*_OPTIONS, *_TRANSFERS):
+        operator = getattr(torch.ops.c10d, _TRANSFERS.get(name, f"{name}_")).default
         kernel = partial(_run_operator, name, operator)
         library.impl(operator, kernel, _KEY, with_keyset=True)
     return library
@@ -186,12 +212,12 @@ def _start_call(group: Any, name: str, tensors: tuple[Any, ...], given: dict[str
     """Start the call of an operator. Wait for it unless the script is going to."""
     issued = _thread.issued
     if issued is None or issued.group is not group or issued.has_started:
-        work = getattr(group, name)(*tensors, _create_options(name, given))
+        work = getattr(group, name)(*tensors, *_list_options(name, given))
         must_wait = True  # a traced graph contains no wait()
     else:
         start = issued.start
         if _identify_tensors(tensors) != _identify_tensors((start.args, start.keywords)):
-            start = partial(getattr(group, name), *tensors, _create_options(name, given))
+            start = partial(getattr(group, name), *tensors, *_list_options(name, given))
         issued.has_started = True
         # The caller decides the path, which must not change if only some ranks have a mode.
         work = issued.work = call_from_frame(issued.frame, start)
@@ -207,10 +233,19 @@ def _identify_tensors(arguments: Any) -> set[int]:
     return {id(leaf) for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)}
 
 
+def _list_options(name: str, given: dict[str, Any]) -> list[Any]:
+    """Return the arguments that follow the tensors in a group's method, for its operator's."""
+    scalars = [given[key] for key in _SCALARS if key in given]
+    return scalars if name in _TRANSFERS else [*scalars, _create_options(name, given)]
+
+
 @raises_runtime_errors
 def _create_options(name: str, given: dict[str, Any]) -> Any:
-    """Return the options of a group's method for the arguments of its operator."""
     options = _OPTIONS[name]()
+    if "root_rank" in given:
+        options.rootRank = given["root_rank"]
+    if "root_tensor" in given:
+        options.rootTensor = given["root_tensor"]
     if "reduce_op" in given:
         kind = ReduceOp.RedOpType(given["reduce_op"].op())
         if kind.name == "PREMUL_SUM":

@@ -59,6 +59,11 @@ class NcclLinks:
         self.needs_warm_up = bool(replaced) and is_lazy and backend.size() > 1
         self.runs_barriers = "cpu" not in replaced or device is not None
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether NCCL has connected all ranks, so that some of them can make a batch alone."""
+        return self._is_connected
+
     def warm_up(self, store: Store, device: torch.device | None) -> None:
         """Connect ranks that have just met. A failure only warns, as they may never need NCCL."""
         self.needs_warm_up = False

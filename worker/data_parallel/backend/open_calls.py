@@ -34,7 +34,13 @@ from gradsum.worker.calls.chunked_sums import HandleGroup
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import unwrap_result
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
-from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, CarriedWork, HandledWork, SumWork
+from gradsum.worker.data_parallel.backend.work import (
+    NO_TIMEOUT,
+    CarriedWork,
+    HandledWork,
+    SumWork,
+    TransferWork,
+)
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.tensors.accelerators import is_capturing
 from gradsum.worker.tensors.lanes import DeviceEvent, set_thread_device
@@ -92,7 +98,7 @@ class OpenCall:
 
     def set_work(self, work: Any, *, is_nccl: bool) -> None:
         """Record the Work with which the call has been started."""
-        is_nccl = is_nccl and not isinstance(work, ScatterWork)  # which may end a batch
+        is_nccl = is_nccl and not isinstance(work, ScatterWork | TransferWork)  # may end a batch
         is_carried = isinstance(work, CarriedWork | HandledWork)  # the current stream follows it
         self.work, self.is_nccl = work, is_nccl and not is_carried
         self.has_instant_future = is_nccl or is_carried
@@ -115,6 +121,8 @@ class OpenCall:
             return bool(work.list_open())
         if isinstance(work, ScatterWork):
             return work.would_block()
+        if isinstance(work, TransferWork):
+            return not work.has_ended()
         return not work.get_future().done()
 
     def find_error(self) -> Exception | None:
@@ -201,6 +209,7 @@ class Batch:
     forwarded: list[OpenCall] = field(default_factory=list)  # to NCCL, if losses are watched
     carried: list[Callable[[], object]] = field(default_factory=list)  # to run after NCCL's launch
     works: list[Any] = field(default_factory=list)  # of the carried calls
+    transfers: list[TransferWork] = field(default_factory=list)  # on the exchange
     has_forwarded: bool = False  # any call, also a transfer
     has_nccl_collective: bool = False
     transfers_left: int = 0  # of ``batch_isend_irecv``, if the group itself has begun the batch

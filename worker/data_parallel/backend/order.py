@@ -42,6 +42,7 @@ from gradsum.worker.data_parallel.backend.work import (
     BackgroundWork,
     HandledWork,
     PythonWork,
+    TransferWork,
     WrappedWork,
     adapt_work,
     is_own_thread,
@@ -81,6 +82,7 @@ class CallOrder:
         self._calls = calls
         self._monitor = monitor
         self._numbers = itertools.count()
+        self._transfers: list[tuple[torch.device, TransferWork]] = []
         if is_enabled:
             _orders.append(weakref.ref(self, _orders.remove))
             patches.SYNCHRONIZE.install_each(_synchronize)
@@ -137,6 +139,12 @@ class CallOrder:
         transfer.release_tensors()  # only their addresses are needed
         self._wait_for(transfer.select_overlapping(calls))
 
+    def add_transfer(self, device: torch.device, work: TransferWork) -> None:
+        """Track a send or receive on the exchange, for which synchronizing its GPU must wait."""
+        if self.is_enabled:
+            earlier = [pair for pair in self._transfers if not pair[1].has_ended()]
+            self._transfers = [*earlier, (device, work)]
+
     def follow_in_backward(self, call: OpenCall) -> None:
         """Take a sum of DDP or FSDP2 out of the order, but end its pass after the earlier calls."""
         if call.is_ordered and self._calls.list_ordered():
@@ -163,15 +171,20 @@ class CallOrder:
             self._wait_for(self.list_calls(before=call), timeout)
 
     def finish_scatters(self, call: OpenCall) -> None:
-        """Wait for the asynchronous reduce-scatters before a call, as no other thread ends them."""
+        """Wait for the reduce-scatters and transfers before a call, which complete no future."""
         earlier = self.list_calls(before=call)
-        self._wait_for([each for each in earlier if isinstance(each.work, ScatterWork)])
+        self._wait_for([it for it in earlier if isinstance(it.work, ScatterWork | TransferWork)])
 
     def wait_for_device(self, index: int | None = None) -> None:
         """Wait for the calls on a GPU, or on all, that synchronizing it would not wait for.
 
         Raise the error of a call once, unless the script is handling that error.
         """
+        transfers = self._transfers
+        self._transfers = [pair for pair in transfers if index not in (None, pair[0].index)]
+        for device, work in transfers:
+            if index in (None, device.index):
+                work.wait()
         if self.device is None or is_capturing(self.device):
             return
         calls = [it for it in self.list_calls() if index in (None, it.device.index)]
@@ -205,6 +218,7 @@ class CallOrder:
     def forget_calls(self, only: OpenCall | None = None) -> None:
         """Stop waiting for all calls so far, or for one, because the script knows of an error."""
         if only is None:
+            self._transfers = []
             for call in self._calls.list_ordered():
                 self._calls.forget_ordered(call)
         else:
@@ -233,7 +247,8 @@ class OrderedWork(WrappedWork, BackgroundWork):
         self._order = order
         self._call = call
         self._future: torch.futures.Future[Any] | None = None
-        if not call.has_instant_future and not isinstance(work, ScatterWork):  # which waits itself
+        waits_itself = isinstance(work, ScatterWork | TransferWork)
+        if not call.has_instant_future and not waits_itself:
             order.callbacks.serve_gpu_call(self)
 
     @hidden_from_modes
@@ -271,7 +286,7 @@ class OrderedWork(WrappedWork, BackgroundWork):
             return self._future
         order, call, own = self._order, self._call, self.inner.get_future()
         order.finish_scatters(call)
-        if isinstance(self.inner, ScatterWork):  # which has waited
+        if isinstance(self.inner, ScatterWork | TransferWork):  # which has waited
             call.has_instant_future = True
         if call.has_instant_future:
             # Its callbacks may launch collectives, so they must still run on this thread.

@@ -1,4 +1,4 @@
-"""The process group of the backend "gradsum": servers run all-reduce, Gloo and NCCL the rest.
+"""The process group of the backend "gradsum": chooses the engine that runs each call.
 
 - With ``GRADSUM_LOCAL=group`` a group is summed inside each machine first, if it has equally many
   ranks on each. On GPUs a call then blocks until the sum has arrived, unless it is a bucket of DDP.
@@ -6,6 +6,8 @@
   sums within the capture of a CUDA graph.
 - With the setting ``collectives``, the exchange carries all-gathers and reduce-scatters between
   machines (sharded_calls.py).
+- With keys, a group that spans machines gives Gloo and NCCL no payload for another machine. The
+  exchange carries all those calls (sealed/), and what it cannot carry is refused.
 - Each call has one record (open_calls.py), which order, stalls, losses and barriers read.
 - A group that replaces NCCL keeps its order among all of these calls (order.py).
 - The callbacks of a script's futures may start collectives (callbacks.py).
@@ -73,7 +75,11 @@ from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork
 from gradsum.worker.data_parallel.backend.compared_shards import ShardRoutes
 from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
 from gradsum.worker.data_parallel.backend.comparison import Route
-from gradsum.worker.data_parallel.backend.dispatch_modes import dispatch_call, must_dispatch
+from gradsum.worker.data_parallel.backend.dispatch_modes import (
+    dispatch_call,
+    has_own_dispatch,
+    must_dispatch,
+)
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
 from gradsum.worker.data_parallel.backend.group_base import GroupBase
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
@@ -84,18 +90,27 @@ from gradsum.worker.data_parallel.backend.model_calls import Caller, ModelCalls,
 from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
 from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.order import CallOrder
-from gradsum.worker.data_parallel.backend.plaintext import announce_sparse_sums, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_scales import Change, SameScales
+from gradsum.worker.data_parallel.backend.sealed.calls import SealedCalls, refuse_call
+from gradsum.worker.data_parallel.backend.sealed.requests import (
+    READERS,
+    Member,
+    Request,
+    list_arguments,
+    refuse_arguments,
+)
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
 from gradsum.worker.data_parallel.backend.verify.group import GroupSampler, SampledCall
 from gradsum.worker.data_parallel.backend.work import (
+    BatchWork,
     CarriedWork,
     ChainedWork,
     HandledWork,
     SumWork,
+    TransferWork,
     adapt_work,
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
@@ -103,11 +118,13 @@ from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.sharded.calls import Call
 from gradsum.worker.data_parallel.slow_paths import explain_group
+from gradsum.worker.exchange.collectives import Parts
 from gradsum.worker.features.conflicts import ALL_REDUCES
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import find_accelerator_type, is_capturing
+from gradsum.worker.tensors.nested import list_tensors
 from gradsum.worker.tensors.shared_gpus import TORCH_LOCAL_RANK, check_gpu
 from gradsum.worker.tensors.wire_bytes import borrow_memory
 
@@ -128,7 +145,6 @@ the method of GradsumGroup that forwards them."""
 _ALL_TO_ALL: Final = (
     "all_to_all_single" if hasattr(ProcessGroup, "all_to_all_single") else "alltoall_base"
 )
-_SUMS: Final = (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM)
 _FORWARDED: Final = ("forwarded",)  # the kind of all calls that ranks match by their order alone
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
@@ -147,6 +163,7 @@ class GroupParts(NamedTuple):
     excluded_devices: Collection[str] = ()  # the types whose tensors ``sums`` does not get
     models: ModelCalls | None = None
     shards: ShardedCalls | None = None
+    sealed: SealedCalls | None = None
     drift: GroupChecks | None = None
     division: LateDivision | None = None
     scales: SameScales | None = None
@@ -157,7 +174,6 @@ class GroupParts(NamedTuple):
     remote_ranks: Collection[int] = ()  # of the group, on other machines
     is_replacement: bool = False
     keeps_order: bool = False
-    warns_of_plaintext: bool = False
     leave: Callable[[], None] | None = None  # leaves the job, if the group has joined it
 
 
@@ -213,27 +229,37 @@ def _call(
 
 
 def _make_method(route: str, name: str) -> Callable[..., Any]:
+    has_payload = name in READERS or name in TRANSFERS
+
     def method(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
         shards = self.parts.shards
-        if shards is not None and name in shards.methods and must_dispatch():
+        is_shard_call = shards is not None and name in shards.methods
+        arguments = [*args, *kwargs.values()]
+        tensors = list_tensors(arguments) if has_payload else []
+        sealed = self._find_sealed(tensors) if has_payload else None
+        if (is_shard_call or sealed is not None) and must_dispatch(tensors if sealed else ()):
             return dispatch_call(self, name, *args, **kwargs)
         self._admit_call(() if name in TRANSFERS else _FORWARDED)
         for timeout in self.parts.timeouts.values():
             timeout.follow_backend()
         backward_calls.note_call()
-        arguments = args or list(kwargs.values())
-        if shards is None or name not in shards.methods:
-            self._report_plaintext(name, arguments)
-            traffic.count_transfer(name, [*args, *kwargs.values()], self.parts.remote_ranks)
+        if shards is None or not is_shard_call:
+            traffic.count_transfer(name, arguments, self.parts.remote_ranks)
         elif carried := shards.choose_call(name, args, kwargs):
             if self._shard_routes is not None and self._shard_routes.is_diverted(carried):
                 return self._divert(self._shard_routes, carried)
             return self._carry(shards, carried)
-        call = self._open_call(name, [*args, *kwargs.values()])
+        call = self._open_call(name, arguments)
         start = partial(getattr(self, route), call, name)
         if name in TRANSFERS:
             self._order.begin_transfer(call, arguments)
+            if sealed is not None:
+                return self._seal_transfer(sealed, call, name, list_arguments(args, kwargs))
             return _call(start, name, args, kwargs)
+        if sealed is not None:
+            request = self._read_request(sealed, name, list_arguments(args, kwargs), tensors)
+            self._order.begin_call(call, tensors)
+            return self._order.add_call(call, self._seal_call(sealed, call, request))
         self._order.begin_call(call, [args, kwargs], is_nccl=self.has_nccl)
         work = _call(start, name, args, kwargs)
         self._follow_nccl(call, work)
@@ -264,6 +290,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.is_replacement = parts.is_replacement
         self.job_start = parts.job_start
         self._calls = parts.calls
+        self._member = Member(rank, size)
         self._abort_error: GradsumError | None = None
         self._gloo_works: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._rank_count: Any = None  # the Work with which join() has last counted active ranks
@@ -321,10 +348,6 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             check_gpu(self.parts.client.session, gpu, TORCH_LOCAL_RANK)
         return OpenCall(name, self._calls.peers, gpu)
 
-    def _report_plaintext(self, name: str, arguments: Any) -> None:
-        if self.parts.warns_of_plaintext:
-            warn_of_gradients(self.parts.client, name, arguments)
-
     def begin_forward(self, ddp: Any) -> None:
         """Record that a DDP model of this group starts a pass, and on which thread."""
         if not is_in_backward():
@@ -370,6 +393,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             parts.sums.abort(error)
         if parts.shards is not None:
             parts.shards.abandon(error)
+        if parts.sealed is not None:
+            parts.sealed.abandon(error)
         if parts.models is not None:
             parts.models.abort(error)
         self._forward(self._open_call("abort", ()), "abort")
@@ -398,6 +423,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._callbacks.close()
         if self.parts.sampler is not None:
             self.parts.sampler.close()
+        if self.parts.sealed is not None:
+            self.parts.sealed.prepare_to_leave(0.0)
+            self.parts.sealed.close()
         if self.parts.shards is not None:
             self.parts.shards.prepare_to_leave(0.0)
             self.parts.shards.close()
@@ -418,7 +446,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     ) -> Any:
         """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
         tensors, request = _read_all_reduce(args, kwargs)
-        if _is_plain_sum(request.op) and must_dispatch():
+        if self._must_dispatch_sum(tensors, request.op):
             return dispatch_call(self, "allreduce", *args, after_division=after_division, **kwargs)
         self._admit_call(_list_kinds(tensors, request.op))
         request = request._replace(after_division=after_division)
@@ -442,7 +470,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         is_nccl = False
         if work is None:
             work = self._forward_sum(call, "allreduce", tensors, request.op, args, kwargs)
-            is_nccl = not call.uses_gloo
+            is_nccl = not call.uses_gloo and self.parts.sealed is None
         self._confirm_change(change, call, work, request)
         work = self._order.add_call(call, work, is_nccl=is_nccl)
 
@@ -460,7 +488,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
-        if _is_plain_sum(opts.reduceOp) and must_dispatch():
+        if self._must_dispatch_sum(tensors, opts.reduceOp):
             return dispatch_call(self, "allreduce_coalesced", tensors, opts)
         self._admit_call(_list_kinds(tensors, opts.reduceOp))
         backward_calls.note_call()
@@ -479,11 +507,18 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 )
             return self._order.add_call(call, work)
         work = self._forward_sum(call, method, tensors, request.op, (tensors, opts), {})
-        return self._order.add_call(call, work, is_nccl=self.has_nccl)
+        return self._order.add_call(call, work, is_nccl=self.has_nccl and not self.parts.sealed)
+
+    def _must_dispatch_sum(self, tensors: list[torch.Tensor], op: Any) -> bool:
+        if self._find_sealed(tensors) is not None:
+            return must_dispatch(tensors)
+        return _is_plain_sum(op) and must_dispatch()
 
     def _is_captured(self, call: OpenCall) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
         is_captured = not call.uses_gloo and is_capturing(call.device)
+        if is_captured and self.parts.sealed is not None:
+            self._require_carriable(self.parts.sealed, "all_reduce", call.device, ())
         if is_captured and self.parts.models is not None:
             announce_captured_sums(self.parts.client, self.rank())
         return is_captured
@@ -612,8 +647,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return adapt_work(work)
 
     def _sum_samples(self, samples: torch.Tensor) -> Any:
-        """Start an all-reduce of ``--verify`` on Gloo or NCCL, unseen by the script's hooks."""
+        """Start an all-reduce of ``--verify`` without the servers, unseen by the script's hooks."""
         call = self._open_call("all_reduce", [samples])
+        if (sealed := self.parts.sealed) is not None:
+            self._require_carriable(sealed, "all_reduce", samples.device, ())
+            request = READERS["allreduce"]([samples], self._member)
+            return sealed.start_call(request, self._get_timeout(call).timeout.total_seconds(), None)
         backend = self.parts.links.backend if call.uses_gloo else self.parts.nccl
         options = dist.AllreduceOptions()
         start = partial(self._calls.forward, call, backend, "allreduce", [samples], options)
@@ -639,13 +678,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         kwargs: dict[str, Any],
     ) -> Any:
         """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
-        is_sparse = any(t.is_sparse for t in tensors)
-        if is_sparse and self.parts.client.session.settings.drop_in:
-            announce_sparse_sums(self.parts.client, self.parts.warns_of_plaintext)
-        elif any(op == each for each in _SUMS):
-            self._report_plaintext("all_reduce", tensors)
+        if (sealed := self._find_sealed(tensors)) is not None:
+            request = self._read_request(sealed, method, list_arguments(args, kwargs), tensors)
+            return self._seal_call(sealed, call, request)
         start = partial(self._forward, call, method)
-        is_rejected = is_sparse or any(op == each for each in _BITWISE)
+        is_rejected = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
         if is_rejected and method == "allreduce":
             start = partial(self._calls.forward, call, self._gloo, method)
             call.uses_gloo = True
@@ -660,6 +697,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         Torch waits only for the Work from ``_end_batch``, so NCCL also runs the batch's
         all-reduces.
         """
+        if self.parts.sealed is not None:
+            self._connect_neighbors(self.parts.sealed, device)
         getattr(self._plain, START_COALESCING)(device)
         self._calls.begin_batch()
 
@@ -682,8 +721,113 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 scatter.end.wait()
         if batch.carried and work is None:
             work = HandledWork()
-        self._order.begin_call(call, batch.tensors, is_nccl=self.has_nccl)
-        return self._order.add_call(call, work, is_nccl=self.has_nccl)
+        if batch.transfers:
+            work = BatchWork(batch.transfers, work)
+        is_nccl = self.has_nccl and not batch.transfers
+        self._order.begin_call(call, batch.tensors, is_nccl=is_nccl)
+        return self._order.add_call(call, work, is_nccl=is_nccl)
+
+    # -- the general path ----------------------------------------------------------------------
+
+    def _find_sealed(self, tensors: list[torch.Tensor]) -> SealedCalls | None:
+        """Return the general path, unless Gloo or NCCL may have these tensors."""
+        sealed = self.parts.sealed
+        if sealed is None or (tensors and all(tensor.is_meta for tensor in tensors)):
+            return None
+        return sealed
+
+    @raises_runtime_errors
+    def _require_carriable(
+        self, sealed: SealedCalls, name: str, device: torch.device, tensors: Sequence[torch.Tensor]
+    ) -> None:
+        sealed.require_carriable(name, device)
+        for tensor in filter(has_own_dispatch, tensors):
+            reason = f"its tensor is of the class {type(tensor).__name__}"
+            refuse_call(name, reason, "pass a plain tensor")
+
+    @raises_runtime_errors
+    def _read_request(
+        self, sealed: SealedCalls, method: str, values: list[Any], tensors: list[torch.Tensor]
+    ) -> Request:
+        request = READERS[method](values, self._member)
+        self._require_carriable(sealed, method.strip("_"), request.device, tensors)
+        if request.operation == "ALLREDUCE":
+            traffic.count_sealed_sum(tensors)
+        else:
+            traffic.count_forwarded(method, values, is_sealed=True)
+        if request.operation == "REDUCE_SCATTER":
+            self._inspect_gradients(request.inputs)
+        return request
+
+    def _seal_call(self, sealed: SealedCalls, call: OpenCall, request: Request) -> Any:
+        """Start a collective on the exchange. In a batch, one on GPUs runs after NCCL's launch."""
+        timeout, _ = self._get_timeout(call).choose_limits(request.options.timeout)
+        nearby = None if call.uses_gloo else partial(self._move_nearby, call.device)
+        start = partial(sealed.start_call, request, timeout.total_seconds(), nearby)
+        if not call.uses_gloo and self._calls.batch is not None:
+            self._calls.batch.carried.append(start)
+            return HandledWork()
+        if not call.uses_gloo:
+            self._connect_neighbors(sealed, call.device)
+        is_async = request.options.is_async
+        work = self.run_with_hooks(
+            request.operation, request.inputs, request.outputs, start, is_async=is_async
+        )
+        if request.device.type == "cpu":
+            work.create_script_future = self._callbacks.create_future
+        return adapt_work(work)
+
+    @raises_runtime_errors
+    def _seal_transfer(
+        self, sealed: SealedCalls, call: OpenCall, name: str, values: list[Any]
+    ) -> Any:
+        """Start a send or receive. NCCL keeps those between the GPUs of one machine."""
+        traffic.count_forwarded(name, values, is_sealed=True)
+        if call.uses_gloo:
+            return adapt_work(self._start_transfer(sealed, call, name, values))
+        if name != "recv_anysource" and values[1] in sealed.neighbors:
+            return self._forward_p2p(call, name, *values)
+
+        def start() -> Any:
+            work = self._start_transfer(sealed, call, name, values)
+            if self._calls.batch is None:
+                self._order.add_transfer(call.device, work)
+                return adapt_work(work)
+            self._calls.batch.transfers.append(work)
+            self._calls.batch.tensors += values[0]
+            return work
+
+        return self._join_batch(call.device, start)
+
+    def _start_transfer(
+        self, sealed: SealedCalls, call: OpenCall, name: str, values: list[Any]
+    ) -> TransferWork:
+        if not values[0]:
+            refuse_arguments(name, "no tensor")
+        self._require_carriable(sealed, name, values[0][0].device, values[0])
+        return sealed.start_transfer(name, values, self._get_timeout(call).timeout.total_seconds())
+
+    def _connect_neighbors(self, sealed: SealedCalls, device: torch.device) -> None:
+        """Connect NCCL in the first call on GPUs, since later only neighbors may use it."""
+        links = self.parts.nccl_links
+        if links is None or links.is_connected or not sealed.has_neighbors:
+            return
+        if device.type == "cuda" and not is_capturing(device):
+            signal = torch.zeros(1, device=device)
+            self._forward(self._open_call("all_reduce", [signal]), "allreduce", [signal]).wait()
+            links.needs_warm_up = False
+
+    def _move_nearby(self, device: torch.device, sends: Parts, fills: Parts) -> None:
+        """Let NCCL move the part of a collective that lies within this machine."""
+        call = OpenCall("transfers within a machine", self._calls.peers, device)
+        getattr(self._plain, START_COALESCING)(device)
+        for start, parts in (self._plain.send, sends), (self._plain.recv, fills):
+            for member, tensors in parts.items():
+                for tensor in filter(torch.Tensor.numel, tensors):
+                    start([tensor.view(torch.uint8)], member, 0)
+        work = self._forward(call, END_COALESCING, device)
+        if work is not None:
+            work.wait()
 
     # -- other collectives ---------------------------------------------------------------------
 
@@ -791,6 +935,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._calls.wait_for_sums(lambda each: is_between_passes or self._precedes_barrier(each))
         if self.parts.shards is not None:
             self.parts.shards.require_results()
+        if self.parts.sealed is not None:
+            self.parts.sealed.require_results()
         start = partial(self._forward, call, name, *args, **kwargs)
         work = self._launch(call, start, getattr(opts, "device", None))
         if links := self._find_cold_links():
@@ -853,23 +999,27 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return self._forward(call, name, *args, **kwargs)
 
     def _forward_p2p(self, call: OpenCall, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Forward a send or receive to Gloo or NCCL.
-
-        NCCL deadlocks unless the calls of ``batch_isend_irecv`` are coalesced, which some versions
-        of torch, including 2.13, skip for ProcessGroup subclasses. As with NCCL, a batch has one
-        Work, returned by its last call.
-        """
+        """Forward a send or receive to Gloo or NCCL."""
         device = _find_gpu(args)
         if device is None or not self.has_nccl:
             return self._forward_checked(call, name, *args, **kwargs)
+        return self._join_batch(device, partial(self._forward, call, name, *args, **kwargs))
+
+    def _join_batch(self, device: torch.device, start: Callable[[], Any]) -> Any:
+        """Start a send or receive on a GPU, in the batch of ``batch_isend_irecv`` if there is one.
+
+        NCCL deadlocks unless these calls are coalesced, which some versions of torch, including
+        2.13, skip for ProcessGroup subclasses. As with NCCL, a batch has one Work, returned by its
+        last call.
+        """
         if self._calls.batch is None and (operations := find_argument(P2P_BATCH)):
             self._begin_batch(device)
             self._calls.begin_batch().transfers_left = sum(it.tensor.is_cuda for it in operations)
         batch = self._calls.batch
         if batch is None or not batch.transfers_left:
-            return self._forward(call, name, *args, **kwargs)
+            return start()
         try:
-            self._forward(call, name, *args, **kwargs)
+            start()
         except BaseException:
             with suppress(RuntimeError):
                 self._end_batch(device)

@@ -7,6 +7,7 @@ saves a checkpoint does not disturb training.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -20,7 +21,7 @@ from gradsum.ranges import format_ranges
 from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
-from gradsum.worker.compat.c10d import DECLARES_ASYNC_CALLS
+from gradsum.worker.compat.c10d import DECLARES_ASYNC_CALLS, Store
 from gradsum.worker.compat.stack import find_origin, is_scheduled_gather
 from gradsum.worker.data_parallel.backend.async_scatters import AsyncScatters, ScatterWork
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
@@ -32,8 +33,8 @@ from gradsum.worker.data_parallel.backend.early_gathers import (
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
-from gradsum.worker.data_parallel.backend.plaintext import warn_of_kept_call
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.same_choices import agree_on
 from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.fsdp.obstacles import describe_scatter
@@ -46,7 +47,7 @@ from gradsum.worker.data_parallel.sharded.calls import (
     Pair,
     read_call,
 )
-from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.data_parallel.sharded.job import ShardedJob, gather_terms
 from gradsum.worker.data_parallel.sharded.levels import TwoLevels
 from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter
 from gradsum.worker.data_parallel.slow_paths import (
@@ -61,30 +62,53 @@ from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing
 from gradsum.worker.tensors.lanes import lanes_of
 
+log = logging.getLogger("gradsum.worker")
+
 _METHODS: Final = {"gather": GATHERS, "all": GATHERS | SCATTERS}
+
+
+def open_sharded_job(client: Client, ranks: tuple[int, ...]) -> ShardedJob | None:
+    """Return what connects the workers of a new group, or None if they are not connected.
+
+    The first group that has all workers connects them, so all of them must call this. That is left
+    out if they are on one machine, or if none has a call for the exchange.
+    """
+    session = client.session
+    world_size = dist.get_world_size() if dist.is_initialized() else len(ranks)
+    if world_size != session.size:
+        return None
+    job = client.features.find(ShardedJob)
+    if job is not None or len(ranks) < session.size:
+        return job
+    terms = gather_terms(client, identify_place())
+    is_needed = session.settings.carries_shards or any(each.encrypts for each in terms.values())
+    if not is_needed or len({each.place for each in terms.values()}) == 1:
+        return None
+    return client.features.keep(ShardedJob(client, terms))
+
+
+def spans_machines(job: ShardedJob | None, ranks: tuple[int, ...], store: Store) -> bool:
+    """Return whether a new group's ranks are on several machines. All of them must call this."""
+    if job is not None:
+        return len({job.places[each] for each in ranks}) > 1
+    place = identify_place().hex()
+    is_other = agree_on(store, "first place", place) != place
+    store.add("other places", int(is_other))
+    if store.add("located ranks", 1) == len(ranks):
+        store.set("spans machines", str(store.add("other places", 0)))
+    return store.get("spans machines") != b"0"
 
 
 def create_sharded_calls(
     client: Client,
+    job: ShardedJob | None,
     calls: OpenCalls,
     rank: int,
     *,
     has_nccl: bool,
     excluded_devices: Collection[str],
-) -> ShardedCalls | None:
-    """Return the calls of a new group, or None if it is on one machine.
-
-    The first group that has all workers connects them, so all of them must call this.
-    """
-    session, job = client.session, None
-    ranks = calls.ranks
-    world_size = dist.get_world_size() if dist.is_initialized() else len(ranks)
-    if world_size == session.size:
-        job = client.features.find(ShardedJob)
-        if job is None and len(ranks) == session.size:
-            job = client.features.keep(ShardedJob(client, identify_place()))
-    if job is not None and len({job.places[each] for each in ranks}) == 1:
-        return None
+) -> ShardedCalls:
+    """Return the calls of a new group that spans machines."""
     return ShardedCalls(
         client, job, calls, rank, has_nccl=has_nccl, excluded_devices=excluded_devices
     )
@@ -119,6 +143,7 @@ class ShardedCalls(Resource):
         self._queue: CallQueue | None = None
         self._gpu_lock = threading.RLock()
         self._is_on_gpu = self._is_closed = False
+        self._is_sealed = job is not None and job.encrypts
         self._calls = calls
         self._deferred = DeferredShards(explain=partial(explain_blocking, client))
         self._async: AsyncScatters | None = None
@@ -164,12 +189,13 @@ class ShardedCalls(Resource):
             return None
         if not (obstacle := self._find_obstacle(call)):
             return call
-        reason = f"{call.name} stays with Gloo or NCCL, because {obstacle}"
+        path = "takes the general path" if self._is_sealed else "stays with Gloo or NCCL"
+        reason = f"{call.name} {path}, because {obstacle}"
         if reason not in self._reported:
             self._reported.add(reason)
             add_notes(self._client.session.settings.node, Topic.KEPT_CALLS, reason)
             if self._rank == 0:
-                warn_of_kept_call(self._client, reason)
+                log.info("%s", reason)
         return None
 
     def _find_obstacle(self, call: Call) -> str:

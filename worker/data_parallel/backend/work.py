@@ -338,7 +338,7 @@ class ChainedWork(PythonWork):
 
 
 class CarriedWork(BackgroundWork):
-    """The Work of an all-gather or reduce-scatter on the exchange, which has its own deadline."""
+    """The Work of a collective on the exchange, which has its own deadline."""
 
     def __init__(self, what: str, outputs: list[torch.Tensor], meter: Meter | None = None) -> None:
         super().__init__()
@@ -400,6 +400,42 @@ class CarriedWork(BackgroundWork):
 
         self._ended.add_done_callback(resolve)
         return raw.then(lambda done: done.value())  # C++ sees only an error that a callback raises
+
+
+class TransferWork(PythonWork):
+    """A base class for sends and receives on the exchange, for which the host waits."""
+
+    def has_ended(self) -> bool:
+        """Return whether ``wait`` would return without blocking the host."""
+        raise NotImplementedError
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        """Wait, since a script may rely on the future of NCCL being complete at once."""
+        self.wait()
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(self.result())
+        return future
+
+
+class BatchWork(TransferWork):
+    """The one Work of a batch that has transfers on the exchange, and perhaps ``others``."""
+
+    def __init__(self, transfers: list[TransferWork], others: Any) -> None:
+        super().__init__()
+        self._transfers = transfers
+        self._works: list[Any] = transfers if others is None else [*transfers, others]
+
+    def has_ended(self) -> bool:
+        return all(work.has_ended() for work in self._transfers)
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        return all(work.wait(timeout) for work in self._works)
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)
+
+    def result(self) -> list[torch.Tensor]:
+        return [tensor for work in self._transfers for tensor in work.result()]
 
 
 class HostWork(PythonWork):

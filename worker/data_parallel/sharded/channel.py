@@ -26,6 +26,7 @@ from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.sums import add_pieces
 from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
 from gradsum.worker.exchange.peers import SAME_GROUP_CALLS
+from gradsum.worker.exchange.pieces import Format, condense_piece, count_sent, open_piece
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 PIECE_BYTES: Final = 1 << 20
@@ -159,7 +160,7 @@ class Channel:
         Receivers multiply this rank's rows by ``factor``, which would fill their low bits here.
         """
         form = self._find_format(dtype)
-        condense = partial(pieces.condense_piece, form=form, divisor=self._size, is_shared=False)
+        condense = partial(condense_piece, form=form, divisor=self._size, is_shared=False)
 
         def send(spans: list[slice]) -> int:
             sent = 0
@@ -174,14 +175,14 @@ class Channel:
             for index in reversed(self._others):
                 factors[index], bodies = self._receive(self.column[index])
                 with self._blame(self.column[index]):
-                    parts[index] = list(map(pieces.open_piece, bodies, map(len, own)))
+                    parts[index] = list(map(open_piece, bodies, map(len, own)))
             batch = [(out[span], tuple(each)) for span, *each in zip(spans, *parts, strict=True)]
             add_pieces(batch, dtype, factors, divisor)
 
         self._stream(out.size, send, receive)
 
-    def _find_format(self, dtype: torch.dtype) -> pieces.Format:
-        return pieces.Format(dtype_name(dtype), dtype.itemsize, self._job.level)
+    def _find_format(self, dtype: torch.dtype) -> Format:
+        return Format(dtype_name(dtype), dtype.itemsize, self._job.level)
 
     def _stream(
         self,
@@ -206,7 +207,7 @@ class Channel:
         if self._give_way is not None:
             self._give_way()
         self._peers.send(rank, self.name, (self.description, value), bodies, self._lane)
-        return pieces.count_sent(bodies)
+        return count_sent(bodies)
 
     def _receive(self, rank: int) -> tuple[Any, list[Any]]:
         peers = self._peers

@@ -41,6 +41,7 @@ class Terms(NamedTuple):
     cache_bytes: int | None
     staging_bytes: int
     level: int
+    encrypts: bool = False
 
 
 def find_budget(terms: Sequence[Terms]) -> int:
@@ -68,11 +69,12 @@ def list_partners(places: Mapping[int, bytes], rank: int) -> set[int]:
     return {*here, *column} - {rank}
 
 
-def _gather_terms(client: Client, place: bytes) -> Mapping[int, Terms]:
+def gather_terms(client: Client, place: bytes) -> Mapping[int, Terms]:
+    """Return the terms of all ranks. Collective."""
     session, settings = client.session, client.session.settings
     sizes = memory().total, settings.gather_cache_bytes, settings.staging_bytes
     level = condensing.find_level(settings.condense)
-    own = Terms(place, machine() or place.hex(), *sizes, level)
+    own = Terms(place, machine() or place.hex(), *sizes, level, settings.encrypts)
     return {rank: Terms(*each) for rank, each in session.gather("collectives", own).items()}
 
 
@@ -81,12 +83,14 @@ class ShardedJob:
 
     Attributes:
         places: The machine of each rank.
+        encrypts: Whether any rank requires encryption.
         level: The level of condensing that all ranks support.
         staging_bytes: The smallest value of that setting.
     """
 
-    def __init__(self, client: Client, place: bytes) -> None:
-        terms = _gather_terms(client, place)
+    def __init__(self, client: Client, terms: Mapping[int, Terms]) -> None:
+        place = terms[client.session.rank].place
+        self.encrypts = any(each.encrypts for each in terms.values())
         self.client = client
         self.places = {rank: each.place for rank, each in terms.items()}
         self.level = min(each.level for each in terms.values())

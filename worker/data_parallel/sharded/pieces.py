@@ -3,50 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
-
-import numpy as np
+from typing import Any, Final
 
 from gradsum.errors import ProtocolError
-from gradsum.proto import condensing, kernels
 from gradsum.proto.differences import apply_differences, encode_differences
-from gradsum.proto.dtypes import CODES
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry
+from gradsum.worker.exchange.pieces import Format, condense_piece, copy_piece, open_piece
 
 _SMALL_DIFFERENCE: Final = 0.6  # of a piece; condensed weights are larger
-
-
-class Format(NamedTuple):
-    """The type of a call's elements, and the job's level of condensing."""
-
-    dtype: str
-    itemsize: int
-    level: int
-
-    @property
-    def width(self) -> int:
-        """The bytes of the numbers in a difference. FSDP2 gathers mixed floats as bytes."""
-        return 4 if self.itemsize >= 4 else 2
-
-
-def condense_piece(data: Bytes, form: Format, divisor: int = 1, *, is_shared: bool = True) -> Any:
-    """Return a buffer of a piece, which is condensed on its first use if that makes it shorter.
-
-    Unless it ``is_shared``, it can be sent only once, and is encrypted in place.
-    """
-    code = CODES.get(form.dtype, 0)
-    body = condensing.condense(data, code, divisor, form.level, is_shared=is_shared)
-    return data if body is None else body
-
-
-def count_sent(bodies: Sequence[Any]) -> int:
-    """Return the bytes of bodies that have been sent."""
-    return sum(len(body) if type(body) is bytes else body.size for body in bodies)
-
-
-def open_piece(body: memoryview, nbytes: int) -> Any:
-    """Return the buffer of which ``condense_piece`` has made a body."""
-    return body if len(body) == nbytes else condensing.open_body(body, nbytes)
 
 
 def encode_pieces(
@@ -62,10 +26,10 @@ def encode_pieces(
         if entry is not None and entry.version > 1:
             results.append(_choose_shorter(next(differences), entry.data, form))
         else:
-            whole = data if entry is None else _copy(entry.data, data)
+            whole = data if entry is None else copy_piece(entry.data, data)
             results.append((False, condense_piece(whole, form)))
             if out is not None:
-                _copy(out, whole)
+                copy_piece(out, whole)
     return results
 
 
@@ -75,7 +39,7 @@ def decode_pieces(batch: Sequence[tuple[Bytes, Entry | None, bool, Any]], form: 
     for out, entry, is_difference, body in batch:
         if not is_difference:
             whole = open_piece(body, out.size)
-            _copy(out, whole if entry is None else _copy(entry.data, whole))
+            copy_piece(out, whole if entry is None else copy_piece(entry.data, whole))
         elif entry is None or entry.version == 1:
             raise ProtocolError("it sent a difference from a piece that this rank does not have")
         else:
@@ -101,11 +65,3 @@ def _choose_shorter(difference: bytes, data: Bytes, form: Format) -> tuple[bool,
         if len(whole) <= len(difference):
             return False, whole
     return True, difference
-
-
-def _copy(target: Bytes, source: Any) -> Bytes:
-    if kernels.native is None:
-        target[:] = np.frombuffer(source, np.uint8)
-    else:
-        kernels.native.copy(target, 0, source)
-    return target

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from gradsum.errors import GradsumError, PeerLost, StallTimeout
+from gradsum.errors import StallTimeout
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.polling import poll
@@ -37,13 +37,6 @@ def fail_job_on_error(job: ShardedJob, channel: Channel) -> Iterator[None]:
     """Name the channel's call in an error, and fail the job, whose messages are out of step."""
     try:
         yield
-    except GradsumError as error:
-        if channel.what not in error.message:
-            error.message = f"{channel.what} has failed: {error.message}"
-        raise
     except BaseException as error:
-        rank = f"rank {job.peers.rank}"
-        text = f"{rank} was interrupted in {channel.what}: {error!r:.2000}"
-        hint = "see that rank's output, and restart the job from its last checkpoint"
-        job.peers.announce_failure(PeerLost(text, peer=rank, hint=hint))
+        job.peers.report_interruption(channel.what, error)
         raise

@@ -1,0 +1,1 @@
+"""The general path of a group that spans machines and has keys: every call travels encrypted."""

@@ -1,0 +1,174 @@
+"""Starts the calls of one process group on the general path, or refuses them.
+
+CPU tensors and GPU tensors have separate orders, as they have with Gloo and NCCL. Asynchronous
+calls on CPU tensors run in order on a thread. A call on a device blocks, and passes through host
+memory in pieces, except for what NCCL can move within the machine.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, NoReturn
+
+import torch
+
+from gradsum.errors import GradsumError, UsageError
+from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.dispatch import hidden_from_modes
+from gradsum.worker.data_parallel.backend.call_queue import CallQueue
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.sealed.requests import NO_ENCRYPT, Request
+from gradsum.worker.data_parallel.backend.sealed.sends import Sends
+from gradsum.worker.data_parallel.backend.work import CarriedWork, TransferWork
+from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.exchange.collectives import Collectives, Nearby
+from gradsum.worker.features.components import Resource
+from gradsum.worker.tensors.accelerators import is_capturing
+
+_UNKNOWN_RANKS: Final = (
+    "no earlier group with gradsum's backend has all workers of the job",
+    "give the default group gradsum's backend and all workers",
+)
+_LEFT: Final = ("the worker has left the job", "make the call before gradsum.shutdown()")
+_CAPTURED: Final = (
+    "it is captured in a CUDA graph",
+    "make the call outside of the graph, as with torch.cuda.make_graphed_callables()",
+)
+
+
+def refuse_call(name: str, reason: str, remedy: str) -> NoReturn:
+    """Raise for a call that could only travel in plain text."""
+    text = f"{name}() between machines cannot be encrypted, because {reason}"
+    raise UsageError(text, hint=f"{remedy}, or {NO_ENCRYPT}")
+
+
+class SealedCalls(Resource):
+    """The general path of the group of the job's ``ranks``.
+
+    Args:
+        job: None if the service does not know these ranks, so that every call is refused.
+
+    Attributes:
+        neighbors: The members on this machine, including this one.
+        has_neighbors: Whether any machine has several members.
+    """
+
+    def __init__(
+        self, client: Client, job: ShardedJob | None, ranks: tuple[int, ...], *, has_nccl: bool
+    ) -> None:
+        self.neighbors: frozenset[int] = frozenset()
+        self.has_neighbors = False
+        self._client = client
+        self._obstacle = _UNKNOWN_RANKS if job is None else None
+        self._groups: dict[str, Collectives] = {}  # by the device type that has its own order
+        self._sends: dict[str, Sends] = {}
+        self._locks = {"cpu": threading.RLock(), "cuda": threading.RLock()}
+        self._running: set[str] = set()
+        self._queue: CallQueue | None = None
+        if job is None:
+            return
+        label = f"calls {hash(ranks):x}"
+        name = f"{label} {client.turn(label)}"
+        places = {rank: job.places[rank] for rank in ranks}
+        for kind in ("cpu", "cuda") if has_nccl else ("cpu",):
+            group = Collectives(job.peers, f"{name} {kind}", places, job.level, job.staging_bytes)
+            self._groups[kind] = group
+            self._sends[kind] = Sends(job.peers, f"{name} sends {kind}", group.terms)
+        here = places[job.peers.rank]
+        self.neighbors = frozenset(n for n, rank in enumerate(ranks) if places[rank] == here)
+        self.has_neighbors = self._groups["cpu"].has_neighbors
+        client.features.add(self, keep_alive=True)
+
+    def require_carriable(self, name: str, device: torch.device) -> None:
+        """Raise if a call on a device cannot be carried now."""
+        if self._obstacle is not None:
+            refuse_call(name, *self._obstacle)
+        if device.type != "cpu" and is_capturing(device):
+            refuse_call(name, *_CAPTURED)
+
+    def _choose_order(self, device: torch.device) -> str:
+        return device.type if device.type in self._groups else "cpu"
+
+    def start_transfer(self, name: str, values: Sequence[Any], timeout: float) -> TransferWork:
+        """Start a send or a receive."""
+        self._client.session.mark_active()
+        return self._sends[self._choose_order(values[0][0].device)].start(name, values, timeout)
+
+    def start_call(self, request: Request, timeout: float, nearby: Nearby | None) -> CarriedWork:
+        """Start a collective. Only an asynchronous one on CPU tensors returns before its end."""
+        self._client.session.mark_active()  # or a job without all-reduces would seem stalled
+        device = request.device
+        order = self._choose_order(device)
+        work = CarriedWork(request.what, request.outputs or request.inputs)
+        run = partial(self._run, order, request, timeout, nearby)
+        if device.type == "cpu" and request.options.is_async:
+            self._queue = self._queue or CallQueue()
+            self._queue.submit_call(run, work)
+            return work
+        if order == "cpu" and self._queue is not None:
+            self._queue.run_call(run)
+        else:
+            run()
+        work.complete(None)
+        return work
+
+    @raises_runtime_errors
+    @hidden_from_modes
+    def _run(self, order: str, request: Request, timeout: float, nearby: Nearby | None) -> None:
+        group = self._groups[order]
+        run: Callable[[], None] = partial(request.run, group)
+        # In inference mode every tensor can be written.
+        with self._use_order(order, request.what), torch.inference_mode():
+            group.run_call(request.what, timeout, run, nearby)
+
+    @contextmanager
+    def _use_order(self, order: str, what: str) -> Iterator[None]:
+        """Let one thread at a time run the calls of an order."""
+        with self._locks[order]:
+            if order in self._running:
+                raise UsageError(
+                    f"{what} has interrupted another call of its process group",
+                    hint="let a signal handler only set a flag, and act on that after the step",
+                )
+            self._running.add(order)
+            try:
+                yield
+            finally:
+                self._running.discard(order)
+
+    @raises_runtime_errors
+    def require_results(self) -> None:
+        """Wait for the asynchronous collectives so far, and raise if one has failed."""
+        if self._queue is not None:
+            self._queue.wait_for_calls()
+            if self._queue.failure is not None:
+                raise self._queue.failure
+
+    def abandon(self, error: GradsumError) -> None:
+        """Make the running and later calls raise, since their group has been aborted."""
+        for order, group in self._groups.items():
+            group.transfers.abandon(error)
+            self._sends[order].transfers.abandon(error)
+
+    def prepare_to_leave(self, timeout: float) -> None:
+        if self._queue is not None:
+            self._queue.wait_for_calls()  # as long as Gloo would, since a late rank needs them
+        for sends in self._sends.values():
+            sends.finish_sends(self._client.session.settings.shutdown_timeout)
+
+    def close(self) -> None:
+        self.abort()
+
+    def abort(self) -> None:
+        if self._obstacle is not None:
+            return
+        self._obstacle = _LEFT
+        self._client.features.remove(self)
+        timeout = self._client.session.settings.shutdown_timeout
+        if self._queue is not None:
+            self._queue.close(timeout)
+        for sends in self._sends.values():
+            sends.close(timeout)
