@@ -12,7 +12,7 @@ import typing
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from gradsum.errors import ProtocolError
+from gradsum.errors import ProtocolError, UsageError
 from gradsum.proto.codec import pack, reader_of
 from gradsum.proto.dtypes import numbers_of, size_of
 from gradsum.proto.limits import MAX_DIMS, MAX_INT, MAX_NAME
@@ -181,6 +181,23 @@ def name_error(name: str) -> str:
         return f"tensor name {name[:40]!r} has {size} bytes"
     surrogate = any("\ud800" <= letter <= "\udfff" for letter in name)
     return f"tensor name {name[:40]!r} is not valid Unicode" if surrogate else ""
+
+
+def require_name(name: str) -> None:
+    """Raise UsageError if a caller's tensor name is invalid."""
+    if wrong := name_error(name):
+        raise UsageError(wrong, hint=NAME_HINT)
+
+
+def require_own_spec(spec: TensorSpec) -> None:
+    """Raise UsageError if the name or shape of a caller's tensor cannot be registered."""
+    require_name(spec.name)
+    if len(spec.shape) > MAX_DIMS:
+        raise UsageError(
+            f"tensor {spec.name!r} has {len(spec.shape)} dimensions, but the limit is {MAX_DIMS}",
+            tensor=spec.name,
+            hint="pass a view with fewer dimensions, such as tensor.flatten()",
+        )
 
 
 def parse_spec(raw: object) -> TensorSpec:

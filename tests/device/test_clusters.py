@@ -211,7 +211,7 @@ def test_a_captured_backward_pass_goes_to_nccl_with_one_warning(get_job, launche
         found, wanted = np.concatenate(rank["gradients"]), np.concatenate(rank["expected"])
         assert found == pytest.approx(wanted, abs=1e-6)
     warnings = [line for line in job.log.splitlines() if "CUDA graph" in line]
-    assert len(warnings) == 1 and "not encrypted" in warnings[0]
+    assert len(warnings) == 1 and "do not use the servers" in warnings[0]
 
 
 def test_a_capture_on_nodes_is_refused_by_name(get_job):

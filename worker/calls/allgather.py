@@ -20,13 +20,13 @@ import torch
 from gradsum.errors import MismatchError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.lengths import pad_length
 from gradsum.worker.calls.negotiation import Domain
 from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.tensors.wire_bytes import dtype_name, host_copy, require_dense, wire_bytes
 
 _MIN_BUFFER_BYTES: Final = 1024
 """The minimum size of an allgather buffer, in bytes."""
-_MIN_WORDS: Final = 128
 
 
 def start_rows(
@@ -102,8 +102,7 @@ def start_packed(
     for place, shape in shapes.items():
         length = 1 + -(-math.prod(shape) * itemsize // 8)  # the first word is a checksum
         spans[place], words = slice(words, words + length), words + length
-    unit = 1 << max(words.bit_length() - 2, 0)  # changing sizes register few names
-    words = max(-(-words // unit) * unit, _MIN_WORDS)
+    words = pad_length(words)
     buffer = torch.zeros(words, dtype=torch.int64, device="cpu")
     elastic = domain.client.session.elastic
     if domain.place in spans:

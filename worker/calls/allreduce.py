@@ -8,8 +8,8 @@ Rules:
   names of a group share one reservation of the servers' memory (``MemoryReservation``).
 - A call of all workers is a fence point. A call of a smaller group is not, since the groups make
   different numbers of calls.
-- The names that a group registers last as long as the job. After MAX_NAMES of them, new kinds of
-  calls do not use the service, on all ranks from the same call on.
+- Names last as long as the job, so only a group's first lengths get their own. Any later one is
+  summed in parts of common lengths (split_sums.py). That depends only on the order of the calls.
 
 Code that waits in C++ gets a torch future, which the completion thread resolves when the round
 ends. Torch keeps the message of an exception only if a callback raised it, so each future that is
@@ -22,7 +22,9 @@ import hashlib
 import itertools
 import logging
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, Self, TypeVar, cast
 
 import torch
@@ -31,12 +33,14 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.calls.chunked_sums import HandleGroup, Series
+from gradsum.worker.calls.chunked_sums import ChunkedSums, HandleGroup, Series, flatten
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.lengths import NameBudget, split_length
 from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import pool_of
+from gradsum.worker.calls.split_sums import SplitSum
 from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.polling import poll
@@ -58,8 +62,8 @@ log = logging.getLogger(__name__)
 MAX_IN_FLIGHT: Final = 4
 """The number of all-reduces of one dtype and size that can be in flight at once."""
 
-MAX_NAMES: Final = 4096
-"""The maximum number of tensor names that one process group may register."""
+_MAX_NAMED_BYTES: Final = 64 << 30
+"""The bytes of all names that a process group registers for exact lengths."""
 
 _MAX_LABEL_LENGTH: Final = 48
 """Characters of the list of ranks to include in a group's name, which has limited length."""
@@ -118,18 +122,15 @@ class AllReduce:
         self.name = group
         self.ranks = ranks
         self._policy = Policy(ranks=ranks)
-        self._calls: dict[tuple[torch.dtype, int, str], int] = {}
+        self._calls: dict[str, int] = {}  # by the dtype and length, as in a name
         self.separates_devices = False
         """Whether CPU tensors have an order of their own, as with Gloo beside NCCL."""
-        self._names = 0
+        self._budgets: dict[str, NameBudget] = defaultdict(partial(NameBudget, _MAX_NAMED_BYTES))
         self._ignores_compression = client.session.settings.compression != "none"
 
     def supports(self, tensor: torch.Tensor) -> bool:
         """Return whether the service can sum this tensor. The answer is the same on all ranks."""
-        if tensor.dtype not in SUMMABLE or tensor.layout != torch.strided or not tensor.numel():
-            return False
-        calls = self._calls.get(self._find_kind(tensor), 0)
-        return calls >= MAX_IN_FLIGHT or self._names < MAX_NAMES
+        return tensor.dtype in SUMMABLE and tensor.layout == torch.strided and tensor.numel() > 0
 
     def has_failed(self) -> bool:
         """Return whether the job failed or was stopped while this rank was still a member."""
@@ -180,12 +181,44 @@ class AllReduce:
         if self._ignores_compression and tensor.is_floating_point():
             self._ignores_compression = False
             warn_uncompressed(self._client)
-        spec = self._spec(tensor)
-        if series is not None:
-            return series.sum_in_place(tensor, spec, average=average, priority=HIGHEST_PRIORITY)
-        return self._start(tensor, spec, average, staging)
+        place = "cpu " if self.separates_devices and tensor.is_cpu else ""
+        kind = tensor.dtype, require_dense(tensor, "all_reduce").numel()
+        if self._budgets[place].admit(kind, MAX_IN_FLIGHT, MAX_IN_FLIGHT * tensor.nbytes):
+            return self._start_all([tensor], place, average, staging, series)[0]
+        return self._start_in_parts(tensor, place, average, series)
 
-    def _start(
+    def _start_in_parts(
+        self, tensor: torch.Tensor, place: str, average: bool, series: Series | None
+    ) -> Sum:
+        split = SplitSum(self._client.session, self.name, tensor)
+        spec = self._take_name(split.header, f"{place}lengths ")
+        compared = self._start_whole(split.header, spec, False, None)
+        route = series.route if isinstance(series, ChunkedSums) else ""  # a name has one policy
+        flat = flatten(tensor)
+        parts = flat.split(split_length(len(flat)))
+        started = self._start_all(parts, f"{place}{route} part ".lstrip(), average, None, series)
+        return split.combine(compared, flat, started)
+
+    def _start_all(
+        self,
+        tensors: Sequence[torch.Tensor],
+        label: str,
+        average: bool,
+        staging: Staging | None,
+        series: Series | None,
+    ) -> list[Sum]:
+        named = [(tensor, self._take_name(tensor, label)) for tensor in tensors]
+        if series is None:
+            return self._start_without_series(named, average, staging)
+        start = partial(series.sum_in_place, average=average, priority=HIGHEST_PRIORITY)
+        return [start(tensor, spec) for tensor, spec in named]
+
+    def _start_without_series(
+        self, named: list[tuple[torch.Tensor, TensorSpec]], average: bool, staging: Staging | None
+    ) -> list[Sum]:
+        return [self._start_whole(tensor, spec, average, staging) for tensor, spec in named]
+
+    def _start_whole(
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
     ) -> Sum:
         check_host_memory(self._client, [spec], tensor.device)
@@ -201,16 +234,11 @@ class AllReduce:
         pool.track(spec, started.handle)
         return started
 
-    def _find_kind(self, tensor: torch.Tensor) -> tuple[torch.dtype, int, str]:
-        place = "cpu " if self.separates_devices and tensor.is_cpu else ""
-        return tensor.dtype, tensor.numel(), place
-
-    def _spec(self, tensor: torch.Tensor) -> TensorSpec:
-        dtype, count, place = kind = self._find_kind(tensor)
+    def _take_name(self, tensor: torch.Tensor, label: str) -> TensorSpec:
+        """Count a sum, and return the spec of the name whose turn it is."""
+        kind = f"{label}{dtype_name(tensor.dtype)}x{tensor.numel()}"
         calls = self._calls[kind] = self._calls.get(kind, 0) + 1
-        self._names += calls <= MAX_IN_FLIGHT
-        name = f"{self.name}/{place}{dtype_name(dtype)}x{count}.{calls % MAX_IN_FLIGHT}"
-        spec = spec_of(name, require_dense(tensor, name), self._policy)
+        spec = spec_of(f"{self.name}/{kind}.{calls % MAX_IN_FLIGHT}", tensor, self._policy)
         return spec._replace(shape=(tensor.numel(),))
 
 
@@ -230,9 +258,8 @@ def announce_captured_sums(client: Client, rank: int) -> None:
     """Warn once, on rank 0 of a process group, that NCCL runs the sums of its CUDA graphs."""
     if rank == 0:
         client.warn_once(
-            "sums within the capture of a CUDA graph run on NCCL, so they are not encrypted and do "
-            "not use the servers; NCCL must be connected before the capture, as with device_id= in "
-            "init_process_group()"
+            "sums within the capture of a CUDA graph run on NCCL, so they do not use the servers; "
+            "NCCL must be connected before the capture, as with device_id= in init_process_group()"
         )
 
 

@@ -7,6 +7,7 @@ Rules:
   ``BUFFERS`` pinned buffers. Ranks may form different batches, but they keep the order of the
   tensors, so the first unfinished tensor never waits for a buffer.
 - Tensors are overwritten in place and keep their strides.
+- A name that has had many shapes sends further ones padded, so that the job's names stay bounded.
 - A broadcast of optimizer state does not change parameters. The state gets the layout of the
   receiver's parameters.
 - Names or shapes that differ between ranks raise MismatchError on every rank (I1).
@@ -26,7 +27,9 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.integers import require_int
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
+from gradsum.scheduler.plan.table import TensorSpec, require_name
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.padded_calls import PaddedBroadcast
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.same_names import Signature, entries, require_same
 from gradsum.worker.compat.modules import EXTRA_STATE, plain_name
@@ -108,12 +111,24 @@ class BroadcastHandle:
     ) -> None:
         self._session = client.session
         self._is_root = client.session.rank == policy.root
-        specs = [client.disambiguate(spec_of(name, tensor, policy)) for name, tensor in pairs]
-        self._entries = enumerate(client.enter(specs), HIGHEST_PRIORITY)
-        self._pending = deque(split_batches([tensor for _, tensor in pairs]))
+        self._padded: list[PaddedBroadcast] = []
+        sent = [self._name_tensor(client, name, tensor, policy) for name, tensor in pairs]
+        self._entries = enumerate(client.enter([spec for spec, _ in sent]), HIGHEST_PRIORITY)
+        self._pending = deque(split_batches([tensor for _, tensor in sent]))
         self._reuses_buffers = len(self._pending) > BUFFERS
         self._started: deque[tuple[Batch, list[Handle]]] = deque()
         self._start_batches()
+
+    def _name_tensor(
+        self, client: Client, name: str, tensor: torch.Tensor, policy: Policy
+    ) -> tuple[TensorSpec, torch.Tensor]:
+        """Return the spec of a tensor, and what to send for it."""
+        if (spec := client.disambiguate(spec_of(name, tensor, policy))) is not None:
+            return spec, tensor
+        padded = PaddedBroadcast(name, tensor, policy.root, is_root=self._is_root)
+        if not self._is_root:
+            self._padded.append(padded)
+        return spec_of(f"{name}#{len(padded.buffer)}B", padded.buffer, policy), padded.buffer
 
     def done(self) -> bool:
         """Return whether ``wait`` would return or raise without blocking."""
@@ -134,6 +149,8 @@ class BroadcastHandle:
             with suppress(GradsumError):
                 self._abandon_batches()
             raise
+        while self._padded:
+            self._padded.pop().write_tensor()
 
     def _start_batches(self) -> None:
         while self._pending and len(self._started) < BUFFERS:
@@ -201,12 +218,13 @@ def value(
     root = require_rank(client, root)
     is_root = client.session.rank == root
     data = encode(obj, sparse=sparse) if is_root else b""
+    prefix = f"object/{name or 'value'}"
+    require_name(prefix)
     call = f"broadcast of the object {name or 'value'!r}"
     # Only the first call is checked, which a worker that joins an elastic job would make later.
     if not ranks and not client.session.elastic and client.turn(f"{call} {root}") == 0:
         require_same(client, call, (), root)
     size = torch.tensor(len(data), dtype=torch.int64, device="cpu")
-    prefix = f"object/{name or 'value'}"
     tensors(client, [(f"{prefix}/size", size)], root, ranks)
     length = int(size)
     # Round up, so that changing lengths register few tensor names; this wastes at most 25%.

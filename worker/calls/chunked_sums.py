@@ -87,10 +87,10 @@ class HandleGroup:
             handle.finish(error)
 
 
-class _Chunks:
+class Chunks:
     """The result of a sum that consists of chunks. ``flat`` may be a copy of ``tensor``."""
 
-    def __init__(self, tensor: torch.Tensor, flat: torch.Tensor, parts: list[Result]) -> None:
+    def __init__(self, tensor: torch.Tensor, flat: torch.Tensor, parts: Sequence[Result]) -> None:
         self._tensor, self._flat, self._parts = tensor, flat, parts
 
     def finish(self) -> torch.Tensor:
@@ -112,7 +112,7 @@ class ChunkedSums:
 
     def __init__(self, client: Client, route: str = "") -> None:
         self._client = client
-        self._route = route
+        self.route = route
         self._pool = client.features.find(SegmentPool) or client.features.keep(
             SegmentPool(client.session.settings.staging_bytes)
         )
@@ -129,7 +129,7 @@ class ChunkedSums:
     def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
         count = torch.Size(spec.shape).numel()
         step = self.chunk_bytes // (spec.nbytes // count)
-        policy = spec.policy._replace(route=self._route or spec.policy.route)
+        policy = spec.policy._replace(route=self.route or spec.policy.route)
         return [
             spec._replace(name=f"{spec.name}#{n}", shape=(min(step, count - start),), policy=policy)
             for n, start in enumerate(range(0, count, step))
@@ -171,7 +171,7 @@ class ChunkedSums:
                 parts.append(sink)
                 handles.append(entry.submit(session, source, wrapped, priority, ready))
             pool_of(client, each).track(each, handles[-1])
-        return Sum(tensor, _Chunks(tensor, flat, parts), _join_handles(spec.name, handles))
+        return Sum(tensor, Chunks(tensor, flat, parts), _join_handles(spec.name, handles))
 
     def skip_sum(self, spec: TensorSpec, priority: int) -> HandleGroup:
         """Take part in a sum without contributing to it or reading it."""

@@ -10,10 +10,10 @@ Rules:
 
 from __future__ import annotations
 
-import itertools
 import logging
 import threading
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 import torch
 
@@ -31,6 +31,9 @@ from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.holders import find_holders
 
 _LOG = logging.getLogger("gradsum.worker")
+
+MAX_NAMESAKES: Final = 16
+"""The different tensors that ``disambiguate`` gives a name of their own."""
 
 
 class Client:
@@ -206,18 +209,18 @@ class Client:
         """Return a name's declared policy. By default all ranks contribute and receive."""
         return self._policies.get(name, _DEFAULT)
 
-    def disambiguate(self, spec: TensorSpec) -> TensorSpec:
+    def disambiguate(self, spec: TensorSpec) -> TensorSpec | None:
         """Return the spec, renamed to ``name#2`` and so on if a different tensor has its name.
 
         This is for generated names: two models may both have a "0.weight". Ranks that make the same
-        calls get the same name.
+        calls get the same name, or None once too many tensors have had it.
         """
-        for count in itertools.count(1):
+        for count in range(1, MAX_NAMESAKES + 1):
             renamed = spec if count == 1 else spec._replace(name=f"{spec.name}#{count}")
             entry = self._entries.get(renamed.name)
             if entry is None or entry.spec == renamed:
-                break
-        return renamed
+                return renamed
+        return None
 
     def enter(self, specs: Sequence[TensorSpec], pool: tuple[str, int] = ("", 0)) -> list[Entry]:
         """Register any new tensors in one request, and return the Entry of every spec.

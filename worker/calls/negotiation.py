@@ -45,6 +45,7 @@ from gradsum.worker.tensors.compression import Compression, Compressor
 from gradsum.worker.tensors.wire_bytes import spec_of, wire_bytes
 
 _HASHES: Final = 4  # 16 bits each, so that sums of their squares are exact
+_COUNTS: Final = 1 + 2 * _HASHES  # numbers of ``count_description``
 _DESCRIPTION_WORDS: Final = 32
 _IDLE: Final = "no call"
 _SHORT_PATIENCE: Final = 0.05
@@ -100,12 +101,14 @@ class Header(NamedTuple):
         present: The number of ranks that made the call. The others have called ``join()``, or were
             lost in an elastic job.
         sizes: The sizes that each of those ranks announced, by its index in the domain.
+        pads: Whether any rank has no names left for the shapes of this turn's call (lengths.py).
     """
 
     channel: str
     turn: int
     present: int
     sizes: dict[int, list[int]]
+    pads: bool
 
 
 Stage: TypeAlias = tuple[Sequence[PushPullHandle], Callable[[], Any]]
@@ -121,6 +124,18 @@ class Mismatch(MismatchError, RuntimeError):
 def digest(text: str) -> str:
     """Return a short hash of a text, for use in a tensor name."""
     return hashlib.blake2b(text.encode(), digest_size=2 * _HASHES).hexdigest()
+
+
+def count_description(description: str) -> list[int]:
+    """Return numbers whose sum over the ranks tells ``are_alike`` if all have this description."""
+    hashes = struct.unpack(f"<{_HASHES}H", bytes.fromhex(digest(description)))
+    return [1, *hashes, *(word * word for word in hashes)]
+
+
+def are_alike(counts: Sequence[int]) -> bool:
+    """Read the sum of ``count_description``. A hash has no variance if all ranks have the same."""
+    present, sums, squares = counts[0], counts[1 : 1 + _HASHES], counts[1 + _HASHES : _COUNTS]
+    return all(a * a == present * b for a, b in zip(sums, squares, strict=True))
 
 
 class _Channel:
@@ -210,6 +225,7 @@ class Call:
         waits: bool = False,
         device: torch.device | None = None,
         any_order: bool = False,
+        pads: bool = False,
     ) -> None:
         """Send the header of a call.
 
@@ -222,12 +238,14 @@ class Call:
             device: The device of the data, whose current stream the second stage uses.
             any_order: Whether ranks may make the channel's calls with different descriptions in
                 different orders. It excludes ``sizes``.
+            pads: This rank's vote for ``Header.pads``. Ranks that joined late may vote otherwise.
         """
         client = domain.client
         client.session.check()
         self._negotiator = client.features.get(Negotiator)
         self._domain, self._label, self._description = domain, label, _shorten(description)
         self._any_order = any_order
+        self._pads = False
         self._descriptions: Sum | None = None
         self._second_stage = second_stage
         self._stream = _current_stream(device)
@@ -237,12 +255,11 @@ class Call:
         self._lock = threading.Lock()
         among = f" in set {digest(str(domain.ranks))}" if domain.subset else ""
         self._channel = channel = f"{label}{among}" + (f" of {len(domain.ranks)}" if sizes else "")
-        hashes = struct.unpack(f"<{_HASHES}H", bytes.fromhex(digest(description)))
         self._width = width = len(sizes) + 1 if sizes else 0
         rows = [0] * (width * len(domain.ranks))
         if sizes:
             rows[domain.place * width : (domain.place + 1) * width] = [1, *sizes]
-        values = [1, *hashes, *(word * word for word in hashes), *rows]
+        values = [*count_description(description), int(pads), *rows]
         with torch.inference_mode(False):
             header = torch.tensor(values, dtype=torch.int64, device="cpu")
         entry = self._register("header", header)
@@ -295,17 +312,16 @@ class Call:
                 channel.fail_unmatched(error)
 
     def _read_header(self, channel: _Channel) -> None:
-        present, *values = self.header.finish().tolist()
-        sums, squares = values[:_HASHES], values[_HASHES : 2 * _HASHES]
-        # The variance of each hash is zero only if it is the same on all ranks.
-        if any(a * a != present * b for a, b in zip(sums, squares, strict=True)):
+        values = self.header.finish().tolist()
+        present, self._pads = values[0], values[_COUNTS] > 0
+        if not are_alike(values):
             self._collect_descriptions()
             channel.calls.appendleft(self)
         elif self._description == _IDLE:
             channel.fail_unmatched(channel.mismatch)
             self._stage = _NOTHING
         else:
-            width, rows = self._width, values[2 * _HASHES :]
+            width, rows = self._width, values[_COUNTS + 1 :]
             sizes = {
                 place: rows[place * width + 1 : (place + 1) * width]
                 for place in range(len(self._domain.ranks) if width else 0)
@@ -352,9 +368,10 @@ class Call:
         """Start the second stage of the oldest unmatched call with a description, in this turn."""
         call = next(call for call in channel.unmatched if call._description == description)
         channel.unmatched.remove(call)
+        header = Header(self._channel, self._turn, present, sizes, self._pads)
         try:
             with call._stream(), torch.no_grad():
-                call._stage = call._second_stage(Header(self._channel, self._turn, present, sizes))
+                call._stage = call._second_stage(header)
         except (Exception, SystemExit) as error:
             call._error = error
 

@@ -31,7 +31,22 @@ CHECK_TIMEOUT: Final = 5.0
 Signature: TypeAlias = tuple[str, str]
 """A tensor's name, and a string (dtype and shape) that must be the same on all ranks."""
 
+_MAX_COMPARED: Final = 4096
+
 _HINT: Final = "build the same model on every rank before this call, and pass the same part of it"
+
+
+class _Compared(set[int]):
+    """The hashes of the latest calls with different tensors."""
+
+    def record(self, call: str, digest: bytes) -> bool:
+        """Remember a call, and return whether it has been made before."""
+        key = hash((call, digest))
+        is_known = key in self
+        if not is_known and len(self) >= _MAX_COMPARED:
+            self.clear()
+        self.add(key)
+        return is_known
 
 
 def entries(pairs: Iterable[tuple[str, torch.Tensor]], prefix: str = "") -> list[Signature]:
@@ -48,7 +63,7 @@ def require_same(client: Client, call: str, named: Iterable[Signature], root: in
     mine, session = sorted(named), client.session
     digest = _digest(mine)
     answer = session.gather_async(call, (root, len(mine), digest))
-    known = client.turn(f"{call} {digest.hex()}") > 0
+    known = client.features.get(_Compared).record(call, digest)
     timeout = 0.0 if known else CHECK_TIMEOUT
     try:
         seen = answer(timeout)

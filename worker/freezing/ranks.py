@@ -12,6 +12,9 @@ from torch import Tensor
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.allgather import sum_in_place
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.negotiation import Domain, digest
+from gradsum.worker.data_parallel.hierarchical.unseen_groups import is_seen
+from gradsum.worker.features.nodes import Node
 from gradsum.worker.freezing.fingerprint import is_plain
 from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.tensors.stream_copies import upload
@@ -56,8 +59,23 @@ class Ranks(NamedTuple):
             for index, part in zip(unequal, parts, strict=True):
                 common[index].copy_(part.clone().view(common[index].dtype).view_as(common[index]))
 
+    def _find_encrypted_domain(self) -> Domain | None:
+        """Return DDP's ranks in a job with keys, if their group is Gloo's or NCCL's own."""
+        client, dist = self.client, torch.distributed
+        if client is None or self.ddp is None or client.session.settings.keys is None:
+            return None
+        if is_seen(self.ddp.process_group) or client.features.find(Node) is not None:
+            return None  # gradsum carries the group's calls, or they stay within a machine
+        if (dist.get_rank(), dist.get_world_size()) != (client.session.rank, client.session.size):
+            return None
+        ranks = tuple(sorted(dist.get_process_group_ranks(self.ddp.process_group)))
+        return Domain(client, ranks, subset=len(ranks) < client.session.size)
+
     def _sum(self, name: str, total: Tensor) -> Tensor:
-        if self.ddp is not None:
+        if (domain := self._find_encrypted_domain()) is not None:
+            unique = f"AutoFreeze/{name}[{len(total)}] of {digest(str(domain.ranks))}"
+            domain.sum(total, unique).wait()
+        elif self.ddp is not None:
             total = upload(total, self.ddp.device)
             torch.distributed.all_reduce(total, group=self.ddp.process_group)
         elif self.client is not None:

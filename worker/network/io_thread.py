@@ -21,7 +21,6 @@ import zmq
 
 from gradsum.errors import GradsumError, ProtocolError
 from gradsum.proto.address import Address
-from gradsum.proto.control import Abort
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.proto.transport.dialer import Dialer
@@ -252,7 +251,7 @@ class IOThread:
     def _fail_job(self, error: GradsumError) -> None:
         """Wake all waiting threads with ``error``, and tell the coordinator."""
         self._watchdog.fail(error)
-        self._coordinator_protocol.outbox.append(Abort(error.message))
+        self._coordinator_protocol.abort(error.message)
 
     def _discount_pause(self, seconds: float) -> None:
         """Extend peer timeouts by the time for which this thread was blocked.
@@ -347,7 +346,7 @@ class IOThread:
     def abort(self, message: str, now: float) -> None:
         """Report an error in the user's script to the coordinator, and dump recent events."""
         self._watchdog.write(message, now)
-        self._coordinator_protocol.outbox.append(Abort(message))
+        self._coordinator_protocol.abort(message)
 
     def _close(self) -> None:
         self.completions.stop()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from gradsum.errors import Evicted, GradsumError, PeerLost, Refused
+from gradsum.long_text import shorten
 from gradsum.proto import control, plans
 from gradsum.proto.backoff import Backoff
 from gradsum.proto.member_protocol import MemberProtocol
@@ -86,6 +87,11 @@ class WorkerProtocol(MemberProtocol):
         """
         self._leaving = True
         self.outbox += (*self.notices, LEAVE._replace(leads=self.leads))
+
+    def abort(self, message: str) -> None:
+        """Tell the coordinator that this worker has failed, with any text of the script's."""
+        text = shorten(message).encode(errors="backslashreplace").decode()
+        self.outbox.append(control.Abort(text))
 
     def enter(self, now: float) -> None:
         """Request admission to a running job with every heartbeat, until a plan has this rank."""

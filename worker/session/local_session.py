@@ -22,7 +22,7 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.policy import BROADCAST, STATE
 from gradsum.scheduler.plan.running_values import validate_running_value
 from gradsum.scheduler.plan.slicing import UnitMember
-from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
+from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec, require_own_spec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
 from gradsum.worker.interfaces import Handle, JobRanks, PackedHandle
@@ -119,6 +119,8 @@ class LocalSession:
         self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
     ) -> list[int]:
         self.check()
+        for spec in specs:
+            require_own_spec(spec)
         keys = []
         for spec in specs:
             key = self._table.key(parse_spec(spec).name)

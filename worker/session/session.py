@@ -32,7 +32,7 @@ from gradsum.scheduler.members.admission import AWAITS_LEASE
 from gradsum.scheduler.members.silent_job import AWAITS_SILENT_JOB
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
-from gradsum.scheduler.plan.table import NAME_HINT, Table, TensorSpec, name_error
+from gradsum.scheduler.plan.table import Table, TensorSpec, require_own_spec
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.settings.table import Settings
@@ -51,6 +51,7 @@ from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.activity import ActivityMonitor
 from gradsum.worker.session.drain import Drain
 from gradsum.worker.session.exit_report import exit_report
+from gradsum.worker.session.message_sizes import fit_tag, require_sendable, split_items
 from gradsum.worker.session.route_requests import RouteRequests
 from gradsum.worker.session.run_id import resolve_run_id
 from gradsum.worker.session.waits import Waits, describe_wait
@@ -59,7 +60,9 @@ log = logging.getLogger("gradsum.worker")
 
 DRAIN_TIMEOUT: Final = 2.0
 """Seconds that a leaving rank waits for all other ranks to receive its last sums (E6)."""
-REGISTER_BATCH: Final = 2_000  # tensors in a request, which has to fit a control message
+REGISTER_BATCH: Final = (
+    2_000  # tensors in a request, unless they are too long for a control message
+)
 
 
 class Session:
@@ -448,10 +451,11 @@ class Session:
         for spec in specs:
             require_valid(spec, relayed, self.settings.site, may_group=may_group)
         keys: list[int] = []
-        for start in range(0, max(len(specs), 1), REGISTER_BATCH):
-            part = tuple(specs[start : start + REGISTER_BATCH])
-            last = start + REGISTER_BATCH >= len(specs)
-            message = control.Register(0, group, part, last, pool)
+        starts = range(0, max(len(specs), 1), REGISTER_BATCH)
+        batches = (tuple(specs[start : start + REGISTER_BATCH]) for start in starts)
+        parts = [part for batch in batches for part in split_items(batch)]
+        for number, part in enumerate(parts, 1):
+            message = control.Register(0, group, part, number == len(parts), pool)
             keys += self._call(message, f"registering {len(part)} tensors")
         if not self.joined:
             self.routes.prepare_for(specs)
@@ -559,6 +563,7 @@ class Session:
     # -- collectives --------------------------------------------------------------------------
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
+        tag = fit_tag(tag)
         answer = self.gather_async(tag, value)
         what = "gradsum.barrier()" if tag == "barrier" else f"the gather {tag!r}"
         with self._waits.record(Wait(what, self.ranks, ("gather", tag, self.turns[tag]))):
@@ -566,14 +571,18 @@ class Session:
 
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         self.check()
+        tag = fit_tag(tag)
         self._require_admitted(f"gather {tag!r}")
         if self.solo is not None:
             self.solo(f"the collective {tag!r}")
         packed = pack(value)
         if len(packed) > MAX_GATHER:
             raise UsageError(
-                f"the value for gather {tag!r} has {len(packed)} bytes, limit {MAX_GATHER}"
+                f"the value for gather {tag!r} has {len(packed)} bytes, limit {MAX_GATHER}",
+                hint="use shorter names, and send large values with broadcast_object()",
             )
+        # A refused call must not take a turn, or this rank's later ones would meet no others.
+        require_sendable(control.Gather(0, tag, 0, b""), f"gather {tag!r}")
         with self._lock:
             turn = self.turns[tag] = self.turns.get(tag, 0) + 1
         future = self._send_request(control.Gather(0, tag, turn, packed), f"gather {tag!r}")
@@ -594,11 +603,17 @@ class Session:
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
         self.check()
         message = control.WindowReport(group, counts, tuple(order))
+        require_sendable(message, f"the order of {len(counts)} gradients")
         self.io_thread.post(lambda now: self.protocol.report(message, now))
 
     def report_fingerprints(self, message: control.Fingerprints) -> None:
         if self.job.failure is None and not self.closed and os.getpid() == self._pid:
-            self.io_thread.post(lambda now: self.protocol.outbox.append(message))
+            point, model = fit_tag(message.point), fit_tag(message.model)
+            messages = [
+                message._replace(point=point, model=model, parameters=part)
+                for part in split_items(message.parameters)
+            ]
+            self.io_thread.post(lambda now: self.protocol.outbox.extend(messages))
 
     def firings(self, group: str) -> dict[int, int] | None:
         self.check()
@@ -799,17 +814,6 @@ class Session:
             )
 
 
-def require_sendable(message: Any, what: str) -> None:
-    """Raise UsageError if a message cannot be serialized.
-
-    Checking here fails only the call; on the I/O thread it would fail the job.
-    """
-    try:
-        control.CONTROL.encode(message)
-    except (TypeError, ValueError, OverflowError) as error:
-        raise UsageError(f"{what} cannot be sent: {error}", hint="pass plain numbers") from None
-
-
 def _describe_local(settings: Settings) -> str:
     """Return ``local`` for a Hello. In a site, ``auto`` waits for the relay too."""
     if settings.local != "auto":
@@ -822,14 +826,12 @@ def require_valid(
 ) -> None:
     """Validate a tensor before registration.
 
-    Raise NotBuilt for an unsupported policy, and UsageError for an invalid name or for a tensor
-    that cannot be used with relays or in a site. ``may_group`` tells whether the job would accept
-    ``GRADSUM_LOCAL=group`` in place of its relays.
+    Raise NotBuilt for an unsupported policy, and UsageError for an invalid name or shape or for a
+    tensor that cannot be used with relays or in a site. ``may_group`` tells whether the job would
+    accept ``GRADSUM_LOCAL=group`` in place of its relays.
     """
     validate_policy(spec.policy, spec.name)
-    wrong = name_error(spec.name)
-    if wrong:
-        raise UsageError(wrong, hint=NAME_HINT)
+    require_own_spec(spec)
     if site:
         require_site_support(spec, site)
     form = form_of(spec.wire)

@@ -61,8 +61,6 @@ from gradsum.worker.tensors.holders import Holders, Named, find_holders
 MAX_INTERVAL: Final = 1024
 """Maximum number of steps between two comparisons."""
 
-_PER_MESSAGE: Final = 800  # fingerprints, which have to fit a control message
-
 
 class _Sample(NamedTuple):
     """Fingerprints whose checksums a device may still be computing."""
@@ -141,9 +139,8 @@ class _Reporter(Resource):
                 (name, part + texts.get(index, ""), totals[index], writes + loaded)
                 for index, (name, part, writes) in enumerate(sample.parameters)
             )
-            for start in range(0, len(prints), _PER_MESSAGE):
-                batch = prints[start : start + _PER_MESSAGE]
-                message = Fingerprints(point, model, step, self._fatal, batch)
+            if prints:
+                message = Fingerprints(point, model, step, self._fatal, prints)
                 self.session.report_fingerprints(message)
 
     def close(self) -> None:

@@ -29,6 +29,7 @@ KINDS: Final = (
     "habits",
     "holders",
     "late_division",
+    "lengths",
     "lifecycle",
     "numerics",
     "outcomes",

@@ -64,7 +64,7 @@ def test_names_are_checked_as_in_a_job(session: LocalSession) -> None:
         session.register([spec("x", 3)])
     with pytest.raises(NotBuilt):
         session.register([spec("z", policy=Policy(slack=1))])
-    with pytest.raises(ProtocolError):
+    with pytest.raises(UsageError):
         session.register([spec("n" * 300)])
 
 

@@ -3,17 +3,19 @@
 A script may register a communication hook at any time, so this compares sums instead of models.
 All ranks compare their first sum of each dtype and size. Later ones use the store only if they
 differ from the previous one. A rank that has not changed says nothing, so the others notice it when
-the sum completes without its confirmation.
+the sum completes without its confirmation. After many sizes, similar ones count as one.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import torch
 
 from gradsum.errors import ConfigError
+from gradsum.worker.calls.lengths import NameBudget, pad_length
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.backend.same_choices import require_same_choice
 from gradsum.worker.interfaces import Session
@@ -39,6 +41,7 @@ class SameScales:
         self._session, self._store, self._size = session, store, size
         self._has_nccl = has_nccl  # then CPU tensors have an order of their own
         self._latest: dict[str, tuple[int, str]] = {}  # the number and choice of each kind of sum
+        self._budgets: dict[str, NameBudget] = defaultdict(NameBudget)  # for each order
 
     def announce_sum(self, tensor: torch.Tensor, divides_last: bool) -> Change | None:
         """Record a sum before it starts. Pass any result to ``confirm_change`` after that."""
@@ -46,6 +49,8 @@ class SameScales:
             return None
         place = "cpu " if self._has_nccl and tensor.is_cpu else ""
         kind = f"division of {place}{tensor.numel()} x {tensor.dtype}"
+        if not self._budgets[place].admit(kind, 1):
+            kind = f"division of {place}up to {pad_length(tensor.numel())} x {tensor.dtype}"
         choice = _LATE if divides_last else _EARLY
         number, previous = self._latest.get(kind, (0, choice))
         self._latest[kind] = number + 1, choice

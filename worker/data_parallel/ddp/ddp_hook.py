@@ -51,6 +51,7 @@ from gradsum.worker.data_parallel.hierarchical.choice import (
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
+from gradsum.worker.data_parallel.hierarchical.unseen_groups import is_seen
 from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.conflicts import (
     NODES,
@@ -124,7 +125,8 @@ class BucketSums:
         model = self._model()
         require_static_divisor(model)
         if self._can_capture and model is not None and is_capturing(bucket.buffer().device):
-            announce_captured_sums(self._client, session.rank)
+            if not is_seen(model.process_group):  # gradsum's own group warns, or refuses with keys
+                announce_captured_sums(self._client, session.rank)
             return allreduce_hook(model.process_group, bucket)
         self._drift.count_all_reduce()
         if self._last_index is None or bucket.index() <= self._last_index:

@@ -64,13 +64,16 @@ class MachineAllReduce(AllReduce):
             require_own_gpus(gpus, socket.gethostname())
         return choose_group_series(self._client, self._ranks, device, self._store)
 
-    def _start(
-        self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
-    ) -> Sum:
-        sums = self.open_device(tensor.device)
+    def _start_without_series(
+        self, named: list[tuple[torch.Tensor, TensorSpec]], average: bool, staging: Staging | None
+    ) -> list[Sum]:
+        sums = self.open_device(named[0][0].device)
         if sums is None:
-            return super()._start(tensor, spec, average, staging)
+            return super()._start_without_series(named, average, staging)
         sums.timeout = self.timeout
-        started = begin_sum(sums, self._client, tensor, spec, staging=staging, average=average)
+        started = [
+            begin_sum(sums, self._client, tensor, spec, staging=staging, average=average)
+            for tensor, spec in named
+        ]
         sums.collect()
         return started
