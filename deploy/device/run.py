@@ -1,8 +1,8 @@
 """Starts the job of ``gradsum doctor --device``, and collects the results of its ranks.
 
 This process never loads torch, so the deadline also holds if a driver hangs. A check that raises
-ends its job, and the remaining checks run in a new one. Those of ``--collectives all`` have their
-own job, so that the others keep the default settings.
+ends its job, and the remaining checks run in a new one. Those of sharded training have their
+own job, since they need an even number of ranks.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ def run(deadline: float, *, as_json: bool) -> int:
         workers = count_workers(len(machine["devices"]))
         sharded = machine.pop("sharded_checks", ())
         results: list[Result] = []
-        for collectives, size, chosen in (
-            ("allreduce", workers, [name for name in names if name not in sharded]),
-            ("all", workers - workers % 2, [name for name in names if name in sharded]),
+        for size, chosen in (
+            (workers, [name for name in names if name not in sharded]),
+            (workers - workers % 2, [name for name in names if name in sharded]),
         ):
             if results and time.monotonic() >= start + deadline:
                 results += [Result(name, "not run") for name in chosen]
                 break
             while chosen:
-                ended = _run_job(folder, chosen, size, collectives, start + deadline)
+                ended = _run_job(folder, chosen, size, start + deadline)
                 results += ended
                 del chosen[: len(ended)]
     agreed = all(each.status == "ok" for each in results)
@@ -106,16 +106,13 @@ def _describe_machine(folder: Path, timeout: float) -> dict[str, Any]:
     return machine
 
 
-def _run_job(
-    parent: Path, names: list[str], workers: int, collectives: str, end: float
-) -> list[Result]:
+def _run_job(parent: Path, names: list[str], workers: int, end: float) -> list[Result]:
     """Run checks in one job. Return their results, up to the first that ends the job."""
-    (folder := parent / f"job-{collectives}-{len(names)}").mkdir()
+    (folder := parent / f"job-{names[0]}").mkdir()
     words = [sys.executable, "-m", "gradsum", "launch", "--standalone", "--nnodes", "1"]
     words += ["--nproc-per-node", str(workers), "--", *_WORKER, str(folder), *names]
     log = folder / "log"
-    environment = _make_environment(parent) | {"GRADSUM_COLLECTIVES": collectives}
-    code = run_logged(words, log, environment, max(end - time.monotonic(), 0))
+    code = run_logged(words, log, _make_environment(parent), max(end - time.monotonic(), 0))
     results = []
     for name in names:
         files = [folder / f"{name}.{rank}.json" for rank in range(workers)]

@@ -1,4 +1,4 @@
-"""Checks what ``--collectives all`` carries, against results that the CPU computes exactly.
+"""Checks all-gathers and reduce-scatters against results that the CPU computes exactly.
 
 The two halves of this machine's GPUs act as two machines, and a single GPU acts as both. Streams
 are kept busy, so that a missing wait gives wrong values. A check also fails unless the exchange

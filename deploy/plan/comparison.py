@@ -19,7 +19,6 @@ from gradsum.deploy.plan.wording import (
     format_exact_size,
 )
 from gradsum.scheduler.estimator.collective_times import (
-    REPLICATED,
     SERVED,
     divide_gradients,
     find_cached_share,
@@ -208,8 +207,6 @@ def _summarize(step: Step) -> Estimate:
 def _list_flags(inputs: Inputs) -> tuple[str, ...]:
     training = inputs.training
     flags = []
-    if training.strategy not in REPLICATED:
-        flags += ["--collectives", "all"]
     if inputs.sets_cache:
         flags += ["--gather-cache-bytes", format_exact_size(int(inputs.machines.cache_bytes))]
     if training.encoding.divide_last:

@@ -121,8 +121,9 @@ class StrictError(GradsumError):
 
     VERIFY_PREFIX: Final = "--verify has found a wrong result: "
     VERIFY_HINT: Final = (
-        "do not use what this job has saved; train with torchrun, or without --collectives if the "
-        "call is one of that option, and report this message with the versions of gradsum and torch"
+        "do not use what this job has saved; train with torchrun, or with --collectives allreduce "
+        "if the call is an all-gather or a reduce-scatter, and report this message with the "
+        "versions of gradsum and torch"
     )
 
     @classmethod

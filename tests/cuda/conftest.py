@@ -6,7 +6,7 @@ import pytest
 
 from tests.cuda import jobs
 
-FLAGS = {"default": "", "carried": "--collectives all"}
+FLAGS = {"default": "", "forwarded": "--collectives allreduce --no-encrypt"}
 
 
 def pytest_itemcollected(item):

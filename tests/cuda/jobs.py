@@ -37,7 +37,7 @@ def select_cases(request, cases):
 class Job(Cluster):
     """Emulated machines with fake GPUs, and the records that their ranks leave in the folder."""
 
-    def __init__(self, folder, machines=2, gpus=2, mbit=0, variables=None):
+    def __init__(self, folder, machines=2, gpus=2, mbit=0, variables=None, missing_gpus=0):
         usual = {
             "FAKE_GPUS": str(gpus),
             "MBIT": str(mbit),
@@ -47,15 +47,22 @@ class Job(Cluster):
         variables = usual | (variables or {})
         super().__init__(folder, machines, emulated=True, mbit=mbit, variables=variables)
         self.gpus = gpus
+        self.missing_gpus = missing_gpus  # on the last machine
+
+    @property
+    def size(self):
+        return len(self.machines) * self.gpus - self.missing_gpus
 
     def launch(self, node, words, folder=None):
         shared = {"FAKE_DIR": self.temporary, "TRITON_CACHE_DIR": self.temporary}
+        if self.missing_gpus and node == self.nodes - 1:
+            shared["FAKE_GPUS"] = str(self.gpus - self.missing_gpus)
+            words[words.index("--nproc-per-node") + 1] = shared["FAKE_GPUS"]
         return super().launch(node, words, folder, FAKE_MACHINE=str(node), **shared)
 
     def read_records(self, case):
         """Return what rank.py has recorded of a case on each rank, also if it has raised."""
-        ranks = range(len(self.machines) * self.gpus)
-        files = [self.folder / f"{case}.{rank}.json" for rank in ranks]
+        files = [self.folder / f"{case}.{rank}.json" for rank in range(self.size)]
         assert all(map(Path.exists, files)), f"{case} has not ended{self.tail}"
         return [json.loads(file.read_text()) for file in files]
 
@@ -77,14 +84,15 @@ def run_job(
 
     Args:
         folder: The working directory of all ranks.
-        launcher: "torchrun" or "gradsum".
+        launcher: "torchrun", "gradsum", or "keyless".
         cases: Their names, in the order in which they run.
         backend: Of the default group. With "default" torch chooses, and with None the cases
             select their device and create the group themselves.
         device_id: Whether ``init_process_group`` is given the device.
-        flags: For the launcher, such as "--collectives all".
+        flags: For the launcher, such as "--local group".
         limit: Seconds after which the test fails.
-        shape: ``machines``, ``gpus`` of each, ``mbit`` of their links, and ``variables``.
+        shape: ``machines``, ``gpus`` of each, ``missing_gpus`` of the last, ``mbit`` of their
+            links, and ``variables``.
     """
     script = ["-m", "tests.cuda.rank", *cases]
     if backend:

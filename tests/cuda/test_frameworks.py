@@ -13,7 +13,7 @@ CASES = jobs.list_cases("trainer", "lightning", "zero", "megatron")
 def test_values(stock, ours, flags, case):
     jobs.assert_same_values(stock, ours, case)
     assert ours.read(case, "new_contexts") == stock.read(case, "new_contexts")
-    if flags or ".ddp" in case or "stage2" in case:
+    if not flags or ".ddp" in case or "stage2" in case:
         assert jobs.measure_nccl_share(stock, ours, case) < 0.5
 
 

@@ -1,4 +1,4 @@
-"""With ``--nonblocking``, an asynchronous reduce-scatter of a backward pass returns at once."""
+"""In a group that replaces NCCL, an asynchronous reduce-scatter of a backward pass returns at once."""
 
 import json
 import re
@@ -16,7 +16,7 @@ BLOCKS = "sums block the backward pass.*--nonblocking"
 def job(tmp_path_factory):
     cases = [SHORT, *(f"nonblocking.{name}" for name in (*CHECKS, "shared_streams", "killed_rank"))]
     folder = tmp_path_factory.mktemp("nonblocking")
-    return jobs.run_job(folder, "gradsum", cases, flags="--collectives all --nonblocking --verify")
+    return jobs.run_job(folder, "gradsum", cases, flags="--verify")
 
 
 @pytest.mark.parametrize("name", CHECKS)
@@ -42,7 +42,7 @@ def test_a_lost_rank_fails_the_pass_and_the_work(job):
 
 @pytest.mark.long
 def test_the_bits_are_those_of_calls_that_block_and_say_so(job, tmp_path):
-    options = {"flags": "--collectives all", "variables": {"GRADSUM_STRICT": "1"}}
+    options = {"backend": "gradsum", "variables": {"GRADSUM_STRICT": "1"}}
     blocking = jobs.run_job(tmp_path, "gradsum", [SHORT], **options)
     jobs.assert_success(blocking)
     assert blocking.read(SHORT) == job.read(SHORT)
@@ -51,8 +51,15 @@ def test_the_bits_are_those_of_calls_that_block_and_say_so(job, tmp_path):
 
 
 @pytest.mark.long
+def test_the_backend_gradsum_overlaps_on_request(job, tmp_path):
+    named = jobs.run_job(tmp_path, "gradsum", [SHORT], backend="gradsum", flags="--nonblocking")
+    assert named.read(SHORT) == job.read(SHORT)
+    assert not re.search(BLOCKS, named.log)
+
+
+@pytest.mark.long
 def test_compare_all_switches_between_the_calls(tmp_path):
-    flags = "--collectives all --nonblocking --compare-all"
+    flags = "--compare-all"
     stock, ours = jobs.run_both(tmp_path, [LONG], flags=flags)
     jobs.assert_success(ours)
     jobs.assert_same_values(stock, ours, LONG)

@@ -31,9 +31,9 @@ def test_sums_leave_nccl(stock, ours, case):
 
 
 @pytest.mark.parametrize("case", SHARDED)
-def test_shards_leave_nccl_on_request(stock, ours, flags, case):
+def test_shards_leave_nccl_by_default(stock, ours, flags, case):
     share = jobs.measure_nccl_share(stock, ours, case)
-    assert share < 0.2 if flags else share > 0.9
+    assert share > 0.9 if flags else share < 0.2
 
 
 def test_the_job_ends_cleanly(stock, ours):

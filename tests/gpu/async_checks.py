@@ -1,7 +1,6 @@
-"""Checks of ``nonblocking`` for all ranks of two machines, with real or simulated GPUs."""
+"""Checks of asynchronous reduce-scatters on two machines, with real or simulated GPUs."""
 
 import contextlib
-import dataclasses
 import functools
 import threading
 from datetime import timedelta
@@ -13,7 +12,6 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 
 from gradsum.worker.data_parallel.sharded.scatter_queue import ScatterQueue
-from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.lanes import lanes_of
 from tests.gpu.sharded_checks import COUNT, CYCLES, Data, expect_carried
 from tests.support.polling import until
@@ -23,11 +21,8 @@ PATIENCE = 60.0
 
 @functools.cache
 def get_group():
-    """Return a group that has the setting, so that the checks need no job of their own."""
-    session = default.client.session
-    settings = dataclasses.replace(session.settings, nonblocking=True)
-    with mock.patch.object(session, "settings", settings):
-        group = dist.new_group()
+    """Return a group of the checks' own, which replaces NCCL."""
+    group = dist.new_group()
     Data().scatter(group=group)  # connects NCCL
     return group
 

@@ -15,7 +15,7 @@ try:
 except ImportError:
     from torch.distributed._tensor import Shard
 
-SHARDED = "reduce-scatter them over Gloo"
+SHARDED = "FSDP and ZeRO reduce-scatter them"
 
 
 def scatter_tensor(whole):

@@ -15,6 +15,7 @@ from tests.support.processes import Processes
 LAUNCHERS = {
     "torchrun": "torch.distributed.run",
     "gradsum": "gradsum run --keys keys",
+    "keyless": "gradsum run --insecure",
     "launch": "gradsum launch --keys keys --serve --coordinator {coordinator}",
 }
 LIMIT = 900.0

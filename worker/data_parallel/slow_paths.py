@@ -25,8 +25,8 @@ WRAPPED_ALL_REDUCE: Final = (
 
 NESTED_PASS: Final = "a checkpoint nests another pass in it; set use_reentrant=False"
 BLOCKING_SCATTERS: Final = (
-    "an asynchronous reduce-scatter returns only when it is complete; start all launchers with "
-    "--nonblocking, or with GRADSUM_NONBLOCKING=1"
+    'a group of the backend "gradsum" completes an asynchronous reduce-scatter at once; start all '
+    "launchers with --nonblocking, or with GRADSUM_NONBLOCKING=1"
 )
 _BLOCKING_GROUP: Final = (
     "--local group completes an asynchronous all-reduce at once; start all launchers without it"

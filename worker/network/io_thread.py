@@ -100,7 +100,7 @@ class IOThread:
         self._stopping = False
         self._context = new_context(settings.io_threads)
         warn_of_slow_transfers(settings)
-        threads = count_payload_threads(settings, is_worker=True)
+        threads = count_payload_threads(settings, is_worker=True, is_for_sums=True)
         self._poller = create_poller(self._wake, defers=True, threads=threads)
         self._names = NameLookup(lambda: self.post(self._follow))
         self._dialer = Dialer(self._context, self._poller, self._keys, self._names)

@@ -28,8 +28,13 @@ class Memory(NamedTuple):
     available: int
 
 
-def memory(proc: Path = PROC) -> Memory:
-    """Return the machine's memory, or the limit of a control group if that is lower."""
+def memory(proc: Path = PROC, *, drops_active_files: bool = False) -> Memory:
+    """Return the machine's memory, or the limit of a control group if that is lower.
+
+    With ``drops_active_files``, a group's recently used page cache counts as free too, since Linux
+    reclaims it before it kills a process.
+    """
+    lists = ("inactive_file", "active_file") if drops_active_files else ("inactive_file",)
     machine = psutil.virtual_memory()
     total, available = int(machine.total), int(machine.available)
     for group in _groups(proc, "memory"):
@@ -38,7 +43,7 @@ def memory(proc: Path = PROC) -> Memory:
             continue
         total = min(total, limit)
         used = _number(group, "memory.current", "memory.usage_in_bytes") or 0
-        available = min(available, max(limit - used + _cached(group), 0))
+        available = min(available, max(limit - used + _cached(group, lists), 0))
     return Memory(total, min(available, total))
 
 
@@ -92,11 +97,11 @@ def _quota(group: Path) -> tuple[int, int]:
         return 0, 0
 
 
-def _cached(group: Path) -> int:
-    """Return the bytes of reclaimable page cache in a cgroup."""
+def _cached(group: Path, lists: tuple[str, ...]) -> int:
+    """Return the bytes in these lists of a cgroup's page cache."""
     lines = (line.split() for line in _read(group / "memory.stat").splitlines())
     known = {words[0]: int(words[1]) for words in lines if len(words) == 2 and words[1].isdigit()}
-    return known.get("total_inactive_file", known.get("inactive_file", 0))
+    return sum(known.get(f"total_{name}", known.get(name, 0)) for name in lists)
 
 
 def _number(group: Path, *names: str) -> int | None:

@@ -28,11 +28,14 @@ def share_cores(cores: float, workers: int, daemons: int) -> int:
     return threads if threads > 1 else 0
 
 
-def count_payload_threads(settings: Settings, *, is_worker: bool, shards: int = 1) -> int:
+def count_payload_threads(
+    settings: Settings, *, is_worker: bool, shards: int = 1, is_for_sums: bool = False
+) -> int:
     """Return how many payload threads this process starts.
 
     Args:
         shards: For a server or relay, the number of processes that its command runs.
+        is_for_sums: Whether they serve a worker's connections to servers, which need cores too.
     """
     if settings.payload_threads is not None:
         return settings.payload_threads
@@ -43,8 +46,7 @@ def count_payload_threads(settings: Settings, *, is_worker: bool, shards: int = 
         threads = share_cores(cores, settings.local_size, 1)
     else:
         threads = share_cores(cores, 0, shards)
-    if is_worker and settings.carries_shards:
+    if is_worker and settings.carries_shards and not is_for_sums:
         # Shards go directly between workers, so the servers and relays leave their cores idle.
-        # The worker decides this, since its launcher does not see a setting that the script makes.
         return max(threads, share_cores(cores, settings.local_size, 0))
     return threads

@@ -1,4 +1,4 @@
-"""Asynchronous reduce-scatters of a backward pass. These cases need ``--collectives all``."""
+"""Asynchronous reduce-scatters of a backward pass."""
 
 import os
 import signal
@@ -20,9 +20,9 @@ VICTIM, WIDTH = 3, 512
 globals().update(async_checks.CHECKS)
 
 
-def _train(steps):
+def _train(steps, width=WIDTH):
     """Shard SGD's update as Megatron does. Return the losses."""
-    model, works, losses = make_model(WIDTH, layers=2), [], []
+    model, works, losses = make_model(width, layers=2), [], []
     weights = [layer.weight for layer, _ in model]
     shards = [weight.data.view(SIZE, -1)[RANK].requires_grad_() for weight in weights]
     optimizer = torch.optim.SGD(shards, lr=0.5)
@@ -35,7 +35,7 @@ def _train(steps):
         weight.register_post_accumulate_grad_hook(scatter)
     for _ in range(steps):
         model.zero_grad()
-        (loss := compute_loss(model(make_batch(WIDTH)))).backward()
+        (loss := compute_loss(model(make_batch(width)))).backward()
         while works:
             works.pop().wait()
         for weight, shard in zip(weights, shards, strict=True):
@@ -53,6 +53,11 @@ def short_training():
 
 def long_training():
     return _train(34)
+
+
+def uneven_training():
+    """For any number of ranks."""
+    return _train(4, 128 * SIZE)
 
 
 def shared_streams():

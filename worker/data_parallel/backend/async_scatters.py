@@ -1,4 +1,4 @@
-"""The setting ``nonblocking``: asynchronous reduce-scatters of a backward pass return at once.
+"""Lets asynchronous reduce-scatters of a backward pass return at once.
 
 Such a call has launched its NCCL calls when it returns, on a stream of its own. Only the network
 and the upload of the sums remain. A thread of the script launches that upload: when it waits for

@@ -53,17 +53,16 @@ _GRADIENT_SHARE: Final = 0.01
 
 _NO_GRADIENTS: Final = (
     "nothing to compare: no gradients have passed through torch.distributed's all-reduce, as those "
-    "of DDP and HSDP do. For the shards of FSDP and ZeRO on several machines, pass --compare-all "
-    "with --collectives all; attach() and DistributedOptimizer always use the service."
+    "of DDP and HSDP do. For the shards of FSDP and ZeRO on several machines, pass "
+    "--compare-all; attach() and DistributedOptimizer always use the service."
 )
 _NO_SHARDS: Final = (
     "nothing to compare: no gradients have passed through torch.distributed's all-reduce, and "
-    "--collectives has carried no shards between machines (see docs/sharded.md); attach() and "
+    "gradsum has carried no shards between machines (see docs/sharded.md); attach() and "
     "DistributedOptimizer always use the service."
 )
 _KEPT_SHARDS: Final = (
-    " The shards of --collectives stayed with gradsum in all steps; "
-    "--compare-all compares them too."
+    " The shards of FSDP or ZeRO stayed with gradsum in all steps; --compare-all compares them too."
 )
 _LARGE_SHARE: Final = 0.1  # of the elements in all compared calls
 _NO_STEPS: Final = "nothing to compare: no step of an uncompiled torch.optim optimizer was seen."

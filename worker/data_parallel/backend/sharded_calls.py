@@ -107,10 +107,17 @@ def create_sharded_calls(
     *,
     has_nccl: bool,
     excluded_devices: Collection[str],
+    replaces_nccl: bool,
 ) -> ShardedCalls:
     """Return the calls of a new group that spans machines."""
     return ShardedCalls(
-        client, job, calls, rank, has_nccl=has_nccl, excluded_devices=excluded_devices
+        client,
+        job,
+        calls,
+        rank,
+        has_nccl=has_nccl,
+        excluded_devices=excluded_devices,
+        replaces_nccl=replaces_nccl,
     )
 
 
@@ -121,6 +128,8 @@ class ShardedCalls(Resource):
         calls: The group's open calls, with the job's ranks in its order.
         job: None if the service does not know these ranks.
         excluded_devices: The device types for which the script has named another backend.
+        replaces_nccl: Whether the script has asked for NCCL. Such a group keeps NCCL's order, by
+            which asynchronous reduce-scatters end. Others do so only with ``nonblocking``.
 
     Attributes:
         methods: The names of the group's methods that ``start_call`` takes.
@@ -135,6 +144,7 @@ class ShardedCalls(Resource):
         *,
         has_nccl: bool,
         excluded_devices: Collection[str],
+        replaces_nccl: bool = False,
     ) -> None:
         self.methods = _METHODS[client.session.settings.collectives]
         self._client, self._rank, self._size = client, rank, len(calls.ranks)
@@ -147,6 +157,7 @@ class ShardedCalls(Resource):
         self._calls = calls
         self._deferred = DeferredShards(explain=partial(explain_blocking, client))
         self._async: AsyncScatters | None = None
+        self._overlaps_scatters = replaces_nccl or client.session.settings.nonblocking
         self._reported: set[str] = set()
         self._obstacle = "no earlier group with gradsum's backend has all workers of the job"
         if job is not None:
@@ -170,7 +181,7 @@ class ShardedCalls(Resource):
             self._levels[device] = TwoLevels(job, machines, ranks, f"{name} {device}")
         if self._has_nccl and self.methods & SCATTERS:
             self._levels["cuda"].scatters.thread.start()
-            if self._client.session.settings.nonblocking and DECLARES_ASYNC_CALLS:
+            if self._overlaps_scatters and DECLARES_ASYNC_CALLS:
                 finish = partial(self._finish_scatter, self._levels["cuda"])
                 explain = partial(explain_blocking, self._client)
                 self._async = AsyncScatters(job.meter, finish, explain)
@@ -213,7 +224,7 @@ class ShardedCalls(Resource):
         Within a batch of coalesced calls NCCL launches nothing, so those run at its end.
         A reduce-scatter that FSDP2 makes on ``group`` continues in the background if it can, and
         in a backward pass, the gathers of FSDP and ZeRO-3 do not wait for their last kernels.
-        With ``nonblocking``, neither does an asynchronous reduce-scatter of that pass block.
+        If ``is_nonblocking``, neither does an asynchronous reduce-scatter of that pass block.
         """
         traffic.count_carried(call.nbytes)
         levels = self._levels.get(call.device.type)

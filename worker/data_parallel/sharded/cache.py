@@ -7,7 +7,10 @@ base: pieces.py compares every byte with it, so a wrong choice costs only bytes.
 - A proven piece gets an entry. It displaces those that were not used during its last three uses,
   so the layers of a model that is too large do not displace each other.
 - Other recurring pieces get entries *on trial*. Once training runs, those add at most a quarter.
+- The pieces that were gathered before any recurred are the *first model*, whose trial has no such
+  limit. Recomputed activations recur too, but only those of the first step can be among them.
 - An unused piece stays for about as long as it had been recurring.
+- If a proven piece has never outlived its step, later ones need more repeats within a step.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from gradsum.worker.data_parallel.sharded.step_clock import StepClock, Time
 
 MIN_ENTRY_BYTES: Final = 256
 FEW_STEPS: Final = 8  # within which a piece must recur
-LIFETIME: Final = 256  # gathers for which an unused entry is kept until training runs
+LIFETIME: Final = 256  # gathers for which an unused piece of the first model is kept at first
 MAX_UNCACHED: Final = 1 << 17  # samples of pieces that are neither proven nor on trial
 
 # Credit. The third use proves a piece, but three saves in one step must not grow the cache.
@@ -36,6 +39,8 @@ _REPEAT: Final = 2
 _RECURRENCE: Final = 3
 _PROVEN: Final = 5
 _REGULAR: Final = 12  # from which a piece drives the clock
+_FREE_REPEATS: Final = 2  # that cannot prove a piece
+_MAX_IDLE_REPEATS: Final = 6  # that earn no credit; with more, even an activation's entry pays
 
 _TRIAL_SHARE: Final = 0.25
 _CLOSE: Final = 3 * NUMBERS  # the distance up to which a difference saves about half
@@ -96,6 +101,9 @@ class _Piece(Sampled):
     credit: int = 0
     refusals: int = 0
     was_rare: bool = False
+    is_first_model: bool = False
+    repeats: int = 0  # unchanged, and within a step
+    has_lasted: bool = False  # whether it has changed, or recurred in a later step
 
 
 def _allocate(nbytes: int) -> Bytes:
@@ -130,6 +138,8 @@ class Owner:
         self._proven_bytes: Counter[int] = Counter()  # by width
         self._trial_bytes = 0
         self._is_training = False  # whether a proven piece has recurred
+        self._has_recurred = False  # whether any piece has, which completes the first model
+        self._idle_repeats = 0  # the most repeats of a proven piece that has not lasted
         self._uses_until_sweep = 0
         self._evictions: list[Eviction] = []
         self._numbers = itertools.count(1)
@@ -141,7 +151,7 @@ class Owner:
             pieces = [*self._entries, *self._refused]
             self._uses_until_sweep = len(pieces) // 4
             for piece in filter(self._has_expired, pieces):
-                self._evict(piece)
+                self._expire(piece)
         while self._uncached:
             piece = next(iter(self._uncached))
             is_recent = self._clock.step - piece.last.step <= _SAMPLE_STEPS
@@ -172,6 +182,14 @@ class Owner:
         self._count_bytes(piece, kind.nbytes)
         return entry
 
+    def shrink(self, share: float) -> None:
+        """Evict this share of the entries' bytes, beginning with the least useful."""
+        limit = (1 - share) * self.nbytes
+        for piece in [*self._on_trial, *self._cached]:
+            if self.nbytes <= limit:
+                break
+            self._evict(piece)
+
     def close_channel(self, channel: str) -> None:
         """Evict the entries of a channel that has ended."""
         for piece in [each for each in self._entries if each.kind.channel == channel]:
@@ -192,11 +210,13 @@ class Owner:
             self._record_use(known, distance)
             return known
         piece = _Piece(sample, kind=kind, last=clock.now, first_step=clock.step)
+        piece.is_first_model = not self._has_recurred
         if known is not None:
             # Similar tensors, such as a model and its reference copy, were taking turns as one.
             known.former = b""
             piece.credit, piece.earlier = min(known.credit, _PROVEN), known.earlier
             piece.first_step, piece.interval = known.first_step, known.interval + LIFETIME
+            piece.is_first_model, piece.has_lasted = known.is_first_model, True
         index.add(piece)
         return piece
 
@@ -212,6 +232,10 @@ class Owner:
             clock.count_change(last, 16 * nbytes / max(clock.regular, 1))
         self._dequeue(piece)
         steps = clock.step - last.step
+        if steps or distance:
+            piece.has_lasted = True
+        else:
+            piece.repeats += 1
         is_rare = steps > FEW_STEPS and not is_proven
         if is_rare:
             piece.credit, piece.interval, piece.earlier = 0, 0, ()
@@ -220,6 +244,7 @@ class Owner:
             piece.earlier = (*piece.earlier, last.gather)[-2:]
             piece.interval = max(piece.interval, clock.gather - last.gather)
             piece.credit = self._rate_use(piece, steps, distance)
+            self._has_recurred |= piece.credit > 0
         if piece.was_rare and piece.credit < _REGULAR:
             clock.count_rare(nbytes if is_rare else 0)
         piece.last = clock.now
@@ -231,6 +256,8 @@ class Owner:
         proven, is_repeat = self._proven_bytes, not steps and not distance
         if is_repeat:
             self._clock.count_repeat(piece.kind.nbytes)
+        if not piece.has_lasted and _FREE_REPEATS < piece.repeats <= self._idle_repeats:
+            return piece.credit
         if piece.credit < _PROVEN:
             # Beside weights that a step gathers twice, what changes much is a momentum.
             if distance > _CLOSE and 3 * self._clock.repeated > proven.total() > 0:
@@ -245,7 +272,7 @@ class Owner:
         clock, last = self._clock, piece.last
         if (age := last.step - piece.first_step) > 1:
             return clock.step - last.step > min(age + _SLACK_STEPS, 2 * FEW_STEPS)
-        slack = _SLACK_GATHERS if self._is_training else LIFETIME
+        slack = LIFETIME if piece.is_first_model and not self._is_training else _SLACK_GATHERS
         is_overdue = clock.gather - last.gather > 2 * piece.interval + slack
         return is_overdue or clock.step - last.step > _SLACK_STEPS
 
@@ -254,7 +281,9 @@ class Owner:
         kind, since, now = piece.kind, piece.earlier[0], self._clock.gather
         if piece.credit < _PROVEN:
             is_small = self._trial_bytes + kind.nbytes <= _TRIAL_SHARE * self._proven_bytes.total()
-            is_first_model = not self._is_training and piece.credit >= _REPEAT
+            is_first_model = (
+                piece.is_first_model and not self._is_training and piece.credit >= _REPEAT
+            )
             return kind.cost <= self._room and (is_small or is_first_model or not self._entries)
         is_new = piece.first_step == piece.last.step and piece.credit < _REGULAR
         is_burst = is_new and now - since <= _SLACK_GATHERS  # as of one layer's activations
@@ -271,6 +300,12 @@ class Owner:
             pieces = piece, *self._cached, *self._refused
             self.needed = sum(each.kind.cost for each in pieces if each.last.gather >= since)
         return not piece.refusals
+
+    def _expire(self, piece: _Piece) -> None:
+        """Evict an unused piece, and learn from it how often this job gathers an activation."""
+        if piece.credit >= _PROVEN and not piece.has_lasted:
+            self._idle_repeats = max(self._idle_repeats, min(piece.repeats, _MAX_IDLE_REPEATS))
+        self._evict(piece)
 
     def _evict(self, piece: _Piece) -> None:
         """Keep only the sample and the credit of a piece."""

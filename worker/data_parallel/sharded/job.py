@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import threading
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -15,16 +17,23 @@ from gradsum.scheduler.monitoring.network_traffic import GATHER_CACHE, SHARDS_PL
 from gradsum.system.machine_limits import memory
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry, Kind, Mirrors, Owner
+from gradsum.worker.data_parallel.sharded.memory_watch import MemoryWatch
 from gradsum.worker.data_parallel.sharded.meter import Meter
 from gradsum.worker.data_parallel.sharded.priority import GatherPriority
 from gradsum.worker.data_parallel.sharded.windows import create_segments
 from gradsum.worker.exchange import open_exchange
 from gradsum.worker.tensors.host_buffers import release_dropped
 
+log = logging.getLogger("gradsum.worker")
+
 CACHE_FRACTION: Final = 0.25
-"""The default size of a machine's cache, as a part of the memory that it or its cgroup has."""
+"""The default limit of a machine's cache, as a part of the memory that it or its cgroup has."""
+
+STAGING_FRACTION: Final = 0.125
+"""The same for the staging memory of its ranks, which is pinned and so cannot shrink."""
 
 _EVICTIONS: Final = "evictions"
+_SHORTAGES: Final = "shortages"
 
 
 class Terms(NamedTuple):
@@ -58,6 +67,18 @@ def find_budget(terms: Sequence[Terms]) -> int:
     return min(budgets)
 
 
+def find_staging_bytes(terms: Sequence[Terms]) -> int:
+    """Return the bytes of staging memory that every rank can afford.
+
+    They decide how calls are cut, and so may affect rounding. Free memory therefore plays no part.
+    """
+    hosts = Counter(each.host for each in terms)
+    return min(
+        min(each.staging_bytes, int(STAGING_FRACTION * each.memory) // hosts[each.host])
+        for each in terms
+    )
+
+
 def list_partners(places: Mapping[int, bytes], rank: int) -> set[int]:
     """Return a rank's neighbors and counterparts in the group of all ranks."""
     rows: dict[bytes, list[int]] = {}
@@ -85,18 +106,22 @@ class ShardedJob:
         places: The machine of each rank.
         encrypts: Whether any rank requires encryption.
         level: The level of condensing that all ranks support.
-        staging_bytes: The smallest value of that setting.
+        staging_bytes: The smallest value of that setting, or less if a machine has little memory.
     """
 
     def __init__(self, client: Client, terms: Mapping[int, Terms]) -> None:
-        place = terms[client.session.rank].place
+        own = terms[client.session.rank]
+        place = own.place
         self.encrypts = any(each.encrypts for each in terms.values())
         self.client = client
         self.places = {rank: each.place for rank, each in terms.items()}
         self.level = min(each.level for each in terms.values())
-        self.staging_bytes = min(each.staging_bytes for each in terms.values())
+        self.staging_bytes = find_staging_bytes(list(terms.values()))
         self.segments = create_segments(self.staging_bytes, len(terms))
         self.priority = GatherPriority()
+        self._sharers = sum(each.host == own.host for each in terms.values())
+        self._watch = MemoryWatch(self._tend_cache, is_active=own.cache_bytes is None)
+        client.features.add(self._watch)  # so that it closes before the exchange
         partners = list_partners(self.places, client.session.rank)
         self.peers, self.backends = open_exchange(client, partners).links
         client.session.gather("shards connected", None)  # no rank starts if any pair has failed
@@ -108,17 +133,26 @@ class ShardedJob:
         self._owner, self._mirrors = Owner(self._budget), Mirrors()
         self._counterparts: set[int] = set()
         self._lock = threading.Lock()
+        self._has_shrunk = False
         self._notes = client.session.notes
         self._notes.update({SHARDS_PLAIN: 0, SHARDS_SENT: 0, GATHER_CACHE: 0})
 
     @property
     def is_overfull(self) -> bool:
-        """Whether the cache exceeds its budget, as it can if groups have different counterparts."""
-        return self._owner.nbytes + self._mirrors.nbytes > self._budget
+        """Whether the cache must not grow, since memory is short or it exceeds its budget.
+
+        The latter can happen if groups have different counterparts.
+        """
+        return self._watch.is_tight or self._cached_bytes > self._budget
+
+    @property
+    def _cached_bytes(self) -> int:
+        return self._owner.nbytes + self._mirrors.nbytes
 
     def begin_gather(self, counterparts: Sequence[int]) -> None:
         """Count a gather, and free the entries that have expired here or on other ranks."""
         with self._lock:
+            self._watch.measure()
             self._owner.begin_gather()
             self._counterparts.update(counterparts)
             for rank in self._counterparts:
@@ -129,6 +163,8 @@ class ShardedJob:
         with self._lock:
             entry = self._owner.choose_entry(kind, data, may_grow=may_grow and not self.is_overfull)
             self._send_evictions()
+            if entry is not None:
+                self._watch.start()
         return entry
 
     def advance_mirror(
@@ -137,6 +173,7 @@ class ShardedJob:
         """Return the entry for a received piece; see ``Mirrors.advance_entry``."""
         with self._lock:
             self._receive_evictions(owner)
+            self._watch.start()
             return self._mirrors.advance_entry(owner, number, version, nbytes, channel)
 
     def close_channel(self, channel: str) -> None:
@@ -159,7 +196,7 @@ class ShardedJob:
         with self._lock:
             self._notes[SHARDS_PLAIN] += plain
             self._notes[SHARDS_SENT] += sent
-            self._notes[GATHER_CACHE] = self._owner.nbytes + self._mirrors.nbytes
+            self._notes[GATHER_CACHE] = self._cached_bytes
 
     def report_shortage(self) -> None:
         """Say once that the cache is too small, if it is."""
@@ -171,6 +208,40 @@ class ShardedJob:
                 format_bytes(self._budget * self._local_size),
                 format_bytes(self._owner.needed * self._local_size),
             )
+
+    def _tend_cache(self) -> None:
+        """Shrink the cache if memory is short here or on a counterpart, also between gathers."""
+        self.peers.check("", ())
+        while self.peers.read(bool, 0.0):
+            pass
+        with self._lock:
+            before = self._cached_bytes
+            shares = [0.0]
+            for rank in self._counterparts:
+                self._receive_evictions(rank)
+                shares += [each.value for each in self.peers.take_arrived(rank, _SHORTAGES)]
+            if self._cached_bytes and (missing := self._watch.measure()):
+                shares.append(self._announce_shortage(missing))
+            if share := max(shares):
+                self._owner.shrink(share)
+                self._send_evictions()
+            if self._cached_bytes < before:
+                self._notes[GATHER_CACHE] = self._cached_bytes
+            if not self._cached_bytes:
+                self._watch.pause()
+
+    def _announce_shortage(self, missing: int) -> float:
+        """Ask the owners of this rank's mirrors to evict a share of them, and return that share."""
+        share = min(missing / (self._sharers * self._cached_bytes), 1.0)
+        for rank in self._counterparts:
+            self.peers.send(rank, _SHORTAGES, share)
+        if not self._has_shrunk and not self.client.session.settings.local_rank:
+            log.info(
+                "this machine is short of memory, so the gather cache shrinks; the weights that "
+                "leave it are sent whole until memory is free again"
+            )
+        self._has_shrunk = True
+        return share
 
     def _send_evictions(self) -> None:
         for receivers, number, version in self._owner.take_evictions():
