@@ -123,7 +123,7 @@ def format_bytes(job: str, machines: int, ring: float, ours: float) -> str:
 
 
 def print_sharded_table(data: digits.Data, epochs: int, seed: int) -> None:
-    print("\nThe same for an MLP that is sharded in bfloat16, as with --collectives all:\n")
+    print("\nThe same for an MLP that is sharded in bfloat16, as with FSDP:\n")
     print(ROW.format("job", "machines", "ring", "gradsum", "saved"))
     for job, lora in (("FSDP", False), ("FSDP with LoRA", True)):
         for machines in MACHINES:

@@ -1,6 +1,6 @@
 """What sharded training sends between machines. link_bytes.py prints it.
 
-One process plays all ranks of an FSDP2 job in bfloat16 with `--collectives all`. In every step, it
+One process plays all ranks of an FSDP2 job in bfloat16. In every step, it
 does this for each block of the model:
 
 1. It gathers the weights for the forward pass, and again for the backward pass. A rank looks its

@@ -1,6 +1,6 @@
 """A plain FSDP2 script that does not use gradsum, for torchrun or `gradsum run`.
 
-gradsum run --collectives all --nproc-per-node 2 examples/stock_fsdp.py
+gradsum run --nproc-per-node 2 examples/stock_fsdp.py
 
 It shards four layers over all ranks, and trains them on random data in bfloat16, on GPUs if there
 are any. gradsum carries the shards only between machines. Requires torch 2.6.

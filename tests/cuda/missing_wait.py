@@ -1,4 +1,4 @@
-"""``gradsum doctor --device`` for ``--collectives all`` alone, with a stream wait removed.
+"""``gradsum doctor --device`` for sharded training alone, with a stream wait removed.
 
 The argument "input" removes a gather's wait for its input, and "upload" the wait for its uploads.
 """

@@ -8,7 +8,7 @@ from tests.cuda import jobs
 
 pytestmark = pytest.mark.long
 
-FLAGS = "--collectives all --compare-all"
+FLAGS = "--compare-all"
 TRAINING = "fsdp2 fsdp2_bf16 fsdp2_offload hsdp fsdp1 fsdp1_hybrid tensor_parallel checkpoints"
 SWITCHED = [f"training.{name}" for name in TRAINING.split()]
 SWITCHED += ["comparison.forms", "zero.stage2_bf16", "zero.stage3_bf16"]

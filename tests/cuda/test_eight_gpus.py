@@ -12,7 +12,7 @@ CASES = [f"training.{name}" for name in ("ddp", "ddp_unused", "hsdp", "fsdp2", "
 @pytest.fixture(scope="module")
 def both(tmp_path_factory):
     folder = tmp_path_factory.mktemp("eight")
-    return jobs.run_both(folder, CASES, gpus=8, flags="--collectives all")
+    return jobs.run_both(folder, CASES, gpus=8)
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 WAYS = {  # the other machine waits in the service, in NCCL, or in the exchange
     "ddp": ("failures.ddp", ""),
     "fsdp2": ("failures.fsdp2", ""),
-    "carried": ("failures.fsdp2", "--collectives all"),
+    "carried": ("failures.fsdp2", ""),
 }
 
 

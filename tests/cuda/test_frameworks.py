@@ -24,7 +24,7 @@ def test_the_job_ends_cleanly(stock, ours):
 
 
 def test_the_gathers_of_zero_3_return_early_and_keep_their_bits(tmp_path):
-    job = jobs.run_job(tmp_path, "gradsum", ["gathers.zero3"], flags="--collectives all")
+    job = jobs.run_job(tmp_path, "gradsum", ["gathers.zero3"])
     for early, blocking in job.read("gathers.zero3"):
         assert early == blocking > 6  # the first pass has six, and prefetches none
 

@@ -16,9 +16,7 @@ def run(folder, names):
     # A rank that waited for the lease, or for a stall, would be ended before it records an error.
     variables = {"CASE_SECONDS": "110"}
     cases = [f"full_gpu.{name}" for name in names]
-    return jobs.run_job(
-        folder, "gradsum", cases, device_id=False, flags="--collectives all", variables=variables
-    )
+    return jobs.run_job(folder, "gradsum", cases, device_id=False, variables=variables)
 
 
 @pytest.fixture(scope="module")

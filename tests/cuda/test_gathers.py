@@ -15,7 +15,7 @@ FORKS = jobs.list_cases("forks")
 def job(tmp_path_factory):
     cases = [*FORKS, *(f"gathers.{name}" for name in (*CHECKS, "killed_neighbor"))]
     folder = tmp_path_factory.mktemp("gathers")
-    return jobs.run_job(folder, "gradsum", cases, flags="--collectives all")
+    return jobs.run_job(folder, "gradsum", cases)
 
 
 @pytest.mark.parametrize("name", CHECKS)

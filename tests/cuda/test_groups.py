@@ -21,7 +21,7 @@ def stock(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def ours(tmp_path_factory):
-    return run_slowly(tmp_path_factory.mktemp("slow"), ORDER + STALLS, flags="--collectives all")
+    return run_slowly(tmp_path_factory.mktemp("slow"), ORDER + STALLS)
 
 
 @pytest.mark.parametrize("case", ORDER)
@@ -110,7 +110,6 @@ def test_variants_end_cleanly(variants):
 
 
 def test_an_abort_frees_the_ranks_of_all_machines(tmp_path):
-    options = {"backend": None, "flags": "--collectives all"}
-    job = jobs.run_job(tmp_path, "gradsum", ["aborts.every_wait"], **options)
+    job = jobs.run_job(tmp_path, "gradsum", ["aborts.every_wait"], backend=None)
     assert all(job.read("aborts.every_wait"))
     jobs.assert_success(job)

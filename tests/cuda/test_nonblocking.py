@@ -1,4 +1,4 @@
-"""In a group that replaces NCCL, an asynchronous reduce-scatter of a backward pass returns at once."""
+"""An asynchronous reduce-scatter of a backward pass returns at once, without any flag."""
 
 import json
 import re

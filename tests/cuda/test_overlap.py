@@ -7,7 +7,7 @@ import pytest
 from tests.cuda import jobs
 from tests.gpu.overlap_checks import HABITS
 
-OPTIONS = {"flags": "--collectives all", "variables": {"GRADSUM_STAGING_BYTES": "2M"}}
+OPTIONS = {"variables": {"GRADSUM_STAGING_BYTES": "2M"}}
 
 
 @pytest.fixture(scope="module", params=[1, pytest.param(2, marks=pytest.mark.long)])

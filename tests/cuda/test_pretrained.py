@@ -31,7 +31,7 @@ def read_weights(folder):
     ("case", "flags", "wrapper"),
     [
         pytest.param("pretrained.ddp", "", "DistributedDataParallel", id="ddp"),
-        pytest.param("pretrained.fsdp2", "--collectives all", "FSDPGPT2LMHeadModel", id="fsdp2"),
+        pytest.param("pretrained.fsdp2", "", "FSDPGPT2LMHeadModel", id="fsdp2"),
     ],
 )
 def test_the_weights_are_those_of_torchrun(tmp_path, case, flags, wrapper):
@@ -60,7 +60,7 @@ def test_the_weights_are_those_of_torchrun(tmp_path, case, flags, wrapper):
 def test_a_sharded_job_gets_both_verdicts(tmp_path, case):
     steps = Schedule(covers_shards=True).total_steps + 3
     variables = {"MODEL": download_model(), "STEPS": str(steps), "CASE_SECONDS": str(jobs.LIMIT)}
-    flags = "--collectives all --verify --compare-all"
+    flags = "--verify --compare-all"
     job = jobs.run_job(tmp_path, "gradsum", [case], backend=None, flags=flags, variables=variables)
     jobs.assert_success(job)
     assert len(job.read(case)[0]["steps"]) == steps

@@ -7,7 +7,7 @@ import pytest
 from tests.cuda import jobs
 
 CASES = jobs.list_cases("verify")
-FLAGS = "--verify --collectives all"
+FLAGS = "--verify"
 SMALL_WINDOWS = {"GRADSUM_STAGING_BYTES": "1M"}
 
 

@@ -91,7 +91,10 @@ def test_a_separate_coordinator_gets_no_further_servers(
 )
 def test_payload_threads_follow_the_free_cores(set_cores, cores, processes, worker, server):
     set_cores(cores)
-    assert count_payload_threads(Settings(local_size=processes), is_worker=True) == worker
+    assert (
+        count_payload_threads(Settings(local_size=processes), is_worker=True, is_for_sums=True)
+        == worker
+    )
     assert count_payload_threads(Settings(), is_worker=False, shards=processes) == server
     for given in 0, 1, 16:
         assert count_payload_threads(Settings(payload_threads=given), is_worker=True) == given
@@ -101,7 +104,7 @@ def test_the_launcher_decides_unless_a_process_has_fewer_cores(set_cores, monkey
     monkeypatch.setenv(OFFER_VARIABLE, "2")
     for cores, threads in (96, 2), (2, 0):
         set_cores(cores)
-        assert count_payload_threads(Settings(), is_worker=True) == threads
+        assert count_payload_threads(Settings(), is_worker=True, is_for_sums=True) == threads
 
 
 @pytest.mark.parametrize("is_launched", [False, True])
@@ -124,13 +127,14 @@ def test_sharded_workers_get_the_cores_of_idle_servers(
     set_cores, monkeypatch, is_launched, collectives, cores, workers, plain, sharded
 ):
     set_cores(cores)
-    usual = Settings(local_size=workers)
+    usual = Settings(local_size=workers, collectives="allreduce")
     settings = replace(usual, collectives=collectives)
     if is_launched:
         offered = idle_relays.offer_threads(ServicePlan(servers=1), workers, settings, GPUS)
         monkeypatch.setenv(OFFER_VARIABLE, offered.variables[OFFER_VARIABLE])
     assert count_payload_threads(usual, is_worker=True) == plain
     assert count_payload_threads(settings, is_worker=True) == sharded
+    assert count_payload_threads(settings, is_worker=True, is_for_sums=True) == plain
     server = count_payload_threads(usual, is_worker=False)
     assert count_payload_threads(settings, is_worker=False) == server
     for given in 0, 1, 16:

@@ -187,7 +187,7 @@ def test_no_step_is_shorter_than_a_resource_or_gains_from_a_slower_link(strategy
 def test_the_cache_is_raised_only_if_the_model_then_fits(memory, share, flags, said, capsys):
     found = plan(f"{FSDP} --memory {memory}")
     assert (found.cache.share, found.cache.fits) == (share, share == 1)
-    assert found.flags == ("--collectives", "all", *flags.split())
+    assert found.flags == tuple(flags.split())
     assert said in " ".join(print_plan(capsys, f"{FSDP} --memory {memory}").split())
 
 
@@ -197,7 +197,7 @@ def test_the_cache_is_raised_only_if_the_model_then_fits(memory, share, flags, s
         (f"{FSDP} --memory 33G", {"collectives": "all", "gather_cache_bytes": 33 << 29}),
         ("--strategy zero2 --parameters 8B --no-condense", {"condense": False}),
         ("--strategy ddp --parameters 1B --workers 3", {"divide_last": True}),
-        ("--strategy ddp --parameters 1B", {"divide_last": False, "collectives": "allreduce"}),
+        ("--strategy ddp --parameters 1B", {"divide_last": False, "collectives": "all"}),
     ],
 )
 def test_gradsum_run_accepts_the_printed_command(words, settings, capsys):
@@ -401,13 +401,13 @@ def test_zero_2_gets_the_fastest_command_and_keeps_its_fields(capsys):
     words = f"--strategy zero2 --parameters 8B {EIGHT} --gbps 25 --compute-ms 5s"
     found = json.loads(print_plan(capsys, f"{words} --json"))
     mixture, group = found["better"]
-    assert (found["flags"], found["advice"]) == (["--collectives", "all"], "nccl")
-    assert mixture["flags"] == ["--collectives", "all", "--compare"]
-    assert group["flags"] == ["--collectives", "all", "--local", "group"]
+    assert (found["flags"], found["advice"]) == ([], "nccl")
+    assert mixture["flags"] == ["--compare"]
+    assert group["flags"] == ["--local", "group"]
     assert found["speedup"] < group["speedup"] < mixture["speedup"]
     assert (mixture["encrypts_gradients"], group["encrypts_gradients"]) == (False, True)
     text = print_plan(capsys, words)
-    assert "Use gradsum." in text and "gradsum run --collectives all --compare --keys" in text
+    assert "Use gradsum." in text and "gradsum run --compare --keys" in text
     assert "does not encrypt gradients" in text
 
 

@@ -45,11 +45,10 @@ def test_ddp_keeps_its_overlap_and_order(tmp_path, launcher, gpus):
     assert job.exit_codes == [0, 0], job.log[-8000:]
 
 
-@pytest.mark.parametrize("launcher", ["run", pytest.param("all", marks=pytest.mark.long)])
-def test_first_calls_connect_nccl_and_a_lone_exit_ends_the_job(tmp_path, launcher):
+def test_first_calls_connect_nccl_and_a_lone_exit_ends_the_job(tmp_path):
     case = "connections-call-unbound"
     cases = [case, "first_call_on_a_thread-call", "lone_exit-ddp"]
-    job = run_job(tmp_path / "job", launcher, 2, cases, 300.0)
+    job = run_job(tmp_path / "job", "run", 2, cases, 300.0)
     assert list_values(job, cases[1], "total") == [[20.0] * 3] * 4
     assert list_values(job, case, "connected") == [["barrier", "all_reduce"]] * 4
     assert all(job.exit_codes) and re.search(r"exitcode\s*: 3", job.log), job.log[-8000:]

@@ -86,7 +86,7 @@ def require_savings(job, case, least_bytes, largest_share):
 def require_all_carried(job):
     for log in job.logs:
         assert "shards: this machine's" in log, log
-        assert "stays with Gloo" not in log and "Traceback" not in log, log
+        assert "takes the general path" not in log and "Traceback" not in log, log
 
 
 def run_cases(cases):

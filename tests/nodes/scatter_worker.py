@@ -15,7 +15,7 @@ try:
 except ImportError:
     from torch.distributed._tensor import Shard
 
-SHARDED = "FSDP and ZeRO reduce-scatter them"
+SHARDED = "reduce-scatter them over Gloo"
 
 
 def scatter_tensor(whole):

@@ -7,7 +7,7 @@ SCRIPT = ["-m", "tests.nodes.callbacks_worker"]
 
 def test_callbacks_may_block_and_start_any_collective(tmp_path):
     with Cluster(tmp_path) as cluster:
-        cluster.launch_all("gradsum", [*SCRIPT, "results"], flags="--collectives all")
+        cluster.launch_all("gradsum", [*SCRIPT, "results"])
         assert cluster.wait() == [0, 0], cluster.tail
         assert cluster.log.count("has right results") == 2
 

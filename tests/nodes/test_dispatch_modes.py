@@ -9,6 +9,6 @@ from tests.support.cluster import Cluster
 @pytest.mark.skipif(torch.__version__ < "2.7", reason="torch cannot keep a Work of Python")
 def test_every_carried_call_is_right_under_every_mode(tmp_path):
     with Cluster(tmp_path) as cluster:
-        cluster.launch_all("gradsum", ["-m", "tests.nodes.modes_worker"], flags="--collectives all")
+        cluster.launch_all("gradsum", ["-m", "tests.nodes.modes_worker"])
         assert cluster.wait() == [0, 0], cluster.tail
         assert cluster.log.count("has checked all calls") == 2

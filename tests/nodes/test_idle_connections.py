@@ -22,10 +22,8 @@ gloo.connect(dist.FileStore("store", 2), int(os.environ["MACHINE"]), 2, dist.def
 @pytest.mark.parametrize(
     "command, program, action",
     [
-        ("run --collectives all", "", "reject with tcp reset"),
-        pytest.param(
-            "run --collectives all --nproc-per-node 2", "", "drop", marks=pytest.mark.long
-        ),
+        ("run", "", "reject with tcp reset"),
+        pytest.param("run --nproc-per-node 2", "", "drop", marks=pytest.mark.long),
         pytest.param("run --site s{}", "", "reject with tcp reset", marks=pytest.mark.long),
         pytest.param(SERVE, "-- python", "drop", marks=pytest.mark.long),
     ],
@@ -40,7 +38,7 @@ def test_all_groups_outlast_a_forgetful_firewall(tmp_path, command, program, act
         (tmp_path / "go").touch()
         for node in nodes:
             assert node.wait(120) == 0 and "saved" in node.out, node.err
-            assert ("shards: this machine's" in node.err) == ("--collectives" in command)
+            assert ("shards: this machine's" in node.err) == command.startswith("run")
             assert "slow:" not in node.err and "exit barrier" not in node.err
 
 

@@ -20,7 +20,7 @@ def test_sums_gathers_and_scatters_of_over_2_gib_are_exact(tmp_path):
     if machine_limits.memory().available < 14e9:
         pytest.skip("needs 14 GB of memory")
     generate(tmp_path / "keys")
-    words = "-m gradsum run --keys keys --collectives all --gather-cache-bytes 1GiB --nnodes 2"
+    words = "-m gradsum run --keys keys --gather-cache-bytes 1GiB --nnodes 2"
     words += f" --master-addr 127.0.0.1 --master-port {find_lasting_port()}"
     with closing(Processes(tmp_path, OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")) as machines:
         command = [sys.executable, *words.split()]

@@ -41,7 +41,7 @@ except Exception:  # this must not hide a wrong result
 def run(folder, *arguments):
     (folder / "train.py").write_text(SCRIPT)
     with Cluster(folder) as job:
-        flags = "--verify --collectives all --max-restarts 1"
+        flags = "--verify --max-restarts 1"
         job.launch_all("gradsum", ["train.py", *arguments], flags=flags)
         job.wait()
     return job

@@ -57,10 +57,10 @@ def test_the_summary_gives_the_savings_and_the_reasons(forms):
         plain, sent, saved = map(float, re.search(line, log).groups())
         assert 228 < plain < 240 and sent < plain / 2
         assert saved == pytest.approx(plain - sent, abs=0.2)
-        assert "shards: all_gather stays with Gloo or NCCL, because the group of ranks 0-2" in log
-        assert "shards: reduce_scatter stays with Gloo or NCCL, because MAX is not a sum" in log
-    (warning,) = re.findall("WARNING.*not encrypted", "".join(logs))
-    assert "unequally many ranks on its machines, from 1 to 2" in warning
+        assert "shards: all_gather takes the general path, because the group of ranks 0-2" in log
+        assert "shards: reduce_scatter takes the general path, because MAX is not a sum" in log
+        assert "not encrypted" not in log
+    assert "unequally many ranks on its machines, from 1 to 2" in logs[0]
 
 
 def test_a_dead_peer_is_named_and_a_restart_has_empty_caches(tmp_path):

@@ -125,3 +125,11 @@ def test_the_pinned_load_is_that_of_the_allowed_cores(tmp_path, monkeypatch):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1, 2})
     tick = 3
     assert read(200, 110, 150) == 0
+
+
+def test_active_files_count_as_free_on_request(tmp_path: Path) -> None:
+    proc = process(tmp_path, "0::/", ("/", "fs", "cgroup2", "rw"))
+    stat = f"inactive_file {GIB}\nactive_file {2 * GIB}"
+    files(tmp_path / "fs", memory__max=8 * GIB, memory__current=8 * GIB, memory__stat=stat)
+    assert machine_limits.memory(proc).available == GIB
+    assert machine_limits.memory(proc, drops_active_files=True).available == 3 * GIB

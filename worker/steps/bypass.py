@@ -63,9 +63,9 @@ _FRAMEWORKS: Final = {
     ),
 }
 _SHARDED: Final = (
-    "the gradients bypass the service: FSDP and ZeRO reduce-scatter them, which --collectives "
-    "keeps from gradsum's fast path; on several machines, leave out that option "
-    "(see docs/sharded.md); or shard within each machine and replicate "
+    "the gradients bypass the service{unencrypted}: FSDP and ZeRO reduce-scatter them over Gloo or "
+    "NCCL, and only all-reduces go through the servers; on several machines, pass --collectives "
+    "all (see docs/sharded.md); or shard within each machine and replicate "
     "across machines, with a 2-D mesh or HYBRID_SHARD, or with gradsum.torch.init_node_group() and "
     "attach(); if the script reduce-scatters them itself, do that within each machine, and "
     "all-reduce the shards (see docs/training.md)"

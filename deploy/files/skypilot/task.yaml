@@ -35,7 +35,7 @@ setup: |
   if [ -f requirements.txt ]; then uv pip install -r requirements.txt; fi
   uv pip install "$PACKAGE"
 
-# For FSDP or ZeRO-3, add --collectives all. SKYPILOT_TASK_ID stays the same after a recovery.
+# SKYPILOT_TASK_ID stays the same after a recovery.
 run: |
   set -e
   source ~/train-env/bin/activate

@@ -1,4 +1,4 @@
-"""The gathers of a backward pass. These cases need ``gradsum run --collectives all``."""
+"""The gathers of a backward pass."""
 
 import os
 import signal

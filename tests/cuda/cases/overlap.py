@@ -1,4 +1,4 @@
-"""FSDP2's scatters in the background. These cases need ``gradsum run --collectives all``."""
+"""FSDP2's scatters in the background."""
 
 import functools
 import signal

@@ -1,4 +1,4 @@
-"""``--verify`` accepts right results and finds planted faults. It needs ``--collectives all``.
+"""``--verify`` accepts right results and finds planted faults.
 
 The check lasts for the whole job here, and records a mismatch instead of ending the job.
 """

@@ -216,3 +216,24 @@ def test_the_samples_of_activations_are_bounded(monkeypatch):
         trace.gather(trace.draw(2, 1), length=length)
     assert trace.train() == [0]
     assert [len(index.pieces) for index in trace.owner._indexes.values()] == [8] + [2] * 25
+
+
+@pytest.mark.parametrize("layers", [1, 32])
+@pytest.mark.parametrize("uses", [2, 3, 4, 6])
+@pytest.mark.parametrize("is_ragged", [False, True])
+def test_a_job_that_gathers_only_activations_keeps_none(layers, uses, is_ragged):
+    trace, sizes = Trace((layers, 1), room=1000), []
+    for step in range(10 + 400 // layers):
+        activations = trace.draw(layers, 1)
+        for use in range(uses):
+            trace.gather(activations[:: -1 if use % 2 else 1], length=step * is_ragged)
+        sizes.append(trace.owner.nbytes // PIECE)
+    assert max(sizes) <= 3 * layers + 1 and sizes[-1] <= 1
+
+
+@FROZEN_OR_NOT
+def test_a_model_is_cached_after_such_activations(rate):
+    trace = Trace((8, 1), rate)
+    for _ in range(100):
+        trace.gather(trace.draw(1, 1).repeat(4, 0), length=1)
+    assert trace.train(5)[3:] == [0, 0]

@@ -11,7 +11,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto import condensing, kernels
 from gradsum.worker.data_parallel.sharded import cache, pieces
 from gradsum.worker.data_parallel.sharded.cache import LIFETIME, Kind, Mirrors, Owner
-from gradsum.worker.data_parallel.sharded.job import Terms, find_budget
+from gradsum.worker.data_parallel.sharded.job import Terms, find_budget, find_staging_bytes
 from gradsum.worker.data_parallel.sharded.samples import draw_sample
 from gradsum.worker.exchange.pieces import Format
 
@@ -263,3 +263,10 @@ def test_ranks_agree_on_the_smallest_budget():
     assert find_budget([large, large._replace(place=b"second launcher")]) == 1000
     assert find_budget([large._replace(cache_bytes=600)] * 2 + [small] * 2) == 300
     assert find_budget([large, small._replace(level=condensing.NOTHING)]) == 0
+
+
+def test_ranks_pin_only_a_part_of_the_smallest_machine():
+    large = Terms(b"a", "a", 80_000, None, 1000, condensing.EVERYTHING)
+    small = large._replace(place=b"b", host="b", memory=8000)
+    assert find_staging_bytes([large] * 4) == 1000
+    assert find_staging_bytes([large, large, small, small]) == 500
