@@ -10,16 +10,22 @@ import torch.distributed as dist
 
 from gradsum.errors import MismatchError, PeerLost, StallTimeout
 from gradsum.proto import kernels
+from gradsum.system import machine_limits
+from gradsum.system.machine_limits import Memory
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
-from gradsum.worker.data_parallel.sharded import channel, pieces
+from gradsum.worker.data_parallel.sharded import channel, memory_watch, pieces
 from gradsum.worker.data_parallel.sharded.job import ShardedJob, gather_terms
 from gradsum.worker.data_parallel.sharded.sums import add_parts
 from gradsum.worker.exchange.frames import as_bytes
+from tests.support.polling import until
 from tests.worker.naive import LIMIT, NaiveCluster
 
 COUNT = 40_003  # several pieces and windows, and a tail
 LAYOUTS = ["ab", "abc", "aabb", "abab", "aaabbb"]
+TOTAL = 64 << 30
+RESERVE = memory_watch.find_reserve(TOTAL)
+LAYERS = 8
 SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 
 
@@ -191,6 +197,86 @@ def test_the_budget_holds_for_a_rank_in_groups_with_different_counterparts(monke
 
     in_flight = 2 * 2 * channel.PIECE_BYTES  # before two further owners learn that it is full
     assert max(run("abcd", work, gather_cache_bytes=budget)) <= budget + 2 * in_flight
+
+
+class Memories:
+    """Has plenty of memory, except for ``available`` bytes on the machine of the ``poor`` rank."""
+
+    def __init__(self):
+        self.available, self.poor, self._caller = TOTAL, None, threading.local()
+        self.barrier = threading.Barrier(3, timeout=LIMIT)
+
+    def read_memory(self, **_):
+        return Memory(TOTAL, self.available if self._caller.watch is self.poor else TOTAL)
+
+    def set_available(self, rank, available):
+        self.barrier.wait()
+        if rank.rank == 1:
+            self.poor, self.available = rank.job._watch, available
+        self.barrier.wait()
+
+
+@pytest.fixture
+def memories(monkeypatch):
+    memories, measure = Memories(), memory_watch.MemoryWatch.measure
+
+    def measure_own(watch):
+        memories._caller.watch = watch
+        return measure(watch)
+
+    monkeypatch.setattr(memory_watch.MemoryWatch, "measure", measure_own)
+    monkeypatch.setattr(memory_watch, "_MAX_AGE", 0.0)
+    monkeypatch.setattr(machine_limits, "memory", memories.read_memory)
+    return memories
+
+
+def gather_model(rank, steps):
+    """Return the share of the model that the rank's cache then holds."""
+    layers = draw(0, LAYERS, rank.size)
+    for _ in range(steps):
+        for layer in layers:
+            assert torch.equal(rank.gather(layer[rank.rank]), layer)
+    return rank.notes["gather_cache"] / (LAYERS * rank.size * COUNT * 4)
+
+
+def test_all_entries_leave_between_gathers_and_return_later(memories):
+    def work(rank):
+        assert gather_model(rank, 3) == 1
+        memories.set_available(rank, RESERVE // 2)
+        until(lambda: not rank.notes["gather_cache"], LIMIT, "entries and mirrors are freed")
+        memories.set_available(rank, RESERVE + 1)
+        assert gather_model(rank, 3) <= 1 / LAYERS  # one gather begins before the owners know of it
+        memories.set_available(rank, TOTAL)
+        assert gather_model(rank, 3) == 1
+
+    run("abc", work)
+
+
+def test_gathers_stay_exact_while_the_cache_shrinks_and_grows(memories, monkeypatch):
+    monkeypatch.setattr(memory_watch, "INTERVAL", 0.001)
+
+    def work(rank):
+        for _ in range(5):
+            memories.set_available(rank, TOTAL)
+            gather_model(rank, 2)
+            memories.set_available(rank, 0)
+            gather_model(rank, 1)
+
+    run("abc", work)
+
+
+@pytest.mark.parametrize(("settings", "share"), [({}, 0), ({"gather_cache_bytes": 1 << 30}, 1)])
+def test_only_a_given_size_takes_memory_that_is_short(memories, settings, share):
+    def work(rank):
+        memories.set_available(rank, RESERVE)
+        return gather_model(rank, 3)
+
+    assert run("abc", work, **settings) == [share] * 3
+
+
+@pytest.mark.parametrize(("total", "reserve"), [(2, 0.5), (12, 2), (512, 64)])
+def test_the_reserve_follows_the_machine(total, reserve):
+    assert memory_watch.find_reserve(total << 30) == reserve * (1 << 30)
 
 
 def test_groups_may_start_their_calls_in_different_orders():
