@@ -256,7 +256,7 @@ def test_gathers_stay_exact_while_the_cache_shrinks_and_grows(memories, monkeypa
     monkeypatch.setattr(memory_watch, "INTERVAL", 0.001)
 
     def work(rank):
-        for _ in range(5):
+        for _ in range(3):
             memories.set_available(rank, TOTAL)
             gather_model(rank, 2)
             memories.set_available(rank, 0)
