@@ -4,8 +4,9 @@ This runs in every ``import torch``, and an error here would fail that import. S
 the package ``gradsum``, which a file or directory of that name can shadow, and imports the package
 only when a process group is created.
 
-It also applies the patches of ``--override-backend``, and leaves the markers from which ``gradsum
-launch`` and ``gradsum run`` learn whether their workers have used the service, or wait for it.
+It also applies the patches with which gradsum takes over process groups, for ``--override-backend``
+or to encrypt them. And it leaves the markers from which ``gradsum launch`` and ``gradsum run``
+learn whether their workers have used the service, or wait for it.
 """
 
 from __future__ import annotations
@@ -27,6 +28,9 @@ NODE_VARIABLE: Final = "GRADSUM_NODE"
 WORKER_VARIABLE: Final = "_GRADSUM_WORKER_PID"
 """Set by a process that has joined, so that its children do not join in its place."""
 
+ENCRYPT_VARIABLE: Final = "_GRADSUM_ENCRYPTS_GROUPS"
+"""Tells workers and their children that process groups must not connect machines in plain text."""
+
 STORE_PORT_VARIABLE: Final = "_GRADSUM_STORE_PORT"
 """The MASTER_PORT that ``gradsum run`` has given its workers, which a script may overwrite."""
 
@@ -37,10 +41,13 @@ _TOLD: Final = "told-of-unused-service"
 _UNUSED_STEPS: Final = 3  # optimizer steps after which a worker should have joined
 _IMPORT_COLLECTIONS: Final = 300  # of the middle generation; torch's imports cause about 70
 _C10D: Final = "torch.distributed.distributed_c10d"
-_OVERRIDDEN: Final = {"_new_process_group_helper": "create_group", "rendezvous": "rendezvous"}
+_CREATE_GROUP: Final = "_new_process_group_helper"
+_OVERRIDDEN: Final = {_CREATE_GROUP: "create_group", "rendezvous": "rendezvous"}
 """The functions that ``--override-backend`` patches, and their methods of ``BackendOverride``."""
 
-_has_joined = False  # also known if the marker has been removed
+_joined_pid = 0  # also known if the marker has been removed
+_is_job_encrypted = False  # whether this process is in a job with keys and several machines
+_patched: set[str] = set()
 
 
 class _Plugins(dict[str, Any]):
@@ -58,6 +65,17 @@ def _create_group(options: Any, pg_options: Any) -> Any:
     return import_module("gradsum.torch")._create_group(options, pg_options)
 
 
+def is_helper() -> bool:
+    """Return whether a worker that has joined the job has started this process."""
+    pid = os.getpid()
+    return os.environ.get(WORKER_VARIABLE, "") not in ("", str(pid)) or _joined_pid not in (0, pid)
+
+
+def encrypts_groups() -> bool:
+    """Return whether a process group that spans machines must be taken over, or else refused."""
+    return _is_job_encrypted or os.environ.get(ENCRYPT_VARIABLE) == "1"
+
+
 def _is_overriding() -> bool:
     """Return whether this process has the setting ``override_backend``, and is not a helper."""
     is_set = os.environ.get(OVERRIDE_VARIABLE, "").strip().lower() in ("1", "true", "yes", "on")
@@ -66,12 +84,18 @@ def _is_overriding() -> bool:
 
 def _patch(name: str, method: str) -> None:
     """Route a function of torch.distributed through a method of ``BackendOverride``."""
+    if name in _patched:
+        return
     module = import_module(_C10D)
     original = getattr(module, name)
+    _patched.add(name)
 
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not _is_overriding():  # a forked child inherits the patch
+            if name == _CREATE_GROUP and encrypts_groups():
+                encrypt = import_module("gradsum.torch")._override.encrypt_group
+                return encrypt(original, *args, **kwargs)
             return original(*args, **kwargs)
         around = getattr(import_module("gradsum.torch")._override, method)
         if module.is_initialized():
@@ -108,14 +132,14 @@ def _patch_master_address() -> None:
     module.rendezvous = wrapper
 
 
-def _require_overridden_names() -> None:
-    """Raise UsageError if torch lacks a function that ``--override-backend`` patches."""
+def _require_names(feature: str, *names: str) -> None:
+    """Raise UsageError if torch lacks a function that a feature patches."""
     module = sys.modules.get(_C10D)
-    for name in _OVERRIDDEN:
+    for name in names:
         if module is not None and not hasattr(module, name):
             version = sys.modules["torch"].__version__
             raise import_module("gradsum.errors").UsageError(
-                f"--override-backend needs {_C10D}.{name}, which torch {version} does not have",
+                f"{feature} needs {_C10D}.{name}, which torch {version} does not have",
                 hint="upgrade gradsum, or install a release of torch that it supports",
             )
 
@@ -143,13 +167,28 @@ def record_wait() -> Iterator[None]:
             os.unlink(os.path.join(folder, name))
 
 
-def record_join() -> None:
-    """Tell the launcher and later child processes that this process has joined the job."""
-    global _has_joined
-    _has_joined = True
+def record_join(*, is_encrypted: bool) -> None:
+    """Tell the launcher and later child processes that this process has joined the job.
+
+    Args:
+        is_encrypted: Whether the job encrypts, and may have several machines.
+    """
+    global _joined_pid, _is_job_encrypted
+    is_launched = _is_overriding() or (os.environ.get(ENCRYPT_VARIABLE) == "1" and not is_helper())
+    _joined_pid, _is_job_encrypted = os.getpid(), is_encrypted
     _leave_marker(JOINED)
-    if _is_overriding():
+    if is_launched:
         os.environ[WORKER_VARIABLE] = str(os.getpid())
+        os.environ[ENCRYPT_VARIABLE] = "1" if is_encrypted else ""
+    if is_encrypted and _C10D in sys.modules:
+        _require_names("encryption", _CREATE_GROUP)
+        _patch(_CREATE_GROUP, _OVERRIDDEN[_CREATE_GROUP])
+
+
+def record_leave() -> None:
+    """Leave later process groups alone, unless a launcher has started this process for the job."""
+    global _is_job_encrypted
+    _is_job_encrypted = False
 
 
 def _record_start() -> None:
@@ -173,13 +212,12 @@ def _watch_for_training(dist: Any) -> None:
         steps += 1
         if steps < _UNUSED_STEPS or dist.get_world_size() == 1:
             return
-        if _has_joined or _has_marker(JOINED):
+        if _joined_pid or _has_marker(JOINED):
             return
         with suppress(OSError, KeyError), open(f"{os.environ[NODE_VARIABLE]}/{_TOLD}", "xb"):
             import_module("logging").getLogger("gradsum").warning(
-                "gradsum: no worker joined the job, so the gradients bypass the service%s; add "
-                '--override-backend, or call init_process_group("gradsum")',
-                " and are not encrypted" if os.environ.get("GRADSUM_KEYS") else "",
+                "gradsum: no worker joined the job, so the gradients bypass the service; add "
+                '--override-backend, or call init_process_group("gradsum")'
             )
 
     import_module("torch.optim.optimizer").register_optimizer_step_post_hook(after_step)
@@ -216,17 +254,19 @@ def start() -> None:
     if os.environ.get("GRADSUM_RESTART_COUNT", "0") != "0":
         _postpone_full_collection()
     atexit.register(_record_start)
-    if _is_overriding():
+    if _is_overriding() or encrypts_groups():
         sys.meta_path.insert(0, _TorchFinder())
 
 
 def register() -> None:
     """Register the gradsum backend with torch.distributed, if that is available.
 
-    It raises only if this release of torch cannot obey ``--override-backend``.
+    It raises only if this release of torch cannot obey ``--override-backend``, or cannot encrypt.
     """
     if _is_overriding():
-        _require_overridden_names()
+        _require_names("--override-backend", *_OVERRIDDEN)
+    elif encrypts_groups():
+        _require_names("encryption", _CREATE_GROUP)
     try:
         dist = import_module("torch.distributed")
         if not dist.is_available() or hasattr(dist.Backend, "GRADSUM"):
@@ -243,6 +283,8 @@ def register() -> None:
             for name, method in _OVERRIDDEN.items():
                 _patch(name, method)
             return
+        if encrypts_groups():
+            _patch(_CREATE_GROUP, _OVERRIDDEN[_CREATE_GROUP])
         if os.environ.get("GRADSUM_LAUNCHER") and not os.environ.get("MASTER_ADDR"):
             _patch_master_address()
         if NODE_VARIABLE in os.environ and not os.environ.get(WORKER_VARIABLE):

@@ -39,6 +39,7 @@ from gradsum.deploy.bench.pattern import find_conflict, get_itemsize
 from gradsum.deploy.bench.payload import Mismatch, Payload, shapes
 from gradsum.deploy.bench.report import BenchConfig, report, table
 from gradsum.scheduler.estimator.link_bytes import PRECISIONS
+from gradsum.worker.data_parallel.backend.override import suspend_override
 from gradsum.worker.public import api
 from gradsum.worker.session.global_session import default
 from gradsum.worker.session.session import Session
@@ -244,7 +245,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     torch.set_num_threads(1)
     api.init()
     if args.gloo or args.ddp:
-        dist.init_process_group("gloo", timeout=_GLOO_TIMEOUT)
+        with suspend_override():  # this contender is Gloo itself, and its numbers are made up
+            dist.init_process_group("gloo", timeout=_GLOO_TIMEOUT)
     counts = shapes(args.bytes, args.tensors, get_itemsize(args.precision))
     payload = Payload(counts, api.rank(), api.size(), args.wire, args.precision)
     dtype = torch.bfloat16 if args.precision == "bf16" else torch.float32

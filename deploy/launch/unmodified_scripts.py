@@ -13,7 +13,14 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-from _gradsum_autoload import JOINED, NODE_VARIABLE, OVERRIDE_VARIABLE, STARTED, WORKER_VARIABLE
+from _gradsum_autoload import (
+    ENCRYPT_VARIABLE,
+    JOINED,
+    NODE_VARIABLE,
+    OVERRIDE_VARIABLE,
+    STARTED,
+    WORKER_VARIABLE,
+)
 from gradsum.deploy.launch.node import has_all_markers
 from gradsum.system.summary_notes import Topic, read_notes
 
@@ -21,13 +28,19 @@ _SITE: Final = Path(__file__).with_name("startup")
 
 
 def prepare_workers(
-    env: Mapping[str, str], *, override: bool, preload: bool = False
+    env: Mapping[str, str], *, override: bool, encrypts: bool = False, preload: bool = False
 ) -> dict[str, str]:
-    """Return the variables to add to the workers' ``env``."""
+    """Return the variables to add to the workers' ``env``.
+
+    Args:
+        encrypts: Whether the job has keys and several machines, so that its groups are taken over.
+    """
     variables = {OVERRIDE_VARIABLE: "1"} if override else {}
     if WORKER_VARIABLE in env:  # a worker of another job has started this launcher
         variables[WORKER_VARIABLE] = ""
-    if override or preload or not _has_autoload(env):
+    if encrypts or ENCRYPT_VARIABLE in env:
+        variables[ENCRYPT_VARIABLE] = "1" if encrypts else ""
+    if override or encrypts or preload or not _has_autoload(env):
         variables |= prepare_site(env)
     return variables
 

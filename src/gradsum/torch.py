@@ -16,6 +16,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, TypeVar
 
+import torch.distributed as dist
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
@@ -26,7 +27,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel import node_group
 from gradsum.worker.data_parallel import sparse_option as sparse
-from gradsum.worker.data_parallel.backend import creation, override, process_group
+from gradsum.worker.data_parallel.backend import creation, override, plain_groups, process_group
 from gradsum.worker.data_parallel.backend.timeouts import find_script_timeout
 from gradsum.worker.data_parallel.ddp import ddp_hook
 from gradsum.worker.data_parallel.fsdp import fsdp_hook
@@ -55,12 +56,14 @@ def init_node_group(backend: str | None = None, **options: Any) -> None:
 
     Raises:
         UsageError: If a process group exists, or this node is unlike those of the running job.
+            With keys, also if the node has ranks on several machines.
         MismatchError: If the nodes that start the job have different numbers of ranks.
     """
     if not api.is_initialized():
         api.init()
     with override.suspend_override():
         node_group.init_node_group(default.get(), backend, options)
+    plain_groups.require_local_node(default.get())
 
 
 def attach(
@@ -91,7 +94,8 @@ def attach(
     Raises:
         TypeError: If the model is of another type.
         UsageError: If the process group does not contain all workers of the job, or after
-            ``init_node_group`` exactly those of this node.
+            ``init_node_group`` exactly those of this node. With keys, also if it spans machines
+            and gradsum has not taken it over, since its calls would be in plain text.
         MismatchError: If ranks have meshes of different shapes, or nodes have different models.
     """
     require_compressor(compression)
@@ -109,6 +113,7 @@ def attach(
         api.init()
     if isinstance(model, DistributedDataParallel):
         client = default.get()
+        plain_groups.require_encrypted_group(client, model.process_group)
         chosen = resolve_compression(client, compression, client.session.settings.compression)
         ddp_hook.attach(client, model, chosen, sparse_gradients)
         if sparse_gradients:
@@ -120,6 +125,7 @@ def attach(
             "attach(compression=) is not supported for a sharded model",
             hint="call fully_shard() with mp_policy=MixedPrecisionPolicy(reduce_dtype=...)",
         )
+    plain_groups.require_encrypted_group(default.get(), dist.group.WORLD)
     fsdp_hook.attach(default.get(), model)
     return model
 
@@ -141,7 +147,10 @@ def _join(
 
 def _create_group(options: Any, pg_options: Any) -> process_group.GradsumGroup:
     """Create a process group for torch; also called by ``_gradsum_autoload``."""
-    return creation.create_group(options, pg_options, _override.join_job)
+    group = creation.create_group(options, pg_options, _override.join_job)
+    if group.parts.sealed is not None:  # Gloo and NCCL cannot take its calls once the job is left
+        default.stay_for_exit_handlers()
+    return group
 
 
 _override = override.BackendOverride(api.load_settings, _join)  # for ``_gradsum_autoload``

@@ -56,6 +56,8 @@ class GroupRequest:
         self.options_name = "backend_options" if is_renamed else "pg_options"
         self.options = given.get(self.options_name)
         self.backend = str(given["backend"]).lower()
+        self.backends = {pair.rpartition(":")[2] for pair in self.backend.split(",")}
+        self.name = str(given["group_name"])
         self.rank: int = given["group_rank"]
         self.size: int = given["group_size"]
         self.ranks: list[int] = given["global_ranks_in_group"]

@@ -48,6 +48,7 @@ class GlobalSession:
         self._record_signal = RecordSignal()
         self._previous = sys.excepthook  # the hook that ours chains to
         self._hooked = False
+        self._stays_for_handlers = False
 
     def open(self, settings: Settings) -> None:
         """Join the job. Do nothing if already initialized with the same settings."""
@@ -57,7 +58,8 @@ class GlobalSession:
                 raise UsageError(
                     "gradsum.init() was called, but gradsum is already initialized with "
                     "different settings",
-                    hint="call gradsum.shutdown() first",
+                    hint="call it before init_process_group(), which may join the job, or call "
+                    "gradsum.shutdown() first",
                 )
             return
         who = "[w]" if settings.rank is None else f"[w{settings.rank}]"
@@ -91,14 +93,33 @@ class GlobalSession:
             text, _, _ = str(error).partition("\n\nAt:\n")  # drop the stack of a C++ callback
             self.client.session.abort(f"{type(error).__name__}: {text}")
 
+    def stay_for_exit_handlers(self) -> None:
+        """Leave a healthy job only after all exit handlers, which may call collectives."""
+        from gradsum.worker.session.last_at_exit import run_last_at_exit
+
+        if not self._stays_for_handlers:
+            self._stays_for_handlers = True
+            run_last_at_exit(self._leave_at_exit)
+
     def _end(self) -> None:
         """Leave the job at exit, reporting any uncaught exception that our hook missed."""
         error = getattr(sys, "last_value", None)
         if error is not None and sys.excepthook != self._failed:
             self._abort(error)
-        with contextlib.suppress(GradsumError, SystemExit):
+        if not self._stays_for_handlers or not self._is_healthy():
+            self._leave_at_exit()
+
+    def _is_healthy(self) -> bool:
+        try:
             self.get().session.check()
+        except (GradsumError, SystemExit):
+            return False
+        return True
+
+    def _leave_at_exit(self) -> None:
+        if self._is_healthy():
             self.has_exited = True
+        error = getattr(sys, "last_value", None)
         try:
             self.close()
         except SystemExit:  # the job has released this rank already

@@ -38,9 +38,16 @@ class JobStart(NamedTuple):
 
 
 def identify_place() -> bytes:
-    """Return a digest that the workers of one launcher on one machine share."""
-    here = repr((socket.gethostname(), machine(), os.environ.get(NODE_VARIABLE)))
-    return hashlib.blake2b(here.encode(), digest_size=8).digest()
+    """Return a digest that the workers of one launcher on one machine share.
+
+    If srun or mpirun starts several launchers on a machine, they count as one.
+    """
+    env = os.environ
+    sizes = {env[name] for name in ("GRADSUM_NODE_SIZE", "LOCAL_WORLD_SIZE") if name in env}
+    shares_machine = "GRADSUM_LAUNCHER" in env and len(sizes) > 1
+    launcher = None if shares_machine else env.get(NODE_VARIABLE)
+    place = repr((socket.gethostname(), machine(), launcher))
+    return hashlib.blake2b(place.encode(), digest_size=8).digest()
 
 
 def agree_on_start(session: Session) -> JobStart | None:

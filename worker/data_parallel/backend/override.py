@@ -1,7 +1,9 @@
-"""``--override-backend``: creates gradsum's process groups where a script asks for NCCL or Gloo.
+"""Creates gradsum's process groups where a script asks for NCCL or Gloo.
 
-- The default group is replaced if it has the size of the job. Other groups are replaced if the
-  default group was, so a script that names "gradsum" or calls ``init_node_group`` keeps its own.
+- With ``--override-backend``, the default group is replaced if it has the size of the job. Other
+  groups are replaced if the default group was.
+- With keys, a group that spans machines is replaced also without that option, and also if the
+  script has named "gradsum" for its default group. One that cannot be replaced is refused.
 - ``get_backend()`` names the backend that runs the other collectives, since scripts and libraries
   choose devices and code paths by it. ``group.name()`` is "gradsum".
 - Torch's other names for NCCL are replaced only where that is not refused, and in a subgroup only
@@ -18,11 +20,14 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 import torch.distributed as dist
 
+from _gradsum_autoload import encrypts_groups, is_helper
 from gradsum.errors import ConfigError, GradsumError, Refused
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import Moved, StatusQuery, StatusReply
@@ -40,8 +45,14 @@ from gradsum.worker.compat.c10d import (
 )
 from gradsum.worker.data_parallel.backend.creation import Join, Replacement
 from gradsum.worker.data_parallel.backend.devices import NAME, find_nccl_name
-from gradsum.worker.data_parallel.backend.job_start import find_master_address
+from gradsum.worker.data_parallel.backend.job_start import find_master_address, identify_place
 from gradsum.worker.data_parallel.backend.nccl_links import pass_on_device
+from gradsum.worker.data_parallel.backend.plain_groups import (
+    Obstacle,
+    create_on_one_machine,
+    needs_encryption,
+    refuse_group,
+)
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.script_store import needs_own_store, open_own_store
@@ -61,6 +72,26 @@ log = logging.getLogger(__name__)
 _REPLACED: Final = frozenset(("nccl", "gloo", "undefined"))
 _NCCL_VARIANTS: Final = frozenset(("nccl2", "nccl-legacy", "nccl-lazy"))
 _is_suspended: Final = ContextVar("is_suspended", default=False)
+
+_OTHER_BACKEND: Final = Obstacle("only NCCL and Gloo are replaced", 'ask for "nccl" or "gloo"')
+_OTHER_SUBGROUP: Final = Obstacle(
+    "only Gloo and the default group's NCCL are replaced", "omit backend= in new_group()"
+)
+_COMPILER: Final = Obstacle(
+    "torch.compile requires that backend for its own group",
+    "set torch._dynamo.config.enable_compiler_collectives = False",
+)
+_SECOND_DEFAULT: Final = Obstacle(  # it reaches processes outside of the job, such as vLLM's
+    "it is a second default group", "let the workers of only one machine be its members"
+)
+_HELPER: Final = Obstacle(
+    "a child process of a worker creates it",
+    "create it in the workers themselves, and let dcp.async_save() use a thread",
+)
+_LEFT: Final = Obstacle("the worker has left the job", "create it before gradsum.shutdown()")
+_ELASTIC: Final = Obstacle(
+    "the job is elastic", "call gradsum.torch.init_node_group() instead of init_process_group()"
+)
 
 
 @contextmanager
@@ -119,81 +150,159 @@ class BackendOverride:
     def create_group(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run torch's function that creates a group, with the backend "gradsum" if it applies."""
         request = GroupRequest(original, args, kwargs)
-        if _is_suspended.get() or not self._should_replace(request) or _stays_local(request):
-            start = None if request.is_default else getattr(dist.group.WORLD, "job_start", None)
-            pass_on_device(request)
-            return request.create_on(start.isolate_store(request.store) if start else request.store)
-        leave = None
-        if request.is_default:
-            try:
-                client, leave = self.join_job(request.rank, request.size, request.timeout)
-            except Refused as error:
-                if OTHER_SIZE not in error.message or not _is_nested(self._load_settings()):
-                    raise
-                reason = f"a worker has started its ranks: {error.message}"
-                _warn_not_replaced(request, reason, self._load_settings(), is_resized=True)
-                return original(*args, **kwargs)
-            require_compatible(OVERRIDE, client.features)
+        if _is_suspended.get() or NAME in request.backends:
+            return _create_as_asked(request)
+        if not request.is_default:
+            is_overridden = getattr(dist.group.WORLD, "is_replacement", False)
+            return _create_subgroup(request, is_wanted=is_overridden and not _stays_local(request))
+        if dist.is_initialized():
+            return self._keep_default_group(request, _SECOND_DEFAULT)
+        if request.size == 1 and multiprocessing.parent_process():
+            return _create_as_asked(request)
+        settings = self._load_settings()
+        is_tentative = bool(request.backends & _NCCL_VARIANTS)
+        obstacle = self._find_obstacle(request, settings, is_tentative=is_tentative)
+        if obstacle is not None:
+            return self._keep_and_warn(request, obstacle, settings)
+        try:
+            client, leave = self.join_job(request.rank, request.size, request.timeout)
+        except Refused as error:
+            if OTHER_SIZE not in error.message or not _is_nested(settings):
+                raise
+            reason = f"a worker has started its ranks: {error.message}"
+            return self._keep_and_warn(request, _describe_own_ranks(reason, settings), settings)
+        require_compatible(OVERRIDE, client.features)
         if multiprocessing.parent_process() is None:  # a forked child runs no exit handlers
             leave = None
-        group, store = request.create(NAME, Replacement(request.backend, request.options, leave))
-        if isinstance(group, GradsumGroup):  # else this rank is not a member
-            name = request.backend
-            without_nccl = name.replace(find_nccl_name(name) or "nccl", "gloo")
-            rename_backend(group, name if group.has_nccl else without_nccl)
-            has_cpu = "cpu" in name or (name == "undefined" and BEFORE_TORCH_2_6)
-            if group.has_nccl and not has_cpu:
-                set_default_device(group, "cuda")
-        return group, store
+        return _create_replacement(request, leave)
 
-    def _should_replace(self, request: GroupRequest) -> bool:
-        backends = {pair.rpartition(":")[2] for pair in request.backend.split(",")}
+    @raises_runtime_errors
+    def encrypt_group(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Like ``create_group``, but replace only a group that spans machines, to encrypt it."""
+        request = GroupRequest(original, args, kwargs)
+        if _is_suspended.get() or NAME in request.backends:
+            return _create_as_asked(request)
+        if not request.is_default:
+            return _create_subgroup(request, is_wanted=False)
+        if is_helper() or (default.client is None and multiprocessing.parent_process()):
+            return self._keep_default_group(request, _HELPER)
         if dist.is_initialized():
-            # A second default group reaches processes outside of the job, such as vLLM's.
-            world: Any = dist.group.WORLD
-            is_overridden = isinstance(world, GradsumGroup) and world.is_replacement
-            is_foreign = request.is_default or request.is_for_compiler
-            if not is_overridden or is_foreign:
-                return False
-            return backends <= _REPLACED | {find_nccl_name(dist.get_backend())}
-        if NAME in backends or (request.size == 1 and multiprocessing.parent_process()):
-            return False
-        settings = self._load_settings()
-        workers = settings.world_size or request.size
-        variants = set(filter(find_backend_creator, backends & _NCCL_VARIANTS))
-        is_resized = False
-        if not backends <= _REPLACED | variants:
-            reason = "only NCCL and Gloo are replaced"
-        elif request.size != workers:
-            reason = f"its world size is {request.size}, and that of the job is {workers}"
-            is_resized = True
-        else:
-            reason = self._find_refusal(request, settings) if variants else ""
-        if reason:
-            _warn_not_replaced(request, reason, settings, is_resized=is_resized)
-        return not reason
+            return self._keep_default_group(request, _SECOND_DEFAULT)
+        if default.client is None and default.settings is not None:
+            return self._keep_default_group(request, _LEFT)
+        if request.size == 1 or not self._requires_encryption():
+            return _create_as_asked(request)
+        settings = self._load_settings() if default.client is None else _read_joined_settings()
+        if obstacle := self._find_obstacle(request, settings, is_tentative=True):
+            return self._keep_default_group(request, obstacle)
+        self._leave = None  # the script has not asked that this group's end leave the job
+        places = default.get().session.gather("machines of the group", identify_place())
+        if len(set(places.values())) == 1:
+            return _create_as_asked(request)
+        return _create_replacement(request, None)
 
-    def _find_refusal(self, request: GroupRequest, settings: Settings) -> str:
-        """Return why replacing a default group would be refused, or "". This may join the job."""
+    def _requires_encryption(self) -> bool:
+        """Return whether this process belongs to a job with keys that may have several machines."""
+        if is_helper() or default.settings is not None:
+            return encrypts_groups()
+        return self._load_settings().encrypts and os.environ.get("GROUP_WORLD_SIZE") != "1"
+
+    def _keep_default_group(self, request: GroupRequest, obstacle: Obstacle) -> Any:
+        """Create a default group with its own backend, unless that would send plain text."""
+        create = partial(_create_as_asked, request)
+        if not self._requires_encryption():
+            return create()
+        if request.backend == "mpi" and _has_remote_ranks(self._load_settings()):
+            refuse_group(request.backend, obstacle)  # it has all ranks of mpirun, and no store
+        return create_on_one_machine(request, obstacle, create)
+
+    def _keep_and_warn(self, request: GroupRequest, obstacle: Obstacle, settings: Settings) -> Any:
+        """Say why a default group keeps its backend, here and in the launcher's summary."""
+        log.warning(
+            "%s leaves a %r process group alone: %s; its sums do not use the service; %s",
+            "gradsum run" if settings.drop_in else "--override-backend",
+            request.backend,
+            *obstacle,
+        )
+        add_notes(settings.node, Topic.KEPT_BACKEND, "; ".join(obstacle))
+        return self._keep_default_group(request, obstacle)
+
+    def _find_obstacle(
+        self, request: GroupRequest, settings: Settings, *, is_tentative: bool
+    ) -> Obstacle | None:
+        """Return why the first default group cannot be replaced, if so.
+
+        Args:
+            is_tentative: Whether to find out now what would refuse the replacement later.
+        """
+        variants = set(filter(find_backend_creator, request.backends & _NCCL_VARIANTS))
+        if not request.backends <= _REPLACED | variants:
+            return _OTHER_BACKEND
+        workers = settings.world_size or request.size
+        if request.size != workers:
+            reason = f"its world size is {request.size}, and that of the job is {workers}"
+            return _describe_own_ranks(reason, settings)
+        return self._find_refusal(request, settings) if is_tentative else None
+
+    def _find_refusal(self, request: GroupRequest, settings: Settings) -> Obstacle | None:
+        """Return why replacing a default group would be refused, if so. This may join the job."""
         if request.is_reconfigurable:
-            return "it has enable_reconfigure=True"
+            return Obstacle("it has enable_reconfigure=True", "omit that argument")
         if (settings.launcher and settings.world_size is None) or _is_known_elastic(settings):
-            return "the job is elastic"
+            return _ELASTIC
         try:
             client, self._leave = self.join_job(request.rank, request.size, request.timeout)
         except (ConfigError, Refused) as error:
-            return error.message
+            return Obstacle(error.message, error.hint or "see gradsum doctor")
         if find_conflict(OVERRIDE, client.features):
-            return "the job is elastic"
+            return _ELASTIC
         session = client.session
         if not all(session.gather("same ranks", request.rank == session.rank).values()):
-            return "its ranks differ from those of the job"
-        return ""
+            return Obstacle("its ranks differ from those of the job", "pass rank=gradsum.rank()")
+        return None
+
+
+def _create_subgroup(request: GroupRequest, *, is_wanted: bool) -> Any:
+    """Replace a subgroup if that is wanted and possible, or if its calls must be encrypted."""
+    is_needed = not is_helper() and needs_encryption(request.ranks)
+    if not is_wanted and not is_needed:
+        return _create_as_asked(request)
+    if request.is_for_compiler:
+        obstacle = _COMPILER
+    elif not request.backends <= _REPLACED | {find_nccl_name(dist.get_backend())}:
+        obstacle = _OTHER_SUBGROUP
+    elif default.client is None and not is_wanted:
+        obstacle = _LEFT
+    else:
+        return _create_replacement(request, None)
+    if is_needed and request.backend != "fake":
+        refuse_group(request.backend, obstacle)
+    return _create_as_asked(request)
+
+
+def _create_as_asked(request: GroupRequest) -> Any:
+    """Create a group with the backend that the script has named."""
+    start = None if request.is_default else getattr(dist.group.WORLD, "job_start", None)
+    pass_on_device(request)
+    return request.create_on(start.isolate_store(request.store) if start else request.store)
+
+
+def _create_replacement(request: GroupRequest, leave: Callable[[], None] | None) -> Any:
+    """Create a group with the backend "gradsum", under the name of the one that it replaces."""
+    group, store = request.create(NAME, Replacement(request.backend, request.options, leave))
+    if isinstance(group, GradsumGroup):  # else this rank is not a member
+        name = request.backend
+        without_nccl = name.replace(find_nccl_name(name) or "nccl", "gloo")
+        rename_backend(group, name if group.has_nccl else without_nccl)
+        has_cpu = "cpu" in name or (name == "undefined" and BEFORE_TORCH_2_6)
+        if group.has_nccl and not has_cpu:
+            set_default_device(group, "cuda")
+    return group, store
 
 
 def _is_known_elastic(settings: Settings) -> bool:
     """Ask the coordinator without joining, since the script may join later with other settings."""
-    if settings.drop_in or not settings.coordinator:
+    if settings.drop_in or not settings.coordinator or default.client is not None:
         return False
     try:
         first, *others = parse_addresses(settings.coordinator)
@@ -206,32 +315,32 @@ def _is_known_elastic(settings: Settings) -> bool:
     return isinstance(reply, Moved)  # only an elastic job has a standby
 
 
-def _warn_not_replaced(
-    request: GroupRequest, reason: str, settings: Settings, *, is_resized: bool
-) -> None:
-    """Say why a default group keeps its backend, here and at the end of the launcher's output."""
-    remedy = ""
-    if is_resized:
-        launcher = "gradsum run" if settings.drop_in else "the launcher"
-        remedy = (
-            '. If the script starts its ranks itself, as with mp.spawn, see "Keep your launcher" '
-            f"in docs/reference/launchers.md, or let {launcher} start them with --nproc-per-node"
-        )
-    log.warning(
-        "%s leaves a %r process group alone: %s; its sums are not encrypted, and do not use the "
-        "service%s",
-        "gradsum run" if settings.drop_in else "--override-backend",
-        request.backend,
+def _describe_own_ranks(reason: str, settings: Settings) -> Obstacle:
+    """Return the obstacle of a default group whose size is not that of the job."""
+    launcher = "gradsum run" if settings.drop_in else "the launcher"
+    return Obstacle(
         reason,
-        remedy,
+        'if the script starts its ranks itself, as with mp.spawn, see "Keep your launcher" '
+        f"in docs/reference/launchers.md, or let {launcher} start them with --nproc-per-node",
     )
-    add_notes(settings.node, Topic.KEPT_BACKEND, f"{reason}{remedy}")
+
+
+def _read_joined_settings() -> Settings:
+    """Return the session's settings with the job's size, which the coordinator may have chosen."""
+    session = default.get().session
+    return replace(session.settings, world_size=session.size)
+
+
+def _has_remote_ranks(settings: Settings) -> bool:
+    """Return whether the launcher says that some workers are on other machines."""
+    is_known = settings.origin("local_size") != "default"
+    return is_known and settings.local_size < (settings.world_size or 0)
 
 
 def _stays_local(request: GroupRequest) -> bool:
     """Return whether torch is to create a subgroup, because it lies within one machine."""
     world: Any = dist.group.WORLD
-    if request.is_default or world.job_start is None or default.client is None:
+    if world.job_start is None or default.client is None:
         return False
     is_available = world.has_nccl or not find_nccl_name(request.backend)
     is_drop_in = default.client.session.settings.drop_in

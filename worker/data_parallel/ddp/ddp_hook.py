@@ -125,7 +125,7 @@ class BucketSums:
         model = self._model()
         require_static_divisor(model)
         if self._can_capture and model is not None and is_capturing(bucket.buffer().device):
-            if not is_seen(model.process_group):  # gradsum's own group warns, or refuses with keys
+            if not is_seen(model.process_group):  # else the group announces the sum, or refuses it
                 announce_captured_sums(self._client, session.rank)
             return allreduce_hook(model.process_group, bucket)
         self._drift.count_all_reduce()

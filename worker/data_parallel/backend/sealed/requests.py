@@ -20,7 +20,7 @@ from gradsum.worker.exchange.reductions import can_reduce
 from gradsum.worker.tensors.nested import list_tensors
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
-NO_ENCRYPT: Final = "start the job with --no-encrypt, which sends everything in plain text"
+NO_ENCRYPT: Final = "allow plain text with --no-encrypt or GRADSUM_ENCRYPT=0 on all machines"
 
 _KEYWORDS: Final = """tensor tensors output output_tensor output_tensors output_lists outputs
     input input_tensor input_tensors input_list inputs output_split_sizes input_split_sizes
