@@ -178,6 +178,20 @@ def test_weights_equal_those_of_stock_torch(get_job, launcher, wrapper, practice
 
 
 @pytest.mark.long
+def test_attach_keeps_its_weights_in_an_encrypted_group_and_refuses_a_capture(tmp_path):
+    cases = ["weights-ddp-unused", "weights-fsdp-bfloat16"]
+    plain = run_job(tmp_path / "plain", "attach", 2, cases)
+    job = run_job(tmp_path / "encrypted", "encrypted-attach", 2, [*cases, "captured-ddp"])
+    for case in cases:
+        assert [it["weights"] for it in job.read(case)] == [
+            it["weights"] for it in plain.read(case)
+        ]
+    for rank in job.read("captured-ddp"):
+        assert "captured in a CUDA graph" in rank["error"] and "--no-encrypt" in rank["error"]
+    assert "run on NCCL" not in job.log
+
+
+@pytest.mark.long
 def test_compiled_weights_equal_those_of_stock_torch(tmp_path):
     case = "weights-ddp-compiled"
     attached = run_job(tmp_path / "attach", "attach", 2, [f"stock-{case}", case])

@@ -43,11 +43,12 @@ def is_encrypted(group):
     return group.name() == "gradsum" and group.parts.sealed is not None
 
 
-def train(**options):
+def train(group=None, **options):
     """Return the weights and buffers of a model that starts differently on each rank."""
     torch.manual_seed(RANK)
     layers = torch.nn.Embedding(9, 8, sparse=True), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
-    model = gradsum.torch.attach(DistributedDataParallel(torch.nn.Sequential(*layers)), **options)
+    model = DistributedDataParallel(torch.nn.Sequential(*layers), process_group=group)
+    gradsum.torch.attach(model, **options)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for _ in range(3):
         optimizer.zero_grad()
@@ -121,6 +122,7 @@ def unlaunched():
     init_process_group("first")
     with refused("GRADSUM_OVERRIDE_BACKEND=1"):
         train()
+    train(dist.new_group(backend="gradsum"))  # as under ray.train
     dist.destroy_process_group()
 
     init_process_group("second")  # attach() has joined the job

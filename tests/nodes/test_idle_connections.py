@@ -10,7 +10,7 @@ from tests.support.polling import until
 WORKER = Path(__file__).with_name("idle_worker.py")
 MEMORY = 7  # seconds for which the firewall knows an idle connection
 NODES = "--nnodes 2 --master-addr 10.82.0.2 --node-rank"
-SERVE = "launch --serve --coordinator 10.82.0.2:7700"
+SERVE = "launch --serve --no-encrypt --coordinator 10.82.0.2:7700"  # torch creates all groups
 CONNECT = """
 import os, torch.distributed as dist
 from gradsum.worker.exchange import gloo, gloo_errors

@@ -25,9 +25,7 @@ class On(Enum):
     STATE = "state that gradsum keeps in an optimizer's state dict, or a split model"
     STEPS = "a wrapped optimizer or another feature that follows steps"
     WRAP = "`DistributedOptimizer`"
-    GROUPS = (
-        "`--override-backend`, encryption, or `cross_barrier` with `--nonblocking`"
-    )
+    GROUPS = "`--override-backend`, encryption, or `cross_barrier` with `--nonblocking`"
     DRIFT = "`attach()`, or the backend's first group"
     LOCAL_STEPS = "`LocalSGD`, `DiLoCo` or `slack`"
     SPLIT = "a split model"

@@ -34,7 +34,8 @@ LAUNCHERS = {
     "divide": f"run --divide-last {_TORCHRUN} -m",
     "gather": f"run --collectives gather {_TORCHRUN} -m",
     "all": f"run --collectives all {_TORCHRUN} -m",
-    "attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",
+    "attach": f"launch --serve --no-encrypt {_TORCHRUN} -- {{python}} -m",  # with torch's NCCL
+    "encrypted-attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",
     "nodes": "launch --serve --min-workers {gpus} -- {python} -m",
     "nodes-again": "launch --serve --min-workers {gpus} --max-restarts 1 -- {python} -m",
     "nodes-often": "launch --serve --min-workers {gpus} --max-restarts 3 -- {python} -m",

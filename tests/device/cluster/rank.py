@@ -21,6 +21,8 @@ from tests.device.cluster import cases, frameworks, halves, rules, unlike_nodes,
 from tests.device.cluster.models import Place
 from tests.device.simulator import costs, nccl
 
+_ATTACHING = ("attach", "encrypted-attach", "nodes")
+
 
 def main(launcher, *names):
     nccl.install()
@@ -46,7 +48,7 @@ def main(launcher, *names):
     gc.freeze()  # or the collection before each case takes a second
     for name in names:
         function, wrapper, *variant = name.removeprefix("stock-").split("-")
-        attaches = launcher in ("attach", "nodes") and not name.startswith("stock-")
+        attaches = launcher in _ATTACHING and not name.startswith("stock-")
         gc.collect()
         start = time.process_time()
         result = functions[function](Place(name, rank, wrapper, attaches), *variant)

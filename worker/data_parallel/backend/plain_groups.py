@@ -36,7 +36,7 @@ class Obstacle(NamedTuple):
 _TOO_EARLY: Final = Obstacle(
     "it was created before the worker joined the job",
     "start the job with gradsum run, set GRADSUM_OVERRIDE_BACKEND=1, call gradsum.init() before "
-    "init_process_group()",
+    'init_process_group(), give DDP process_group=dist.new_group(backend="gradsum")',
 )
 _WIDE_NODE: Final = Obstacle(
     "init_node_group() leaves a node's calls to that backend",
