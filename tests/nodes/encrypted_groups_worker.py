@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+from functools import partial
 
 RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 
@@ -125,16 +126,19 @@ def unlaunched():
     train(dist.new_group(backend="gradsum"))  # as under ray.train
     dist.destroy_process_group()
 
-    init_process_group("second")  # attach() has joined the job
-    assert is_encrypted(dist.group.WORLD)
-    train()
-    dist.destroy_process_group()
-
     with refused("a node of their own"):
         gradsum.torch.init_node_group()
     dist.destroy_process_group()
 
+    init_process_group("second")  # attach() has joined the job
+    assert is_encrypted(dist.group.WORLD)
     gradsum.shutdown()
+    dist.barrier()
+    for call in dist.all_reduce, partial(dist.broadcast, src=0):
+        with refused("has left the job"):
+            call(torch.ones(1))
+    dist.destroy_process_group()
+
     init_process_group("third")
     assert dist.group.WORLD.name() == "gloo"
     dist.barrier()

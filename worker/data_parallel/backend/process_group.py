@@ -590,7 +590,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if any(t.device.type in self._excluded_devices or not sums.supports(t) for t in tensors):
             return None
-        if default.has_exited:
+        if default.has_exited or (self.parts.sealed and self.parts.client.session.closed):
             return None
         if self.parts.route is not None and is_diverted(self.parts.route, tensors, average):
             forward = partial(self._forward, call)
