@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gradsum.errors import ProtocolError
+from gradsum.proto.codec import pack
 from gradsum.proto.deflation import inflate
 from gradsum.proto.key_lists import KeyListCodec
 from gradsum.proto.limits import (
@@ -69,6 +70,7 @@ class Hello(NamedTuple):
     node_size: int = 0  # worker: their number, 0 if unknown
     auto_relay: bool = False  # worker: ``local`` is "relay" only because auto has chosen that
     site: str = ""  # the name of the machines with which it shares a slow uplink, "" for none
+    key: str = ""  # the ID of the sender's key; only the coordinator sets it (E19)
 
     @property
     def owner(self) -> str:
@@ -687,6 +689,11 @@ class Met(NamedTuple):
 
 class _ControlCodec(KeyListCodec):
     """Also checks the ranges of the fields that decide membership, and reads deflated messages."""
+
+    def encode(self, message: tuple[Any, ...]) -> bytes:
+        if type(message) is Hello and not message.key:  # coordinators of 0.9.0 lack that field
+            return pack(("Hello", *message[:-1]))
+        return super().encode(message)
 
     def decode(self, data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
         return super().decode(inflate(data, limit), limit)

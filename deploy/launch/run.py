@@ -6,7 +6,7 @@ import sys
 from dataclasses import replace
 
 from gradsum.deploy.commands.local_jobs import PREFIX
-from gradsum.deploy.launch import preloaded
+from gradsum.deploy.launch import preloaded, private_service
 from gradsum.deploy.launch.addresses import choose_site_address
 from gradsum.deploy.launch.child_processes import become_reaper
 from gradsum.deploy.launch.idle_relays import offer_threads
@@ -68,7 +68,13 @@ def run(launch: Launch, *notes: str) -> int:
     become_reaper()
     with scratch(PREFIX) as folder:
         if listing is None or launch.serve is None:
+            if plan.coordinator_options:
+                key = private_service.create_variables(launch.settings)
+                launch = replace(launch, env={**launch.env, **key})
             return Launcher(launch, console, folder, plan).run()
         from gradsum.deploy.launch.failover import FailoverLauncher  # it needs ZeroMQ
 
-        return FailoverLauncher(launch, console, folder, plan, launch.serve, listing).run()
+        settings = launch.serve
+        with private_service.share_variables(settings, listing.machines) as key:
+            launch = replace(launch, env={**launch.env, **key})
+            return FailoverLauncher(launch, console, folder, plan, settings, listing).run()

@@ -35,6 +35,7 @@ from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.errors import Unreachable
 from gradsum.proto.shard_limits import SIZED_VARIABLE
 from gradsum.proto.shm import memfd
+from gradsum.proto.transport import private_key
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits
 from gradsum.system.held_signal import has_signal, release_sigterm
@@ -167,14 +168,15 @@ class Service:
         """Start the servers, table servers and relay shards, for the coordinator at ``address``."""
         plan, where = self.plan, ("--coordinator", address)
         binds = [("--bind", host) if host else () for host in plan.spread or [plan.bind]]
+        key = private_key.tie_to(self._env, address)
         outer = ("--advertise", plan.advertise) if plan.advertise else ()
         for i in range(plan.servers):
             options = (*where, *outer, *binds[i % len(binds)])
             words = ["server", *options, "--shards", "1", *NO_HTTP]
-            self._start(f"s{i}", f"server {i}", *words, **{SIZED_VARIABLE: "1"})
+            self._start(f"s{i}", f"server {i}", *words, **key, **{SIZED_VARIABLE: "1"})
         for i in range(plan.table_servers):
             options = (*where, *outer, *binds[i % len(binds)])
-            self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options)
+            self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options, **key)
         for i in range(plan.relays):
             label, name = RELAY, "the relay of this machine"
             words = ["server", "--relay", *where]
@@ -186,7 +188,7 @@ class Service:
             if plan.relays > 1:
                 label, name = f"{label}{i}", f"shard {i} of {name}"
                 words += ["--shards", str(plan.relays), "--shard", str(i)]
-            self._start(label, name, *words, GRADSUM_LAUNCHER=launcher)  # so it may stand by
+            self._start(label, name, *words, **key, GRADSUM_LAUNCHER=launcher)  # so it may stand by
 
     def kill_members(self) -> list[Child]:
         """Kill and return all daemons but the coordinator, since their job is gone."""

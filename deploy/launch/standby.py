@@ -16,12 +16,14 @@ from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.listed_machines import Listing
 from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.launch.private_service import needs_private_key
 from gradsum.deploy.launch.reporter import OwnCoordinator, Reporter
 from gradsum.deploy.launch.service import COORDINATOR, NO_HTTP, Service
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.control import LauncherReport, LauncherState
+from gradsum.proto.transport import private_key
 from gradsum.proto.transport.announcer import Announcer
-from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.keys import PrivateKeys, keys_of
 from gradsum.proto.transport.ports import can_listen, free_port
 from gradsum.proto.transport.standby_links import StandbyLinks
 from gradsum.scheduler.coordinator.failover import DISCOVERY
@@ -69,8 +71,10 @@ class Standby:
         listed = list(map(str, listing.machines))
         self.reporter = Reporter(report, listed, settings, note, time.monotonic())
         self.obstacle = addresses.find_key_error(settings)
-        keys = keys_of(settings, "worker")
-        self._links = StandbyLinks(keys, min(settings.lease, DISCOVERY) / 2)
+        keys, private = keys_of(settings, "worker"), None
+        if needs_private_key(settings):
+            private = PrivateKeys(launch.env[private_key.VARIABLE], "worker")
+        self._links = StandbyLinks(keys or private, min(settings.lease, DISCOVERY) / 2)
         self._bind = addresses.look_up(listing.bind) or listing.bind
         self._announcer = Announcer(self._bind, launch.job, launch.failover, keys)
         self._port = listing.machines[layout.launcher % len(listed)].port  # if it is not listed

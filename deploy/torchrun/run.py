@@ -28,6 +28,7 @@ from gradsum.deploy.launch import (
     network,
     outer_address,
     planning,
+    private_service,
     separate_service,
     unmodified_scripts,
     worker_environment,
@@ -55,6 +56,7 @@ from gradsum.proto.address import (
 )
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shard_limits import require_ports
+from gradsum.proto.transport import private_key
 from gradsum.proto.transport.interfaces import CHOSEN
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.own_ports import MAPPING
@@ -122,6 +124,7 @@ class _LocalMachine:
         excluded = {*settings.unknown, VARIABLE}
         clean = worker_environment.clean(os.environ)
         self._env = {name: value for name, value in clean.items() if name not in excluded}
+        self._key = private_service.create_variables(settings)  # if it runs the coordinator
         self._node = NodeDirectory(folder)
         self._keeper: Keeper | None = None
         self._coordinator = ""
@@ -248,8 +251,10 @@ class _LocalMachine:
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
         self._coordinator = address
-        for name in CHOSEN, MAPPING:  # of an earlier round
+        for name in CHOSEN, MAPPING, private_key.VARIABLE:  # of an earlier round
             os.environ.pop(name, None)
+        if host == meeting.rank:
+            os.environ.update(private_key.tie_to(self._key, address))
         os.environ.update(
             plan.variables | addresses.choose_gloo_interface(bind, os.environ),
             GRADSUM_COORDINATOR=address,
@@ -419,7 +424,8 @@ class _LocalMachine:
         if keeper is None or keeper.plan != plan or not keeper.is_running:
             if keeper is not None:
                 keeper.close()
-            keeper = self._keeper = Keeper(plan, self._env, self._folder)
+            key = self._key if plan.coordinator_options else {}
+            keeper = self._keeper = Keeper(plan, self._env | key, self._folder)
         return keeper
 
     def _wait_for_others(self, plan: ServicePlan, has_finished: bool) -> dict[str, Any] | None:

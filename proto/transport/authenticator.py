@@ -4,7 +4,7 @@ pyzmq's authenticator answers authentication requests (ZAP) in a thread; this mo
 
 - A key without a role, or with a role that may not connect here, is refused.
 - Refused connections are counted, and logged at a limited rate with address and remedy.
-- Every message from an accepted connection carries its role as User-Id.
+- Every message from an accepted connection carries the ID of its key as User-Id.
 - No error ends the thread. If a request cannot be answered, the connection is refused, since the
   ZAP domain is enforced.
 """
@@ -23,17 +23,18 @@ from gradsum.proto.transport.keys import ADMITS, ENDED, Keys
 
 _EVERY: Final = 60.0  # seconds between two log lines about the same host and reason
 _MOST: Final = 10  # of such lines in that time, since strangers can have many hosts
+_PRIVATE: Final = "this service is private to its user; to share it, start it with --keys"
 _LOG = logging.getLogger("gradsum.security")
 _QUIET = logging.getLogger("gradsum.security.zap")
 
 
 class _ZapHandler(ThreadAuthenticator):
-    """Handles ZeroMQ authentication (ZAP) requests and labels each connection with its role."""
+    """Handles ZeroMQ authentication (ZAP) requests and labels each connection with its key."""
 
     def __init__(self, context: object, keys: Keys, failed: Callable[[Exception], None]) -> None:
         super().__init__(context, log=_QUIET)  # type: ignore[arg-type]
         self.host = ""  # address of the connection in question
-        self._keys = keys
+        self.keys = keys
         self._failed = failed
 
     async def handle_zap_message(self, msg: list[bytes]) -> None:
@@ -50,8 +51,8 @@ class _ZapHandler(ThreadAuthenticator):
                 self._send_zap_reply(msg[1], b"400", b"not now")
 
     def curve_user_id(self, client_public_key: bytes) -> str:
-        """Return the role of an accepted key."""
-        return self._keys.role_of(_text(client_public_key)) or ""
+        """Return the ID of an accepted key."""
+        return self.keys.allowed_keys().get(_text(client_public_key), "")
 
 
 def _text(key: bytes) -> bytes:
@@ -64,12 +65,20 @@ class Authenticator:
     """Accepts or rejects connections by their public key. Close it before its ZeroMQ context."""
 
     def __init__(self, context: object, keys: Keys) -> None:
-        self.keys = keys
         self.refused = 0
         self._limited = RateLimited(_LOG, _EVERY, most=_MOST)
         self._zap = _ZapHandler(context, keys, self._unanswered)
         self._zap.start()
         self._zap.configure_curve_callback(keys.role, self)
+
+    @property
+    def keys(self) -> Keys:
+        """The keys by which connections are accepted."""
+        return self._zap.keys
+
+    @keys.setter
+    def keys(self, keys: Keys) -> None:
+        self._zap.keys = keys
 
     def callback(self, domain: str, key: bytes) -> bool:
         """Return whether a connection with this public key (Z85 text) is accepted."""
@@ -82,7 +91,9 @@ class Authenticator:
         if role in allowed:
             return True
         begin = key[:8].decode("ascii", "replace")
-        if role is None:
+        if self.keys.is_private:
+            self.record_rejection(self._zap.host, f"with key {begin}... was refused", _PRIVATE)
+        elif role is None:
             remedy = f"if it may connect, put its ROLE.public into {self.keys.folder / 'allowed'}"
             self.record_rejection(
                 self._zap.host, f"with unknown key {begin}... was refused", remedy
@@ -98,11 +109,14 @@ class Authenticator:
         """Count and log a connection that was not authenticated."""
         self.refused += 1
         # Members leave while they connect, and probe. One without keys reports that itself.
+        # One that has started before a private service tries once without its key.
         is_harmless = outcome == ENDED
         if is_harmless and self.keys.role == "coordinator":
             remedy = "the peer may have exited, probed the port, or had no keys"
+        elif self.keys.is_private and not is_harmless:
+            remedy = _PRIVATE
         self._limited.log(
-            logging.INFO if is_harmless else logging.WARNING,
+            logging.INFO if is_harmless or self.keys.is_private else logging.WARNING,
             f"refused {host} {remedy}",
             "a connection from %s %s (%d so far); %s",
             host or "an unknown address",

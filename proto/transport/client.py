@@ -12,9 +12,17 @@ import zmq
 from gradsum.errors import Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.control import CONTROL
+from gradsum.proto.transport import private_key
 from gradsum.proto.transport.key_check import KeyCheck
-from gradsum.proto.transport.keys import Keys
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, Socket, connect_dealer, new_context
+from gradsum.proto.transport.keys import Keys, find_private_keys
+from gradsum.proto.transport.sockets import (
+    CONTROL_LIMIT,
+    NOW,
+    Socket,
+    connect_dealer,
+    new_context,
+    resolve,
+)
 
 
 class KeysRefused(Unreachable):
@@ -34,13 +42,29 @@ def request(
 ) -> Any:
     """Send a control message to the coordinator and return the first reply.
 
-    ``others`` lists alternative addresses of the coordinator.
+    ``others`` lists alternative addresses of the coordinator. Without ``keys``, its private key is
+    used if it has one.
 
     Raises:
         KeysRefused: As soon as all addresses have refused the keys. It names the key at fault.
         Unreachable: There is no answer in ``timeout`` seconds.
     """
-    context, check, addresses = new_context(), KeyCheck(keys, "admin"), (address, *others)
+    addresses = address, *others
+    if keys is None:
+        keys = find_private_keys(addresses, "admin", None, min(timeout, private_key.TIMEOUT))
+    try:
+        return _request(addresses, message, timeout, keys)
+    except KeysRefused:  # it may have started meanwhile, or have a name that means loopback
+        places = (Address(resolve(host), port) for host, port in addresses)
+        if (found := find_private_keys(places, "admin", keys, timeout)) is None:
+            raise
+    return _request(addresses, message, timeout, found)
+
+
+def _request(
+    addresses: tuple[Address, ...], message: tuple[Any, ...], timeout: float, keys: Keys | None
+) -> Any:
+    context, check = new_context(), KeyCheck(keys, "admin")
 
     def wait_for(socket: Socket, flag: int) -> bool:
         deadline = time.monotonic() + timeout

@@ -66,6 +66,10 @@ class Dialer:
         found = self._names.where(host)
         return Address(found, port) if found else None
 
+    def change_keys(self, keys: Keys) -> None:
+        """Use other keys for later control connections."""
+        self.keys = keys
+
     def dial_control(self, address: Address, role: str) -> Pipe:
         """Open a control connection. With keys enabled, the peer must have the key of ``role``."""
         socket = new_dealer(

@@ -11,13 +11,14 @@ import sys
 import time
 import uuid
 from collections import Counter
+from collections.abc import Iterable
 from socket import create_connection
 from typing import Final
 
 import zmq
 
-from gradsum.proto.address import parse_address
-from gradsum.proto.transport.keys import Keys
+from gradsum.proto.address import Address, is_loopback, parse_address
+from gradsum.proto.transport.keys import Keys, find_private_keys
 from gradsum.proto.transport.sockets import Socket
 
 _OUTCOMES: Final = (
@@ -30,6 +31,10 @@ _SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f\x03"  # a ZMTP 3 greeting up to 
 _MECHANISM: Final = slice(12, 32)  # in a greeting
 _GREETING_TIMEOUT: Final = 1.0
 _CLOSES: Final = 3  # closed handshakes that prove a wrong key
+_PRIVATE: Final = (
+    "The service of a launcher without keys admits only the same user, at the address on which it "
+    "listens; to share it, give that launcher --keys or --insecure"
+)
 
 
 class KeyCheck:
@@ -77,7 +82,7 @@ class KeyCheck:
                 elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     closed[endpoint] += 1
                 else:
-                    self.refusals[endpoint] = self.explain_failure(event)
+                    self.refusals[endpoint] = self.explain_failure(event, endpoint)
                     refused.add(endpoint)
             for endpoint in refused:
                 _drop_refused(socket, endpoint)
@@ -87,15 +92,30 @@ class KeyCheck:
     def _probe(self, endpoint: str, closes: int) -> None:
         mechanism, keys = _read_mechanism(endpoint), self._keys
         if mechanism == (b"CURVE" if keys is None else b"NULL"):
-            self.refusals[endpoint] = self.explain_failure(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+            event = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+            self.refusals[endpoint] = self.explain_failure(event, endpoint)
         elif mechanism == b"CURVE":
             self._closes[endpoint] += min(closes, _CLOSES - 1)  # one must follow a greeting
             if self._closes[endpoint] >= _CLOSES:
-                self.refusals[endpoint] = self.explain_failure(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
+                event = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+                self.refusals[endpoint] = self.explain_failure(event, endpoint)
         else:
             del self._closes[endpoint]
 
-    def explain_failure(self, event: int) -> tuple[str, str]:
+    def renew_keys(self, places: Iterable[Address]) -> Keys | None:
+        """After a failed handshake, return the coordinator's private key if that is a new one.
+
+        The coordinator may have started after this process. The caller must connect again.
+        """
+        if self.is_accepted is not False:
+            return None
+        if keys := find_private_keys(places, self._role, self._keys):
+            self._keys, self.is_accepted = keys, None
+            self.refusals.clear()
+            self._closes.clear()
+        return keys
+
+    def explain_failure(self, event: int, endpoint: str = "") -> tuple[str, str]:
         """Return the cause and remedy of a handshake that has failed with this monitor event."""
         keys, is_other_mechanism = self._keys, event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
         if keys is None:
@@ -104,9 +124,16 @@ class KeyCheck:
                 if is_other_mechanism
                 else "closes the connection, as if it has keys"
             )
-            return f"it {cause}, and this command has none", (
+            hint = (
                 f"add --keys DIR, or set GRADSUM_KEYS; the directory needs {self._role}.secret and "
                 "allowed/coordinator.public from the service's gradsum keygen"
+            )
+            if endpoint and is_loopback(parse_address(endpoint).host):
+                hint += f". {_PRIVATE}"
+            return f"it {cause}, and this command has none", hint
+        if keys.is_private:
+            return "it is not the private service that was there before", (
+                "check that its launcher still runs, and start this command again"
             )
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             return f"it does not accept the key {keys.folder / f'{keys.role}.secret'}", (
@@ -117,7 +144,7 @@ class KeyCheck:
             return "it runs without keys", "leave out --keys, and unset GRADSUM_KEYS"
         return f"it does not prove the key {keys.folder / 'allowed/coordinator.public'}", (
             f"check the address, and that allowed/coordinator.public and {keys.role}.secret are "
-            "from this service's gradsum keygen"
+            "from this service's gradsum keygen; for a launcher without keys, leave out --keys"
         )
 
     def close(self) -> None:

@@ -8,6 +8,8 @@ the keys that may connect in that role.
 - A secret that other users can read is refused.
 - Secrets appear in no argument, message, log or repr.
 - To revoke a key, remove its file or overwrite it. This applies to new connections.
+
+Without such a directory, a launcher's service has a private key; see private_key.py.
 """
 
 from __future__ import annotations
@@ -15,13 +17,17 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
 import zmq
+from zmq.utils import z85
 
 from gradsum.errors import ConfigError
+from gradsum.proto.address import Address, parse_addresses
+from gradsum.proto.key_ids import make_key_id, read_role
+from gradsum.proto.transport import private_key
 from gradsum.settings.table import Settings
 from gradsum.system import textfile
 
@@ -48,6 +54,8 @@ _File: TypeAlias = tuple[Path, int, int, int, int]
 class Keys:
     """A process's own key pair, and the public keys that may connect to it."""
 
+    is_private = False
+
     def __init__(self, folder: Path, role: str) -> None:
         """Load the key pair of ``role``.
 
@@ -68,17 +76,39 @@ class Keys:
 
     def role_of(self, key: bytes) -> str | None:
         """Return the role of a public key, or None if the key is not allowed."""
-        return self.allowed_keys().get(key)
+        key_id = self.allowed_keys().get(key)
+        return None if key_id is None else read_role(key_id)
 
     def allowed_keys(self) -> dict[bytes, str]:
-        """Return the role of every allowed public key, reloading the files if they have changed."""
+        """Return the ID of every allowed public key, reloading the files if they have changed."""
         paths = sorted((self.folder / _ALLOWED).iterdir())
         # check each file: overwriting one does not change the directory's mtime
         files = [_fingerprint(path) for path in paths if path.suffix == ".public"]
         if files != self._files:
-            self._allowed = {_read(path): re.split("[-.]", path.name)[0] for path, *_ in files}
+            names = {_read(path): path.name for path, *_ in files}
+            self._allowed = {key: make_key_id(name, key) for key, name in names.items()}
             self._files = files
         return self._allowed
+
+
+class PrivateKeys(Keys):
+    """The one key pair that all processes of a private service have, in any role."""
+
+    is_private = True
+
+    def __init__(self, key: str, role: str) -> None:
+        _require_curve()
+        self.role = role
+        self.secret = bytes(z85.encode(bytes.fromhex(key)))
+        self.public = bytes(zmq.curve_public(self.secret))
+
+    def pinned(self, role: str) -> bytes:
+        """Return the service's public key."""
+        return self.public
+
+    def allowed_keys(self) -> dict[bytes, str]:
+        """Return the service's key as that of a worker, which may connect everywhere."""
+        return {self.public: make_key_id("worker", self.public)}
 
 
 def _fingerprint(path: Path) -> _File:
@@ -87,23 +117,51 @@ def _fingerprint(path: Path) -> _File:
 
 
 def keys_of(settings: Settings, role: str) -> Keys | None:
-    """Load the keys of ``role``, or return None if the ``keys`` setting is unset.
+    """Load the keys of ``role``, or else the coordinator's private key if this process has got it.
 
+    Without either, return None. Connections to a coordinator then call ``find_private_keys``.
     Raises ConfigError if ``keys`` and ``insecure`` are both set, or if libzmq has no CURVE.
     """
     if settings.keys is None:
-        return None
+        key, _, address = (settings.private_key or "").partition("@")
+        is_meant = address == ("" if role == "coordinator" else settings.coordinator)
+        return PrivateKeys(key, role) if is_meant and private_key.is_valid(key) else None
     if settings.insecure:
         raise ConfigError(
             "the settings keys and insecure are both set, but they are mutually exclusive",
             hint="leave out --insecure: keys are enough",
         )
+    _require_curve()
+    return Keys(Path(settings.keys), role)
+
+
+def find_private_keys(
+    addresses: Iterable[Address], role: str, own: Keys | None, timeout: float = private_key.TIMEOUT
+) -> Keys | None:
+    """Ask a coordinator for its private key. Return None if that brings nothing new.
+
+    ``own`` are the keys so far. Those from a directory are never replaced.
+    """
+    if own is not None and not own.is_private:
+        return None
+    if (key := private_key.find(addresses, timeout)) is None:
+        return None
+    found = PrivateKeys(key, role)
+    return None if own is not None and own.public == found.public else found
+
+
+def find_keys(settings: Settings, role: str) -> Keys | None:
+    """Return the keys with which a member starts. Its coordinator may not be running yet."""
+    addresses = parse_addresses(settings.coordinator or "", "coordinator")
+    return keys_of(settings, role) or find_private_keys(addresses, role, None)
+
+
+def _require_curve() -> None:
     if not zmq.has("curve"):
         raise ConfigError(
             "this libzmq has no CURVE support, which authentication with keys requires",
             hint="install pyzmq's own wheel: pip install pyzmq",
         )
-    return Keys(Path(settings.keys), role)
 
 
 def _read(path: Path) -> bytes:

@@ -25,6 +25,7 @@ from gradsum.proto.transport.sockets import (
     Context,
     bind_router,
     new_context,
+    require_keys,
 )
 from gradsum.settings.table import Settings
 from gradsum.settings.values import port_numbers
@@ -37,6 +38,7 @@ LINGER: Final = 500  # milliseconds to flush pending messages on close
 Redeem = Callable[[bytes, str], bool]
 """Returns whether the ticket of a connection from a host is valid, and consumes it."""
 
+_REBIND: Final = 5.0  # seconds for ZeroMQ's thread to release a port
 _PAUSE: Final = 1.0  # seconds of delay that show a stopped process, or a call that held the GIL
 
 
@@ -58,6 +60,13 @@ class TicketGate:
             admitted = mechanism == b"PLAIN" and redeem(ticket, host.decode("ascii", "replace"))
             status = b"200" if admitted else b"400"
             self.socket.send_multipart([*request[:4], status, b"", b"", b""], NOW)
+
+
+def _create_authenticator(context: Context, keys: Keys) -> Authenticator:
+    # It loads asyncio, which would add about 10% to the time to replace a lost relay.
+    from gradsum.proto.transport import authenticator
+
+    return authenticator.Authenticator(context, keys)
 
 
 class Listeners:
@@ -84,10 +93,7 @@ class Listeners:
         self.data_context = new_context(settings.io_threads)  # a context has one authenticator
         self.gate = TicketGate(self.data_context)
         if context is not None and keys is not None:
-            # It loads asyncio, which would add about 10% to the time to replace a lost relay.
-            from gradsum.proto.transport import authenticator
-
-            self._authenticator = authenticator.Authenticator(context, keys)
+            self._authenticator = _create_authenticator(context, keys)
         self.data, self.data_address = self._listen(self.data_context, DATA_LIMIT, 0)
         if context is not None:
             self.control, self.control_address = self._listen(context, CONTROL_LIMIT, 1)
@@ -134,6 +140,25 @@ class Listeners:
         authenticator = self._authenticator if limit == CONTROL_LIMIT else None
         self._disconnects[router] = Disconnects(router, authenticator, self._watch_connection)
         return router, self._advertised.translate(address)
+
+    def change_keys(self, keys: Keys) -> None:
+        """Close the control connections, and admit new ones at the same port by other keys."""
+        if self._authenticator is None:
+            self._authenticator = _create_authenticator(self.control.context, keys)
+        self._authenticator.keys = keys
+        endpoint = self.control.getsockopt_string(zmq.LAST_ENDPOINT)
+        self.control.unbind(endpoint)
+        require_keys(self.control, keys)
+        deadline = time.monotonic() + _REBIND
+        while True:
+            try:
+                self.control.bind(endpoint)
+                return
+            except zmq.ZMQError as error:
+                if time.monotonic() > deadline:
+                    text = f"cannot listen on {endpoint} again: {error.strerror}"
+                    raise AddressUnavailable(text, hint="start this process again") from None
+            time.sleep(0.005)
 
     def _watch_connection(self, descriptor: int) -> None:
         self.guard.watch(descriptor, time.monotonic())

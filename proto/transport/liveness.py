@@ -54,7 +54,7 @@ class Liveness:
     def __init__(self, name: bytes, heartbeat: float, keys: Keys | None) -> None:
         self._name = name
         self._heartbeat = heartbeat
-        self._keys = keys
+        self.keys = keys
         self._context: Context | None = None
 
     def answer(self, places: Sequence[Address]) -> None:
@@ -68,7 +68,7 @@ class Liveness:
                 context,
                 max_message=CONTROL_LIMIT,
                 heartbeat=self._heartbeat,
-                keys=self._keys,
+                keys=self.keys,
                 several=True,  # else libzmq greets only on the first connection
                 name=self._name,
             )

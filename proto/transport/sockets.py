@@ -1,8 +1,8 @@
 """ZeroMQ sockets: the only functions that create them, with every limit set.
 
-- Only loopback addresses are bound, unless there are keys or ``insecure`` was chosen. With keys
-  control connections use CURVE, and both sides know each other's key. Data connections are
-  admitted by tickets (acceptor.py).
+- Only loopback addresses are bound, unless there are keys or ``insecure`` was chosen. A private key
+  is not enough. With any key, control connections use CURVE, and both sides know each other's key.
+  Data connections are admitted by tickets (acceptor.py).
 - Every socket has MAXMSGSIZE. A handshake has 5 s where a failed one is repeated.
 - A ROUTER reports messages that it cannot deliver (MANDATORY) and generates routing ids.
 - Linger is 0 unless the caller closes with another value (F6).
@@ -182,7 +182,7 @@ def bind_router(
         literal = "0.0.0.0" if host == "*" else resolve(host)
     except Unreachable as error:
         raise AddressUnavailable(f"cannot listen: {error.message}", hint=error.hint) from None
-    check_bind_address(host, literal, safe=insecure or authenticator is not None)
+    check_bind_address(host, literal, safe=insecure or protects_network(authenticator))
     socket = context.socket(zmq.ROUTER)
     try:
         socket.setsockopt(zmq.IPV6, int(":" in literal))
@@ -197,10 +197,7 @@ def bind_router(
             socket.setsockopt(zmq.ZAP_DOMAIN, b"data")
             socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         elif authenticator is not None:
-            socket.setsockopt(zmq.CURVE_SERVER, 1)
-            socket.setsockopt(zmq.CURVE_SECRETKEY, authenticator.keys.secret)
-            socket.setsockopt(zmq.ZAP_DOMAIN, authenticator.keys.role.encode())
-            socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+            require_keys(socket, authenticator.keys)
         socket.bind(Address(literal, port).endpoint)
         bound = socket.getsockopt(zmq.LAST_ENDPOINT)
     except zmq.ZMQError as error:
@@ -216,6 +213,26 @@ def bind_router(
     address = Address(literal, int(bytes(bound).rstrip(b"\0").rpartition(b":")[2]))
     pace_probes(address.host, address.port)
     return socket, address
+
+
+def protects_network(authenticator: Authenticator | None) -> bool:
+    """Return whether a socket has keys that let it listen on other addresses than loopback."""
+    return authenticator is not None and not authenticator.keys.is_private
+
+
+def require_keys(router: Socket, keys: Keys) -> None:
+    """Admit only by key at the addresses that a ROUTER binds from now on."""
+    router.setsockopt(zmq.CURVE_SERVER, 1)
+    router.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
+    router.setsockopt(zmq.ZAP_DOMAIN, keys.role.encode())
+    router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+
+
+def present_keys(dealer: Socket, keys: Keys, to: str) -> None:
+    """Use keys for a DEALER's later connections, whose peer must have the key of role ``to``."""
+    dealer.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
+    dealer.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
+    dealer.setsockopt(zmq.CURVE_SERVERKEY, keys.pinned(to))
 
 
 def bind_also(router: Socket, address: Address, *, safe: bool) -> None:
@@ -266,9 +283,7 @@ def new_dealer(
     _set_limits(socket, max_message)
     _enable_heartbeat(socket, heartbeat)
     if keys is not None:
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
-        socket.setsockopt(zmq.CURVE_SERVERKEY, keys.pinned(to))
+        present_keys(socket, keys, to)
     socket.setsockopt(zmq.RECONNECT_IVL, 100)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1_000)
     socket.setsockopt(zmq.IMMEDIATE, int(several))

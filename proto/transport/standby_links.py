@@ -13,7 +13,7 @@ from gradsum.proto.address import Address, parse_address
 from gradsum.proto.control import CONTROL, EndingReport, LauncherReport, Refusal
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.key_check import KeyCheck
-from gradsum.proto.transport.keys import Keys
+from gradsum.proto.transport.keys import Keys, find_private_keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
 
@@ -55,6 +55,8 @@ class StandbyLinks:
         """
         for index, (dealer, check) in self._links.items():
             check.update(probe=explains)
+            if self._keys is None and (keys := check.renew_keys(dealer.places)):
+                dealer.change_keys(keys)
             if check.refusal is not None:
                 yield index, Refusal(*check.refusal)
             while dealer.socket.poll(0):
@@ -64,7 +66,8 @@ class StandbyLinks:
 
     def _connect(self, index: int, address: Address) -> None:
         self._disconnect(index)
-        check = KeyCheck(self._keys, "worker")
+        keys = self._keys or find_private_keys([address], "worker", None)
+        check = KeyCheck(keys, "worker")
         self._names.look_up(address.host)
         dealer = Dealer(
             self._context,
@@ -72,7 +75,7 @@ class StandbyLinks:
             self._names,
             max_message=CONTROL_LIMIT,
             heartbeat=0.0,
-            keys=self._keys,
+            keys=keys,
             prepare=check.watch,
         )
         self._links[index] = dealer, check

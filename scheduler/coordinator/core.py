@@ -479,8 +479,10 @@ class CoordinatorCore:
     def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
         self._departures.evict_dropped(peer, hello, self._now)
-        if hello.role != WORKER and hello.owner:
-            if self._knows_its_workers() and self._owned.hold_back(peer, hello):
+        has_other_key = not self.members.admits_key(hello)
+        if hello.role != WORKER and (hello.owner or has_other_key):
+            is_decided = has_other_key or self._knows_its_workers()
+            if is_decided and self._owned.hold_back(peer, hello):
                 self._rendezvous.forget(peer)
                 return
             self._owned.forget(peer)

@@ -28,7 +28,7 @@ from typing import Final
 import uvloop
 import zmq
 
-from gradsum.errors import ConfigError, ProtocolError
+from gradsum.errors import ConfigError, ProtocolError, Unreachable
 from gradsum.log import RateLimited
 from gradsum.proto import deflation
 from gradsum.proto.address import Address, is_loopback
@@ -40,16 +40,18 @@ from gradsum.proto.control import (
     Ending,
     EndingReport,
     HeartbeatReply,
-    LauncherReport,
+    Hello,
     Meet,
     StatusQuery,
     StatusReply,
 )
 from gradsum.proto.http.server import open_for
+from gradsum.proto.key_ids import make_key_id
 from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.transport import private_key
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
-from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.proto.transport.liveness import is_greeting
 from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.proto.transport.sockets import (
@@ -58,7 +60,9 @@ from gradsum.proto.transport.sockets import (
     bind_also,
     bind_router,
     new_context,
+    protects_network,
     read_descriptor,
+    resolve,
 )
 from gradsum.scheduler.coordinator import recorder, table_directory
 from gradsum.scheduler.coordinator.connections import Connections
@@ -78,12 +82,13 @@ from gradsum.scheduler.coordinator.journaled_core import (
     read_coordinator_id,
     require_same_size,
 )
+from gradsum.scheduler.coordinator.key_rules import check_key
 from gradsum.scheduler.coordinator.meetings import Meetings
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.own_status import OwnStatus
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.journal.health import JournalHealth
-from gradsum.scheduler.members.admission import decode, require_role
+from gradsum.scheduler.members.admission import decode
 from gradsum.scheduler.members.events import (
     Action,
     Closing,
@@ -99,7 +104,7 @@ from gradsum.scheduler.members.events import (
     Tick,
 )
 from gradsum.scheduler.members.job_settings import Config, config_of
-from gradsum.scheduler.members.member import ROLES, WORKER
+from gradsum.scheduler.members.member import ROLES
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.settings.table import Settings
@@ -232,6 +237,27 @@ def _create_service(
     return ServiceCore(terms, name, maker.begin, maker.resume(now))
 
 
+def _offer_private_key(
+    sockets: contextlib.ExitStack, settings: Settings, keys: Keys | None, host: str, port: int
+) -> None:
+    """Let the other processes of this user find the private key, if the service has one."""
+    if keys is None or not keys.is_private:
+        return
+    with contextlib.suppress(Unreachable):  # binding the port reports that
+        address = Address(resolve(host), port)
+        if is_loopback(address.host):
+            offer = private_key.Offer(private_key.name_socket(address), settings.private_key or "")
+            sockets.callback(offer.close)
+
+
+def _identify_worker_key(keys: Keys | None) -> str:
+    """Return the ID of the worker key in a coordinator's directory, which its launcher uses."""
+    if keys is None or keys.is_private:
+        return ""
+    public = Keys(keys.folder, "worker").public
+    return keys.allowed_keys().get(public) or make_key_id("", public)
+
+
 class CoordinatorDaemon:
     """The socket, timer and signal handlers of one coordinator."""
 
@@ -261,6 +287,8 @@ class CoordinatorDaemon:
         self._authenticator = None if keys is None else Authenticator(context, keys)
         if self._authenticator is not None:
             sockets.callback(self._authenticator.close)
+        if port:  # a process that already waits for it gets the key as soon as it is refused
+            _offer_private_key(sockets, settings, keys, host, port)
         self._router, self._address = bind_router(
             context,
             host,
@@ -271,6 +299,8 @@ class CoordinatorDaemon:
             authenticator=self._authenticator,
         )
         sockets.callback(self._router.close, LINGER_MS)
+        if not port:
+            _offer_private_key(sockets, settings, keys, *self._address)
         self._guard = guard = PortGuard(2 * CONTROL_LIMIT)  # a first message may be of any kind
         sockets.callback(guard.close)
         guard.addresses.add(self._address)
@@ -287,6 +317,8 @@ class CoordinatorDaemon:
         self._journal = journal
         self._limits = None if service is None else ConnectionLimits()
         owner = (settings.launcher or "") if stands_by else ""
+        self._has_roles = keys is not None and not keys.is_private
+        self._owner_key = _identify_worker_key(keys) if stands_by else ""
         self._core = service or self._one_job(config, journal, owner)
         self._step = self._core.step
         if journal is not None and isinstance(self._core, CoordinatorCore):
@@ -318,7 +350,7 @@ class CoordinatorDaemon:
     def listen_also(self, host: str, *, insecure: bool) -> None:
         """Listen on the same port of another address."""
         address = Address(host, self._address.port)
-        bind_also(self._router, address, safe=insecure or self._authenticator is not None)
+        bind_also(self._router, address, safe=insecure or protects_network(self._authenticator))
         self._guard.addresses.add(address)
 
     @staticmethod
@@ -444,16 +476,36 @@ class CoordinatorDaemon:
                 )
             message = decode(frames[1].buffer)
             self._guard.exempt(descriptor)
-            if self._authenticator is not None:
-                role = str(frames[1].get("User-Id"))
-                require_role(role, message, several=limits is not None)
-                if isinstance(message, LauncherReport) and role != WORKER:
-                    raise ProtocolError(f"LauncherReport requires the worker key, not the {role}'s")
-            self._events += self._connections.receive(peer, message)
+            key = str(frames[1].get("User-Id")) if self._has_roles else ""
+            self._admit(peer, message, key)
         except ProtocolError as error:
             self._log_junk(peer, error.message)
         self._process_events()
         return True
+
+    def _admit(self, peer: bytes, message: object, key: str) -> None:
+        """Take a message that has come with a key of this ID, if that key may send it."""
+        several, refusal = self._limits is not None, None
+        if self._has_roles:
+            refusal = check_key(message, key, several=several, owner=self._owner_key)
+        if refusal is not None:
+            self._log(logging.WARNING, f"a process is refused: {refusal.message}", "refused", "")
+            self._send(peer, CONTROL.encode(refusal))
+        elif isinstance(message, EndingReport):
+            self._answer_ending(peer, message, key)
+        elif isinstance(message, Hello):
+            self._events += self._connections.receive(peer, message._replace(key=key))
+        else:
+            self._events += self._connections.receive(peer, message)
+
+    def _answer_ending(self, peer: bytes, report: EndingReport, key: str) -> None:
+        jobs = (core.members for core in self._view.cores)
+        if any(members.job == report.job and not members.key for members in jobs):
+            key = ""  # a job from an older journal may have launchers with any keys
+        reply = self._endings.answer(report, time.monotonic(), key)
+        if report.stage == Ending.REPEATING and reply.outcome is None:
+            self._core.reopen_job(report.job, report.launcher)
+        self._send(peer, CONTROL.encode(reply))
 
     def _process_events(self) -> None:
         """Process all queued events, including disconnects that are detected while sending."""
@@ -495,11 +547,6 @@ class CoordinatorDaemon:
         """Pass an event to the core, the directory of table servers or both."""
         if isinstance(event, Received) and isinstance(event.message, Meet):
             return [Send(event.peer, self._meetings.answer(event.message, time.monotonic()))]
-        if isinstance(event, Received) and isinstance(event.message, EndingReport):
-            reply = self._endings.answer(event.message, time.monotonic())
-            if event.message.stage == Ending.REPEATING and reply.outcome is None:
-                self._core.reopen_job(event.message.job, event.message.launcher)
-            return [Send(event.peer, reply)]
         if isinstance(event, Received):
             if isinstance(event.message, StatusQuery) and event.message.job == ORIGIN:
                 origin = StatusReply(event.message.req, {"launched": bool(self._origin)})

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from gradsum.proto.control import OUTCOMES, Ending, EndingReply, EndingReport
+from gradsum.proto.key_ids import may_join
 
 MAX_LAUNCHERS: Final = 4096
 LIFETIME: Final = 3600.0  # seconds for which a silent launcher may return for its outcome
@@ -22,6 +23,7 @@ class _Entry:
     report: EndingReport
     since: float
     heard: float
+    key: str  # the ID of its key, or "" if its job admits any
     outcome: EndingReport | None = None
     is_told: bool = False
 
@@ -38,17 +40,24 @@ class Endings:
         self._lease = lease
         self._entries: dict[str, _Entry] = {}  # the one that was heard last comes last
 
-    def answer(self, report: EndingReport, now: float) -> EndingReply:
-        """Record a launcher's report, and return what the others of its job have reported."""
+    def answer(self, report: EndingReport, now: float, key: str = "") -> EndingReply:
+        """Record a launcher's report, and return what the others of its job have reported.
+
+        Launchers with the ``key`` of another user are not among those, whatever job they name.
+        """
         entry = self._entries.pop(report.launcher, None)
+        if entry is not None and not entry.key:  # its job, which may have ended, admits any key
+            key = ""
         is_news = entry is None or entry.report.stage != report.stage
         if entry is None or report.has_joined > entry.report.has_joined:
             # An outcome from before its workers' first job is that of an earlier run.
-            entry = _Entry(report, now if entry is None else entry.since, now)
+            entry = _Entry(report, now if entry is None else entry.since, now, key)
         entry.report = report
         entry.heard = now
+        entry.key = key
         self._forget_oldest(now)
         others = [each for each in self._entries.values() if _is_same_job(each.report, report)]
+        others = [each for each in others if not key or may_join(each.key, key)]
         self._entries[report.launcher] = entry
 
         if report.stage in OUTCOMES:

@@ -7,6 +7,7 @@
 - A running elastic job admits workers to free ranks. A worker without a rank gets any of them.
 - All workers that start a job have the same run ID, or none. A worker with a different run ID never
   joins it; one without may join a running elastic job.
+- Only the key that has started a job may join it, or another key of the same user (E19).
 - A worker restarted after its job has ended is told to leave, and does not start a new job.
 """
 
@@ -32,6 +33,7 @@ from gradsum.proto.control import (
     StopJob,
     TableServerReport,
 )
+from gradsum.proto.key_ids import read_user
 from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.plans import MAX_RELAY_SHARDS, Replan
 from gradsum.scheduler.members.member import (
@@ -208,6 +210,10 @@ def _admit_worker(members: Membership, hello: Hello) -> Decision:
         text = f"job {hello.job!r} has failed, and some of its workers have ended"
         left = Left(hello.rank or 0, hello.launcher in members.outlasted)
         return Refusal(text, hint) if members.over[hello.launcher] else left
+    if hello.job == members.job and not members.admits_key(hello):
+        if not _goes_on(members):
+            return None  # it may start the next job of that name
+        return DelayedRefusal(refuse_key(hello.job, hello.key))
     wrong = _refuse_mismatch(members, hello)
     if wrong is not None:
         return wrong
@@ -223,6 +229,21 @@ def _admit_worker(members: Membership, hello: Hello) -> Decision:
     if holder is None:
         return hello.rank
     return _refuse_taken(holder, hello) if holder.closed is None else None
+
+
+def refuse_key(job: str, key_id: str) -> Refusal:
+    """Return the refusal of a key that asks for the job of another user."""
+    return Refusal(
+        f"job {job!r} belongs to another key than this one, {read_user(key_id)!r}",
+        "give all machines of a job the same worker key, or name their keys worker-NAME+1.public, "
+        "worker-NAME+2.public and so on in the coordinator's allowed/",
+    )
+
+
+def _goes_on(members: Membership) -> bool:
+    """Return whether the job is not ending, and has a worker that is connected."""
+    alive = any(m.present and m.closed is None for m in members.workers.values())
+    return alive and not members.ending
 
 
 def _is_other_run(members: Membership, hello: Hello) -> bool:
@@ -293,8 +314,7 @@ def _agree(one: str, other: str) -> bool:
 
 def _admit_during_job(members: Membership, hello: Hello) -> Decision:
     """Decide on a worker that arrives during a job: a rank, a refusal, or None to defer."""
-    alive = any(m.present and m.closed is None for m in members.workers.values())
-    if members.ending or not alive:
+    if not _goes_on(members):
         return None
     if _is_other_run(members, hello):
         return None if _has_left(members, hello) else _refuse_other_run(members)

@@ -4,6 +4,7 @@
 - Incarnations always increase (I2).
 - The job id of the first worker opens a job. Until the first plan is active (``sealed``), ranks can
   be freed and taken again.
+- The key of that worker owns the job, until all of its workers have gone (E19).
 - A running job takes new servers, each with a new index. It takes new workers only if it is elastic
   and a rank is free.
 """
@@ -15,12 +16,14 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from gradsum.proto.control import Hello
+from gradsum.proto.key_ids import may_join
 from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import (
     PARTICIPATING,
     RELAY,
     ROLES,
+    SERVER,
     WORKER,
     Member,
     MemberState,
@@ -58,6 +61,7 @@ class Membership:
         self._outdated: list[bytes] = []  # tokens of restored members of another protocol
         self.job: str | None = None
         self.run = ""  # run ID of the job's first worker
+        self.key = ""  # the ID of that worker's key; "": the job admits any key
         self.sealed = False
         self.ending = False
         self.stopped = False  # an administrator has ended the job
@@ -102,6 +106,10 @@ class Membership:
         if self._owners is None:
             self._owners = frozenset(worker.hello.owner for worker in self.workers.values()) - {""}
         return self._owners
+
+    def admits_key(self, hello: Hello) -> bool:
+        """Return whether a process has a key that may join the job, if there is one (E19)."""
+        return hello.role == SERVER or self.job is None or may_join(self.key, hello.key)
 
     def owns(self, daemon: Hello) -> bool:
         """Return whether a launcher's server or relay belongs to the job (E15)."""
@@ -234,7 +242,7 @@ class Membership:
         if member is not None:
             return member if member.present and member.hello.role == hello.role else None
         for member in self._closed():
-            if member.proven:
+            if member.proven or not may_join(member.hello.key, hello.key):
                 continue
             old = member.hello
             if (old.role, old.host, old.machine, old.pid, old.job, old.rank, old.data) == (
@@ -266,9 +274,11 @@ class Membership:
         self._incarnation += 1
         if hello.role == WORKER and self.sealed:  # keep the run ID in the journal, whoever leaves
             hello = hello._replace(run=self.run)
+        if hello.role == WORKER and self.job is not None:  # the job keeps its first key, too
+            hello = hello._replace(key=self.key)
         member = Member(hello, place, self._incarnation, self._make_token(), peer, now)
         if member.is_worker:
-            self.job, self.run = hello.job, hello.run
+            self.job, self.run, self.key = hello.job, hello.run, hello.key
             self.workers[place] = member
             self.left.discard(place)
             if self.sealed:
@@ -386,7 +396,7 @@ class Membership:
             is_drained=seat.drained,
         )
         if member.is_worker:
-            self.job, self.run = seat.hello.job, seat.hello.run
+            self.job, self.run, self.key = seat.hello.job, seat.hello.run, seat.hello.key
             self.workers[seat.rank] = member
             if state is MemberState.LEFT:
                 self.left.add(seat.rank)

@@ -6,6 +6,7 @@
   register then, and the foreign ones are dismissed before the first plan.
 - A foreign daemon that comes later is held back. It repeats its Hello, and is admitted together
   with the first worker of its launcher.
+- A relay with the key of another user is foreign too, whoever has started it (E19).
 - If no worker of a job has an ID and the job cannot start otherwise, it gets the idle daemons on
   its own machines after a while.
 """
@@ -22,6 +23,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 
 WAITS_FOR_OWNER: Final = "this process serves only the job of its launcher, and waits for that"
+WAITS_FOR_KEY: Final = "the job belongs to another key; this relay waits for a job of its own key"
 MAX_HELD: Final = 4096  # further daemons are admitted at their next Hello instead
 
 
@@ -35,7 +37,11 @@ class OwnedDaemons:
         self._held: dict[bytes, Hello] = {}  # by routing ID
 
     def _is_foreign(self, hello: Hello) -> bool:
-        if hello.role == WORKER or not hello.owner:
+        if hello.role == WORKER:
+            return False
+        if not self._members.admits_key(hello):
+            return True
+        if not hello.owner:
             return False
         # A command may hide the launcher's ID from its workers, as a container does. A coordinator
         # that a launcher has started then has no other servers.
@@ -50,7 +56,7 @@ class OwnedDaemons:
     def hold_back(self, peer: bytes, hello: Hello) -> bool:
         """Answer a Hello and return True if it is that of a new daemon that the job does not own.
 
-        The job's workers must be there.
+        The job's workers must be there, unless the daemon has another user's key.
         """
         members = self._members
         if not self._is_foreign(hello):
@@ -59,7 +65,8 @@ class OwnedDaemons:
             return False
         if len(self._held) < MAX_HELD:
             self._held[peer] = hello
-        self._outbox.peer(peer, Waiting(WAITS_FOR_OWNER))
+        text = WAITS_FOR_OWNER if members.admits_key(hello) else WAITS_FOR_KEY
+        self._outbox.peer(peer, Waiting(text))
         return True
 
     def take_held(self, owner: str) -> list[tuple[bytes, Hello]]:

@@ -29,7 +29,7 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.coordinator_client import CoordinatorClient
-from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.keys import Keys, find_keys
 from gradsum.proto.transport.listeners import Listeners
 from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.name_lookup import NameLookup
@@ -89,7 +89,7 @@ class Shard:
             raise ProtocolError("a server needs the coordinator's address")
         self._settings, self._once = settings, once
         self._addresses = parse_addresses(settings.coordinator, "coordinator")
-        self._keys = keys = keys_of(settings, "worker" if relay else "server")
+        self._keys = keys = find_keys(settings, "worker" if relay else "server")
         role, terms = "relay" if relay else "server", read_terms(settings)
         self._context = new_context()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -196,7 +196,14 @@ class Shard:
             NameLookup(lambda: os.eventfd_write(self._wake, 1)),
             heartbeat=settings.suspect,
             keys=self._keys,
+            on_keys=self._change_keys,
         )
+
+    def _change_keys(self, keys: Keys) -> None:
+        self._listeners.change_keys(keys)
+        self._poller.used.add(self._listeners.control)
+        if self._servers is not None:
+            self._servers.change_keys(keys)
 
     def stop(self) -> None:
         """Ask the event loop to exit. Safe to call from a signal handler."""

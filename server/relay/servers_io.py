@@ -185,6 +185,10 @@ class ServersIO:
             servers=servers.list_used(),
         )
 
+    def change_keys(self, keys: Keys) -> None:
+        """Use other keys for later connections to servers."""
+        self._dialer.change_keys(keys)
+
     def close(self) -> None:
         """Close all sockets."""
         self._end_job()

@@ -39,7 +39,7 @@ from gradsum.proto.tables import (
 from gradsum.proto.transport.acceptor import Acceptor
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.key_check import KeyCheck
-from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.keys import find_keys
 from gradsum.proto.transport.listeners import Listeners
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
@@ -89,7 +89,7 @@ class TableServer:
 
     def __init__(self, settings: Settings, memory: int) -> None:
         self._settings, self._id = settings, secrets.token_hex(8)
-        keys, self._terms = keys_of(settings, "server"), read_terms(settings)
+        keys, self._terms = find_keys(settings, "server"), read_terms(settings)
         addresses = parse_addresses(settings.coordinator or "")
         self._engine = TableEngine(memory)
         self._context, self._poller, self._names = new_context(), Poller(), NameLookup()
@@ -263,6 +263,10 @@ class TableServer:
         engine, silence = self._engine, now - self._heard
         self._next_report, self._reported = now + self._settings.heartbeat, engine.used
         self._key_check.update(probe=not self._by_control)
+        if keys := self._key_check.renew_keys(self._coordinator.places):
+            self._listeners.change_keys(keys)
+            self._poller.used.add(self._listeners.control)
+            self._coordinator.change_keys(keys)
         self._coordinator.follow(silent=silence > self._settings.suspect)
         if (refusal := self._key_check.refusal) and not self._key_check.is_accepted:
             text = "cannot join the coordinator at %s: %s; %s"

@@ -164,7 +164,8 @@ def test_each_role_reaches_the_roles_that_it_needs(
             assert bool(router.poll(LIMIT if heard else NOTHING)) is heard
             if heard:
                 frames = router.recv_multipart(copy=False)
-                assert (frames[1].bytes, frames[1].get("User-Id")) == (b"hello", role)
+                key_id = f"{role} {Keys(folder, role).public.decode()}"
+                assert (frames[1].bytes, frames[1].get("User-Id")) == (b"hello", key_id)
             assert (authenticator.refused > 0) is not heard
 
 
@@ -241,9 +242,9 @@ def test_a_failed_authentication_request_does_not_affect_the_next(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with listening(folder, "coordinator") as (router, address, authenticator):
-        keys, look = Keys(folder, "worker"), authenticator.keys.role_of
-        answers = [look, lambda _: 1 / 0]  # it may come in, and then the folder is gone
-        monkeypatch.setattr(Keys, "role_of", lambda _, key: (answers or [look]).pop(0)(key))
+        keys, look = Keys(folder, "worker"), authenticator.keys.allowed_keys()
+        answers = [lambda: look, lambda: 1 / 0]  # it may come in, and then the folder is gone
+        monkeypatch.setattr(Keys, "allowed_keys", lambda _: answers.pop(0)() if answers else look)
         with saying(address, b"one", keys, "coordinator"):
             until(lambda: not answers, what="the failed request")
             assert not router.poll(NOTHING)

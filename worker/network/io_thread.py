@@ -24,7 +24,7 @@ from gradsum.proto.address import Address
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.proto.transport.dialer import Dialer
-from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.keys import find_keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pump import create_poller
 from gradsum.proto.transport.slow_paths import warn_of_slow_transfers
@@ -91,7 +91,7 @@ class IOThread:
         self._job = job
         self._coordinator_protocol = coordinator_protocol
         self._addresses = addresses
-        self._keys = keys_of(settings, "worker")
+        self._keys = find_keys(settings, "worker")
         self._memory = memory
         self._inbox: deque[Op | Callable[[float], None]] = deque()
         self._wake_lock = threading.Lock()
@@ -231,6 +231,7 @@ class IOThread:
                 self._names,
                 heartbeat=self._settings.suspect,
                 keys=self._keys,
+                on_keys=self._dialer.change_keys,
             )
             self._coordinator_protocol.start(time.monotonic())
             try:

@@ -30,7 +30,7 @@ from gradsum.proto.tables import (
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.dialer import DataConnections, Dialer
 from gradsum.proto.transport.fork_safety import close_in_forked_children
-from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.keys import find_keys, keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
@@ -119,7 +119,7 @@ class Connections:
 
     def __init__(self, context: Context, settings: Settings) -> None:
         self._settings, self._poller = settings, Poller()
-        self._dialer = Dialer(context, self._poller, keys_of(settings, "worker"), NameLookup())
+        self._dialer = Dialer(context, self._poller, find_keys(settings, "worker"), NameLookup())
         self._open: dict[str, _Connection] = {}
         self._failures: list[Received] = []
 
