@@ -6,7 +6,7 @@ import sys
 from dataclasses import replace
 
 from gradsum.deploy.commands.local_jobs import PREFIX
-from gradsum.deploy.launch import preloaded, private_service
+from gradsum.deploy.launch import preloaded
 from gradsum.deploy.launch.addresses import choose_site_address
 from gradsum.deploy.launch.child_processes import become_reaper
 from gradsum.deploy.launch.idle_relays import offer_threads
@@ -20,6 +20,7 @@ from gradsum.deploy.launch.service import ServicePlan
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
+from gradsum.proto.transport import private_key
 
 
 def run(launch: Launch, *notes: str) -> int:
@@ -66,15 +67,12 @@ def run(launch: Launch, *notes: str) -> int:
     workers, launchers = launch.layout.host_workers, launch.layout.host_launchers
     plan = offer_threads(plan, workers, launch.settings, launch.env, launchers)
     become_reaper()
+    if plan.coordinator_options or listing is not None:
+        key = private_key.create_variables(launch.settings)
+        launch = replace(launch, env={**launch.env, **key})
     with scratch(PREFIX) as folder:
         if listing is None or launch.serve is None:
-            if plan.coordinator_options:
-                key = private_service.create_variables(launch.settings)
-                launch = replace(launch, env={**launch.env, **key})
             return Launcher(launch, console, folder, plan).run()
         from gradsum.deploy.launch.failover import FailoverLauncher  # it needs ZeroMQ
 
-        settings = launch.serve
-        with private_service.share_variables(settings, listing.machines) as key:
-            launch = replace(launch, env={**launch.env, **key})
-            return FailoverLauncher(launch, console, folder, plan, settings, listing).run()
+        return FailoverLauncher(launch, console, folder, plan, launch.serve, listing).run()

@@ -16,7 +16,6 @@ from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.listed_machines import Listing
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.private_service import needs_private_key
 from gradsum.deploy.launch.reporter import OwnCoordinator, Reporter
 from gradsum.deploy.launch.service import COORDINATOR, NO_HTTP, Service
 from gradsum.proto.address import Address, parse_address
@@ -72,8 +71,8 @@ class Standby:
         self.reporter = Reporter(report, listed, settings, note, time.monotonic())
         self.obstacle = addresses.find_key_error(settings)
         keys, private = keys_of(settings, "worker"), None
-        if needs_private_key(settings):
-            private = PrivateKeys(launch.env[private_key.VARIABLE], "worker")
+        if private_key.is_valid(key := launch.env.get(private_key.VARIABLE, "")):
+            private = PrivateKeys(key, "worker")  # so that it follows no coordinator without a key
         self._links = StandbyLinks(keys or private, min(settings.lease, DISCOVERY) / 2)
         self._bind = addresses.look_up(listing.bind) or listing.bind
         self._announcer = Announcer(self._bind, launch.job, launch.failover, keys)

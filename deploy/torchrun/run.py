@@ -28,7 +28,6 @@ from gradsum.deploy.launch import (
     network,
     outer_address,
     planning,
-    private_service,
     separate_service,
     unmodified_scripts,
     worker_environment,
@@ -124,7 +123,7 @@ class _LocalMachine:
         excluded = {*settings.unknown, VARIABLE}
         clean = worker_environment.clean(os.environ)
         self._env = {name: value for name, value in clean.items() if name not in excluded}
-        self._key = private_service.create_variables(settings)  # if it runs the coordinator
+        self._key = private_key.create_variables(settings)  # if it runs the coordinator
         self._node = NodeDirectory(folder)
         self._keeper: Keeper | None = None
         self._coordinator = ""

@@ -132,8 +132,9 @@ class KeyCheck:
                 hint += f". {_PRIVATE}"
             return f"it {cause}, and this command has none", hint
         if keys.is_private:
-            return "it is not the private service that was there before", (
-                "check that its launcher still runs, and start this command again"
+            return "it is not a private service of this user", (
+                "check that no other service has taken that port; to use a separate coordinator, "
+                "start this command again, with that one's --keys or with --insecure"
             )
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             return f"it does not accept the key {keys.folder / f'{keys.role}.secret'}", (

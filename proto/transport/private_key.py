@@ -25,7 +25,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from gradsum.proto.address import Address, is_loopback
+from gradsum.proto.address import Address, is_loopback, parse_addresses
+from gradsum.settings.table import Settings
 
 VARIABLE: Final = "GRADSUM_PRIVATE_KEY"
 """It holds ``KEY@ADDRESS``, or only ``KEY`` for a coordinator that has yet to listen."""
@@ -44,18 +45,28 @@ def create() -> str:
     return secrets.token_hex(_KEY_BYTES)
 
 
+def create_variables(settings: Settings | None) -> dict[str, str]:
+    """Return the variable with a new key for a launcher's coordinator, if that needs one."""
+    if settings is None or settings.keys or settings.insecure:
+        return {}
+    return {VARIABLE: create()}
+
+
 def is_valid(key: str) -> bool:
     """Return whether a text has the form of a key."""
     return _KEY.fullmatch(os.fsencode(key)) is not None
 
 
 def tie_to(env: Mapping[str, str], address: str) -> dict[str, str]:
-    """Return the variable that gives the coordinator at ``address`` the key in ``env``, if any.
+    """Return the variable for members of the coordinator at ``address``, if ``env`` has a key.
 
-    A script can then still talk to another coordinator.
+    They then never connect there without a key, even if another user takes the port. With
+    ``--failover``, the coordinator may be that of another launcher, which has its own key.
     """
-    key = env.get(VARIABLE)
-    return {VARIABLE: f"{key}@{address}"} if key and is_valid(key) else {}
+    own = env.get(VARIABLE, "")
+    if not is_valid(own):
+        return {}
+    return {VARIABLE: f"{find(parse_addresses(address)) or own}@{address}"}
 
 
 def name_socket(address: Address) -> str:
@@ -69,18 +80,17 @@ def find(addresses: Iterable[Address], timeout: float = TIMEOUT) -> str | None:
     """Return the key of the first of these coordinators that gives it to this user, if any."""
     for address in addresses:
         if is_loopback(address.host):
-            if key := fetch(name_socket(address), timeout, address.port):
+            if key := _fetch(address, timeout):
                 return key
     return None
 
 
-def fetch(name: str, timeout: float = TIMEOUT, port: int = 0) -> str | None:
-    """Return the key that this user offers under a name. Root may have that of ``port``'s user."""
+def _fetch(address: Address, timeout: float) -> str | None:
     with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(timeout)
-        connection.connect(f"\0{name}")
+        connection.connect(f"\0{name_socket(address)}")
         holder, user = _read_user(connection), os.geteuid()
-        if holder == user or (user == 0 and _list_listening_users(port) == {holder}):
+        if holder == user or (user == 0 and _list_listening_users(address.port) == {holder}):
             key = connection.recv(2 * _KEY_BYTES, socket.MSG_WAITALL)
             return key.decode() if _KEY.fullmatch(key) else None
     return None
@@ -103,23 +113,22 @@ def _list_listening_users(port: int) -> set[int]:
 
 
 class Offer:
-    """Gives a key to the processes of this user that ask under a name, from a thread.
+    """Gives this user's processes the key of the coordinator at ``address``, from a thread.
 
-    If another process has that name, one that ``waits`` takes it over later.
+    If another process has the name of that address, this one takes it once it is free.
 
     Attributes:
-        is_first: Whether the name was free at once.
+        is_listening: Whether it has the name.
     """
 
-    def __init__(self, name: str, key: str, *, waits: bool = True) -> None:
-        self._name, self._key = f"\0{name}", key.encode()
+    def __init__(self, address: Address, key: str) -> None:
+        self._name, self._key = f"\0{name_socket(address)}", key.encode()
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.setblocking(False)
         self._is_closed = threading.Event()
-        self.is_first = self._listen()
+        self.is_listening = self._listen()
         self._thread = threading.Thread(target=self._serve, name="gradsum-key", daemon=True)
-        if self.is_first or waits:
-            self._thread.start()
+        self._thread.start()
 
     def _listen(self) -> bool:
         try:
@@ -130,9 +139,8 @@ class Offer:
         return True
 
     def _serve(self) -> None:
-        is_listening = self.is_first
-        while not is_listening and not self._is_closed.wait(_RETRY):
-            is_listening = self._listen()
+        while not self.is_listening and not self._is_closed.wait(_RETRY):
+            self.is_listening = self._listen()
         requests = select.poll()
         requests.register(self._listener, select.POLLIN)
         while not self._is_closed.is_set():
@@ -151,6 +159,5 @@ class Offer:
         self._is_closed.set()
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # which wakes the thread
-        if self._thread.is_alive():
-            self._thread.join(TIMEOUT)
+        self._thread.join(TIMEOUT)
         self._listener.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import zmq
 
@@ -16,6 +16,8 @@ from gradsum.proto.transport.key_check import KeyCheck
 from gradsum.proto.transport.keys import Keys, find_private_keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
+
+_LOOKUP: Final = 0.1  # seconds to wait for a private key; after a refusal, it is asked for again
 
 
 class StandbyLinks:
@@ -30,6 +32,7 @@ class StandbyLinks:
         self._context, self._names = new_context(), NameLookup()
         self._links: dict[int, tuple[Dealer, KeyCheck]] = {}
         self._due: dict[int, float] = {}
+        self._private: dict[int, Keys] = {}  # the latest private key of each machine
 
     def send(
         self, report: LauncherReport | EndingReport, addresses: Mapping[int, str], now: float
@@ -55,7 +58,8 @@ class StandbyLinks:
         """
         for index, (dealer, check) in self._links.items():
             check.update(probe=explains)
-            if self._keys is None and (keys := check.renew_keys(dealer.places)):
+            if keys := check.renew_keys(dealer.places):
+                self._private[index] = keys
                 dealer.change_keys(keys)
             if check.refusal is not None:
                 yield index, Refusal(*check.refusal)
@@ -66,7 +70,10 @@ class StandbyLinks:
 
     def _connect(self, index: int, address: Address) -> None:
         self._disconnect(index)
-        keys = self._keys or find_private_keys([address], "worker", None)
+        if index not in self._private:
+            if found := find_private_keys([address], "worker", self._keys, _LOOKUP):
+                self._private[index] = found
+        keys = self._private.get(index, self._keys)
         check = KeyCheck(keys, "worker")
         self._names.look_up(address.host)
         dealer = Dealer(

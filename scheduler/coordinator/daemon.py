@@ -246,7 +246,7 @@ def _offer_private_key(
     with contextlib.suppress(Unreachable):  # binding the port reports that
         address = Address(resolve(host), port)
         if is_loopback(address.host):
-            offer = private_key.Offer(private_key.name_socket(address), settings.private_key or "")
+            offer = private_key.Offer(address, settings.private_key or "")
             sockets.callback(offer.close)
 
 

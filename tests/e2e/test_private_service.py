@@ -104,7 +104,8 @@ def test_a_key_that_another_user_offers_is_not_taken(host, address):
     place = parse_address(address)
     program = f"""{AS_NOBODY}
 import time
-assert private_key.Offer("{private_key.name_socket(place)}", private_key.create()).is_first
+from gradsum.proto.address import parse_address
+assert private_key.Offer(parse_address("{address}"), private_key.create()).is_listening
 print("offered", file=sys.stderr, flush=True)
 time.sleep({START})
 """
@@ -132,17 +133,16 @@ def test_processes_that_start_before_the_launcher_get_its_key(host, address):
         host.coordinator.stop(START)
 
 
-def test_the_launchers_of_one_failover_list_share_a_key(host, address):
+@pytest.mark.long
+def test_the_launchers_of_a_failover_list_get_each_other_s_keys(host, address):
     with held_port() as port:
-        words = ("launch", "--failover", f"{address},127.0.0.1:{port}", "--grace", "1")
+        words = ("launch", "--failover", f"{address},127.0.0.1:{port}", "--lease", "3")
         launchers = [host.gradsum(*words, "--", sys.executable, WORKER, *ACTS) for _ in range(2)]
-        places = parse_address(address), Address("127.0.0.1", port)
-
-        def list_keys():
-            return {private_key.find([place]) for place in places}
-
-        until(lambda: None not in list_keys(), START, lambda: launchers[0].tail)
-        assert len(list_keys()) == 1
+        wait_for_sum(host, launchers[0])
+        for place in parse_address(address), Address("127.0.0.1", port):
+            with pytest.raises(client.KeysRefused):
+                client._request((place,), StatusQuery(1), START, None)
+        finish(host, *launchers)
 
 
 def test_a_private_key_allows_no_other_address_and_asks_for_no_encryption():
