@@ -49,9 +49,6 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if verdict := read_verdict(folder):
         lines.append(printable(f"{verdict.flag.removeprefix('--')}: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
-    if kinds := " and ".join(read_notes(folder, Topic.TRANSFERS)):
-        text = f"{kinds} between machines were a large part of it, and stayed with Gloo or NCCL"
-        lines.append(printable(f"traffic: {text}"))
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
     if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
         lines.append(_describe_network(network))
@@ -61,10 +58,11 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         lines.append(printable(f"shards: {reason}"))
     bottleneck = _describe_bottleneck(job, verdict)
     is_unmeasured = job is not None and not job.get("bottleneck")
-    if latest.carried > latest.served and is_unmeasured and not _has_left_exchange(verdict):
+    is_exchanged = latest.carried + latest.sealed > latest.served
+    if is_exchanged and is_unmeasured and not _has_left_exchange(verdict):
         bottleneck = (
-            "bottleneck: not measured; that takes some seconds of steps in which gradsum sends at "
-            "least a third of the bytes"
+            "bottleneck: not measured; that takes some seconds of steps in which gradsum's sums "
+            "and shards are at least a third of the bytes"
         )
     sums, gathers = _list_blocked_calls(folder, job or {}, verdict)
     lines.append(". Also, ".join([bottleneck, *map(printable, [*sums, *gathers])]))
@@ -148,13 +146,14 @@ def _describe_steps(worker: Totals) -> str:
 
 
 def _describe_traffic(workers: Sequence[Totals]) -> str:
-    served = sum(worker.served + worker.carried for worker in workers)
+    exchanged = sum(worker.carried + worker.sealed for worker in workers)
+    served = exchanged + sum(worker.served for worker in workers)
     if not (total := served + sum(worker.forwarded for worker in workers)):
         return "traffic: no bytes went through the service"
     share = f"{served / total:.0%}"
     if 0 < served < total:
         share = {"0%": "under 1%", "100%": "over 99%"}.get(share, share)
-    path = "gradsum" if any(worker.carried for worker in workers) else "the service"
+    path = "gradsum" if exchanged else "the service"
     return (
         f"traffic: {share} of this machine's collective bytes went through {path} "
         "(not counting groups that kept their own backend)"

@@ -9,7 +9,7 @@ from typing import Any, Final
 TRAINED: Final = "trained"  # the number of optimizer steps, and when the last one ended
 BY_HAND: Final = "by_hand"  # the script has no optimizer, so its fence points stand for its steps
 BYPASSED: Final = "bypassed"  # whether Gloo, NCCL or the exchange moves most bytes of the steps
-FORWARDED: Final = "forwarded"  # the same for Gloo and NCCL alone, in a job that sends shards
+FORWARDED: Final = "forwarded"  # the same without the shards, in a job that sends some
 MAX_UNTIMED: Final = 0.1  # fraction of the timed waiting that may be missing from it
 
 

@@ -1,7 +1,6 @@
 """What a real job without all-reduces reports about its shards and its other calls."""
 
 import os
-import re
 from contextlib import closing
 
 import pytest
@@ -31,17 +30,16 @@ dist.destroy_process_group()
 
 
 @pytest.mark.long
-def test_large_transfers_are_named_once_and_pass_strict(tmp_path):
+def test_the_summary_counts_the_general_path_as_gradsum_and_strict_accepts_it(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-    words = "run --keys keys --collectives all --nnodes 2 --master-addr 127.0.0.1"
+    words = "run --keys keys --nnodes 2 --master-addr 127.0.0.1"
     words += f" --master-port {find_lasting_port()} --node-rank"
     with closing(Processes(tmp_path, PYTHONPATH=path, GRADSUM_STRICT="1")) as machines:
         assert machines.gradsum("keygen", "keys").finish(LIMIT)[0] == 0
         nodes = [machines.gradsum(*words.split(), node, "train.py") for node in "01"]
         codes, _, logs = zip(*(node.finish(LIMIT) for node in nodes), strict=True)
     assert codes == (0, 0), "\n".join(logs)
-    kinds = "all-to-alls and broadcasts and sends between machines"
-    assert len(re.findall(f"WARNING.*{kinds}", "".join(logs))) == 1, logs
     for log in logs:
-        assert f"traffic: {kinds}" in log and "shards: the script waited" in log
+        assert "traffic: 100% of this machine's collective bytes went through gradsum" in log
+        assert "shards: the script waited" in log and "WARNING" not in log, log

@@ -74,7 +74,7 @@ def expect(warning=None, share="", broadcasts=True):
 
 def main():
     dist.init_process_group("gloo")
-    with expect("reduce-scatter", share=" 4% ") as model:  # one broadcast, 24 gathers and scatters
+    with expect(share=" 4% ") as model:  # one broadcast, 24 gathers and scatters
         train(fully_shard(model), sgd(model).step)
     assert default.get().session.job.notes["bypassed"]
     with expect() as model:

@@ -14,14 +14,14 @@ class Machine(Namespace):
     def __init__(self, switch, number):
         super().__init__(f"host{number}", switch, sysfs=False)
         self.address = f"10.83.0.{number + 1}"
-        self._switch = switch
+        self.switch = switch
 
     def limit_rate(self, mbit):
         limit_rate(self, "eth0", mbit)
 
     def disconnect(self):
         """Let the switch drop this machine's packets without a sign."""
-        self._switch.run_ip(f"link set {self.name} nomaster")
+        self.switch.run_ip(f"link set {self.name} nomaster")
 
 
 @contextmanager

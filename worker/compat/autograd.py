@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -12,9 +11,6 @@ from gradsum.worker.compat.missing import (
     report_missing_names,
     resolve_private,
 )
-
-DTENSOR_NODES: Final = ("_FromTorchTensor", "_ToTorchTensor")
-"""The prefixes of the nodes that convert between a DTensor and its local shard."""
 
 # -1 outside of a pass
 get_backward_id = resolve_private(lambda: torch._C._current_graph_task_id)  # noqa: TID251

@@ -15,7 +15,6 @@ from typing import Final
 
 import torch
 import torch.distributed as dist
-from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from gradsum.strict import fail_if_strict
@@ -62,16 +61,8 @@ _FRAMEWORKS: Final = {
         "; Lightning cannot be elastic: omit init_node_group(), and start it with gradsum run"
     ),
 }
-_SHARDED: Final = (
-    "the gradients bypass the service{unencrypted}: FSDP and ZeRO reduce-scatter them over Gloo or "
-    "NCCL, and only all-reduces go through the servers; on several machines, pass --collectives "
-    "all (see docs/sharded.md); or shard within each machine and replicate "
-    "across machines, with a 2-D mesh or HYBRID_SHARD, or with gradsum.torch.init_node_group() and "
-    "attach(); if the script reduce-scatters them itself, do that within each machine, and "
-    "all-reduce the shards (see docs/training.md)"
-)
 _OWN_BACKEND: Final = (
-    "the gradients bypass the service{unencrypted}: torch.distributed runs on its own backend; add "
+    "the gradients bypass the service: torch.distributed runs on its own backend; add "
     "--override-backend, call gradsum.torch.attach(model), or use gradsum.DistributedOptimizer"
 )
 _UNWRAPPED: Final = (
@@ -89,12 +80,10 @@ class BypassCheck:
         session = client.session
         is_watched = session.rank == 0 or (session.outside and not session.settings.local_rank)
         self._is_done = not is_watched or (session.size == 1 and not session.elastic)
-        traffic.inspects_scatters = not self._is_done
         self._before, self._served = replace(traffic), 0
         self._broadcast: set[int] = set()  # addresses
         self._elements: dict[int, int] = {}  # of each gradient, by the ID of its parameter
         self._replicas: dict[int, str] = {}  # the optimizer's name, for broadcast parameters
-        self._trained: dict[int, int] = {}  # the same for parameters, with or without a gradient
         self._name = ""
         self._summed: set[int] = set()  # IDs of parameters, as in the next
         self._stepped: set[int] = set()
@@ -108,7 +97,6 @@ class BypassCheck:
 
     def inspect_optimizer(self, optimizer: Optimizer, steps: int) -> None:
         """Record the gradients that an optimizer has just applied, if it is early in the job."""
-        traffic.end_step()
         if self._is_done or steps > MIN_STEPS or self._has_front_end():
             return
         self._has_own_backend = _has_own_backend()
@@ -117,8 +105,6 @@ class BypassCheck:
         self._summed.update(*(check.list_trained() for check in self._list_checks()))
         wrapped.update(*(check.summed for check in self._list_checks()))
         for parameter in parameters_of(optimizer):
-            if id(parameter) not in wrapped and not is_lazy(parameter):
-                self._trained[id(parameter)] = to_local(parameter).numel() * parameter.requires_grad
             if id(parameter) in wrapped or (grad := parameter.grad) is None:
                 continue
             stored = get_sparse_values(grad) if grad.is_sparse else to_local(grad)
@@ -136,18 +122,15 @@ class BypassCheck:
             self._prefixes = {f"{check.name}/" for check in self._list_checks()}
             self._before, self._served = replace(traffic), self._count_served()
         is_last |= steps > (SLOW_STEPS if seconds > SLOW_SECONDS else LOCAL_STEPS)
-        if steps == MIN_STEPS or (is_last and steps > MIN_STEPS):
-            message = self._find_cause(steps, is_last)
-            self._is_done = is_last or bool(message)
-            traffic.inspects_scatters = not self._is_done
-            if message:
-                note = " and are not encrypted" if self._client.session.settings.keys else ""
-                name = next(iter(self._replicas.values()), self._name)
-                rank = self._client.session.rank
-                text = message.format(unencrypted=note, name=name, steps=steps, rank=rank)
-                if message not in (_SHARDED, _OWN_BACKEND):  # these sum them by other means
-                    fail_if_strict(text)
-                _LOG.warning("%s", text)
+        if not is_last or steps < MIN_STEPS:
+            return
+        self._is_done = True
+        if message := self._find_cause(steps):
+            name = next(iter(self._replicas.values()), self._name)
+            text = message.format(name=name, steps=steps, rank=self._client.session.rank)
+            if message != _OWN_BACKEND:  # which sums them by other means
+                fail_if_strict(text)
+            _LOG.warning("%s", text)
 
     def _has_front_end(self) -> bool:
         return not self._list_unchecked().isdisjoint(_FRONT_ENDS)
@@ -164,7 +147,7 @@ class BypassCheck:
         """Return the bytes so far that may have been the watched gradients."""
         return self._client.count_bytes(MAX_SCALAR, tuple(self._prefixes))
 
-    def _find_cause(self, steps: int, is_last: bool) -> str | None:
+    def _find_cause(self, steps: int) -> str | None:
         for check in self._list_checks():  # its first pass may have followed a local warm-up
             self._elements = {i: n for i, n in self._elements.items() if i not in check.summed}
         if self._has_front_end():
@@ -174,14 +157,8 @@ class BypassCheck:
         client, before = self._client, self._before
         served = self._count_served() - self._served
         summed = max(served, traffic.all_reduced - before.all_reduced)
-        scattered = traffic.scattered - before.scattered
         elements = sum(self._elements.values())
-        # An optimizer that reduces the gradients itself may also have cleared them.
-        expected = (elements if self._name else sum(self._trained.values())) * (steps - 1)
-        if summed < expected <= 2 * scattered:  # an element has at least a byte
-            # Then they stay within a machine, or the process group has given its reason.
-            return None if client.session.settings.collectives == "all" else _SHARDED
-        if not (is_last and elements):
+        if not elements:
             return None
         if not self._list_unchecked().isdisjoint((conflicts.FSDP, conflicts.ALL_REDUCES)):
             return None

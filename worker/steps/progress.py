@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
@@ -45,7 +46,6 @@ from gradsum.worker.steps.optimizer_keys import OptimizerKey, OptimizerKeys, has
 from gradsum.worker.steps.outcomes import Outcomes
 from gradsum.worker.steps.tally import MARK, StepTally
 from gradsum.worker.steps.traffic import traffic
-from gradsum.worker.steps.transfers import TransferCheck
 
 if TYPE_CHECKING:
     from gradsum.worker.session.session import Session as NetworkedSession
@@ -68,7 +68,6 @@ class StepCounter(Resource):
         self._session = cast("NetworkedSession", client.session)
         self._features = client.features
         self._bypass = BypassCheck(client)
-        self._transfers = TransferCheck(client)
         self._file = ProgressFile(os.environ.get(NODE_VARIABLE), client.session.rank)
         self._before = before
         self._keys, self._tally = OptimizerKeys(), StepTally()
@@ -77,7 +76,7 @@ class StepCounter(Resource):
         self._calls = 0  # possible fence points before the first step
         self._first_point: int | None = None
         self._has_optimizer = has_optimizer()
-        self._forwarded, self._carried = traffic.forwarded, traffic.carried  # in earlier jobs
+        self._earlier = replace(traffic)  # the bytes of earlier jobs
         self._start = self._report()  # the totals after the first step, or with compare the last
         self.has_compiled_step = False
         self._note_by_hand(not self._has_optimizer)
@@ -145,14 +144,15 @@ class StepCounter(Resource):
             self._session.turns[_TURN] = self._tally.steps + self._missed
         now = self._report()
         start = self._start = now if rounds == 1 else self._start
-        served, forwarded = now.served - start.served, now.forwarded - start.forwarded
-        carried, notes = now.carried - start.carried, self._session.job.notes
-        notes[BYPASSED] = forwarded + carried > 2 * served
+        served = now.served - start.served
+        carried = now.carried - start.carried
+        untimed = now.forwarded - start.forwarded + now.sealed - start.sealed
+        notes = self._session.job.notes
+        notes[BYPASSED] = untimed + carried > 2 * served
         if now.shards_plain:
             plain = max(now.shards_plain - start.shards_plain, 1)
             coded = carried * (now.shards_sent - start.shards_sent) / plain
-            notes[FORWARDED] = forwarded > 2 * (served + coded)
-        self._transfers.end_step(now.served + now.forwarded + now.carried + traffic.sealed)
+            notes[FORWARDED] = untimed > 2 * (served + coded)
         if self._session.settings.compares_times:  # the path changes, so only the last step counts
             self._start = now
         self._bypass.check_steps(rounds, self._last - self._first)
@@ -160,10 +160,11 @@ class StepCounter(Resource):
     def _report(self) -> Totals:
         core, steps = self._session.io_thread.core, self._tally.steps
         served = 0 if core is None else core.links.plain_bytes_sent
-        forwarded = traffic.forwarded - self._forwarded
-        carried, notes = traffic.carried - self._carried, self._session.job.notes
-        shards = (notes.get(name, 0) for name in SHARD_COUNTERS)
+        forwarded = traffic.forwarded - self._earlier.forwarded
+        carried = traffic.carried - self._earlier.carried
+        shards = (self._session.job.notes.get(name, 0) for name in SHARD_COUNTERS)
         totals = Totals(steps, self._first, self._last, served, forwarded, carried, *shards)
+        totals = totals._replace(sealed=traffic.sealed - self._earlier.sealed)
         self._file.write(self._before.add(totals))
         self._session.job.notes[TRAINED] = (steps + self._missed, self._last)
         return totals

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 _PREFIX: Final = "progress-"
 _EARLIER: Final = "earlier-steps"
-_FORMAT: Final = struct.Struct("<qddqqqqqqdd")
+_FORMAT: Final = struct.Struct("<qddqqqqqqddq")
 
 
 class Totals(NamedTuple):
@@ -27,6 +27,7 @@ class Totals(NamedTuple):
         cached: The size of its gather cache at its last such call.
         shards_waited: The seconds for which its script has waited in these calls.
         shards_host: The part of those in which it worked on them.
+        sealed: The bytes of the other calls that the exchange has carried, in a job with keys.
     """
 
     steps: int
@@ -40,6 +41,7 @@ class Totals(NamedTuple):
     cached: int = 0
     shards_waited: float = 0.0
     shards_host: float = 0.0
+    sealed: int = 0
 
     def add(self, later: Totals) -> Totals:
         """Return the totals of this job and a later one."""
@@ -55,6 +57,7 @@ class Totals(NamedTuple):
             later.cached or self.cached,
             self.shards_waited + later.shards_waited,
             self.shards_host + later.shards_host,
+            self.sealed + later.sealed,
         )
 
 

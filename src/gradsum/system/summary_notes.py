@@ -20,20 +20,17 @@ class Topic(Enum):
 
     KEPT_BACKEND = "kept-backend"  # why a process group has kept its backend
     KEPT_CALLS = "kept-calls"  # why the setting ``collectives`` does not apply to some calls
-    TRANSFERS = "kept-transfers"  # the kinds of other calls that move many bytes
     EARLY_DIVISION = "early-division"  # --divide-last would save bytes
     BLOCKED_SUMS = "blocked-sums"  # why sums do not overlap with the backward pass
     BLOCKED_GATHERS = "blocked-gathers"  # why asynchronous all-gathers block
 
 
-def add_notes(folder: str | None, topic: Topic, *notes: str) -> bool:
-    """Add notes, and return whether they are this machine's first on the topic."""
+def add_notes(folder: str | None, topic: Topic, *notes: str) -> None:
+    """Add notes on a topic."""
     if folder:
         lines = "".join(f"{' '.join(note.splitlines())}\n" for note in notes)
         with suppress(OSError), Path(folder, topic.value).open("ab", buffering=0) as file:
-            written = file.write(lines.encode("utf-8", "replace"))
-            return file.tell() == written
-    return True
+            file.write(lines.encode("utf-8", "replace"))
 
 
 def read_notes(folder: Path, topic: Topic) -> list[str]:

@@ -171,7 +171,6 @@ class GroupParts(NamedTuple):
     sampler: GroupSampler | None = None
     losses: LossWatch | None = None
     job_start: JobStart | None = None
-    remote_ranks: Collection[int] = ()  # of the group, on other machines
     is_replacement: bool = False
     keeps_order: bool = False
     leave: Callable[[], None] | None = None  # leaves the job, if the group has joined it
@@ -243,9 +242,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         for timeout in self.parts.timeouts.values():
             timeout.follow_backend()
         backward_calls.note_call()
-        if shards is None or not is_shard_call:
-            traffic.count_transfer(name, arguments, self.parts.remote_ranks)
-        elif carried := shards.choose_call(name, args, kwargs):
+        if shards and is_shard_call and (carried := shards.choose_call(name, args, kwargs)):
             if self._shard_routes is not None and self._shard_routes.is_diverted(carried):
                 return self._divert(self._shard_routes, carried)
             return self._carry(shards, carried)
