@@ -24,6 +24,7 @@ _WORDINGS: Final = (  # of the goals that matter to someone who chooses gradsum
     _Wording("real-?+?-*", "The sums of DDP's buckets ({})", _GLOO),
     _Wording("real-link-*", "The sums of DDP's buckets ({})", "times the speed of plain bytes"),
     _Wording("real-server", "The pushes that one core of a server sums", "Gbit/s"),
+    _Wording("call-*-?-?g small-calls-? small-sums-?", "A call with keys ({})", _GLOO),
     _Wording("fsdp-*", "A step of FSDP ({})", _GLOO),
     _Wording("cuda-*", "A step on emulated GPUs ({})", "times NCCL's speed"),
     _Wording("scale-*", "A step in the scale model ({})", "times NCCL's speed"),

@@ -80,6 +80,19 @@ def count_per_second(quantity: str) -> Measure:
     return Measure(compute, ">=")
 
 
+def compare_calls(*names: str) -> Measure:
+    """Return the measure of the smallest speedup among these calls of ``calls.Calls``."""
+
+    def compute(jobs: Comparison) -> Figure:
+        ours, peer = jobs.ours.compute_median, jobs.peer.compute_median
+        speedups = {name: peer(name) / ours(name) for name in names}
+        worst = min(names, key=speedups.__getitem__)
+        values = {"ms": 1e3 * ours(worst), "peer_ms": 1e3 * peer(worst)}
+        return Figure(speedups[worst], values=values | speedups if len(names) > 1 else values)
+
+    return Measure(compute, ">=")
+
+
 def ask_simulator(spec: Spec, model: str, compute: float) -> Measure:
     """Return the measure that runs no job: the simulated step, divided by the best possible."""
 
@@ -159,6 +172,11 @@ def _compare_link_bytes(jobs: Comparison) -> Figure:
     return Figure(peer / ours, values={"kb": ours / 1e3, "peer_kb": peer / 1e3})
 
 
+def _count_copies(jobs: Comparison) -> Figure:
+    ours, peer = (job.compute_median("copies") for job in (jobs.ours, jobs.peer))
+    return Figure(ours, values={"peer_copies": peer})
+
+
 def _compute_link_share(job: Timing) -> float:
     """Return the bytes on rank 0's link, divided by one plain copy in each direction.
 
@@ -204,6 +222,7 @@ STEPS: Final = _divide_by_peer(lambda job: job.compute_median("steps_per_s"))._r
     relation=">="
 )
 LINK_BYTES: Final = Measure(_compare_link_bytes, ">=", noise=UNTIMED)
+COPIES: Final = Measure(_count_copies, noise=UNTIMED)
 LINK_SHARE: Final = _rate_job(_compute_link_share)._replace(noise=UNTIMED)
 PLAIN_SPEEDUP: Final = _rate_job(_compare_with_plain_transfer)._replace(relation=">=")
 SERVER_RATE: Final = _rate_job(_compute_server_rate)._replace(relation=">=")

@@ -21,6 +21,8 @@ MB: Final = 1_000_000
 GIB: Final = 1 << 30
 TRANSFORMERS: Final = ("transformers",)
 SHORT_QUEUES: Final = Tcp("cubic", 10, small_buffers=False)
+SMALL_BURSTS: Final = Network(burst=256 * KIB, switch_burst=256 * KIB)
+"""The usual token bucket would pass 10 MB at once, and so hide the link from short transfers."""
 
 
 def in_lab(mbit: float, nbytes: int = 32 * MB) -> Spec:
@@ -386,10 +388,8 @@ def _list_real_rate_rows() -> Iterator[Row]:
 
     A target for bytes is 1.03 times the share that one bucket of the same job has at 200 Mbit/s.
     """
-    # The usual token bucket would pass 10 MB at once, and so hide the link from short transfers.
-    network = Network(burst=256 * KIB, switch_burst=256 * KIB)
     job = Spec(200 * MB, workload="sums.Buckets", front_end="backend", keys=True)
-    job = replace(job, mbit=10_000, tcp=SHORT_QUEUES, network=network)
+    job = replace(job, mbit=10_000, tcp=SHORT_QUEUES, network=SMALL_BURSTS)
     # Probes would measure the shared cores, and move the shares differently in each run.
     job = job.with_settings(TRANSPORT="auto", PROBE_LINKS="0")
     pair, turns = replace(job, servers=0, colocated=True), 15
@@ -432,6 +432,42 @@ def _list_real_rate_rows() -> Iterator[Row]:
         *compare("2+0-fp32", title, pair, None, 0.88),
         *compare("2+0-plain", f"{title}, uncondensed", plain, None, 1.03),
     )
+
+
+def _list_call_rows() -> Iterator[Row]:
+    """Yield the rows of the general path. Those of one group share two jobs."""
+    large = {"broadcast": "broadcast", "all_to_all": "a2a", "send": "send"}
+    small = (*large, "all_gather", "reduce_scatter", "maximum")
+    job = Spec(64 * MB, workload="calls.Calls", front_end="backend", keys=True, servers=0)
+    job = replace(job, colocated=True, tcp=SHORT_QUEUES, network=SMALL_BURSTS)
+    job = job.with_settings(TRANSPORT="auto", PROBE_LINKS="0")
+
+    def compare(name: str, title: str, ours: Spec, target: float | None, *calls: str) -> Row:
+        jobs = {"gradsum": ours, "Gloo": ours.with_gloo()}
+        return Row(name, f"{title}: speedup", jobs, measures.compare_calls(*calls), target)
+
+    for machines, mbit, target in (2, 1000, 1.25), (4, 1000, 1.25), (2, 5000, 1.0), (4, 5000, None):
+        short, rate = _name_rate(mbit)
+        where = f"{machines} machines, {rate}"
+        ours = replace(job, workers=machines, mbit=mbit).with_options(large=tuple(large))
+        rows = []
+        if mbit == 5000:
+            ours = ours.with_options(small=(*small, "sum"))
+            title = f"the worst small call, {where}"
+            sized = [f"{call}, {size}" for call in small for size in ("16 B", "16 kB")]
+            rows.append(compare(f"small-calls-{machines}", title, ours, 0.5, *sized))
+            title = f"a small sum, {where}"
+            sized = ["sum, 16 B", "sum, 16 kB"]
+            rows.append(compare(f"small-sums-{machines}", title, ours, 0.5, *sized))
+        for call, word in large.items():
+            name, title = f"call-{word}-{machines}-{short}", f"{call} of 64 MB, {where}"
+            rows.append(compare(name, title, ours, target, call))
+        yield from _group(7, *rows)
+    ours = replace(job, nbytes=16 * MB, workers=8, per_machine=4, mbit=5000)
+    ours = ours.with_options(large=("broadcast",)).with_settings(CONDENSE="0")
+    title = "broadcast, 2 machines of 4 ranks: copies on the link"
+    jobs = {"gradsum": ours, "Gloo": ours.with_gloo()}
+    yield Row("call-copies", title, jobs, measures.COPIES, 1.03, turns=1)
 
 
 def _list_ring_rows() -> Iterator[Row]:
@@ -1005,6 +1041,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
     "Real rates": _list_real_rate_rows(),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
+    "Other calls": _list_call_rows(),
     "Emulated GPUs": _list_cuda_rows(),
     "A scale model of real machines": list_scale_rows(),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),

@@ -64,7 +64,7 @@ NAMES = """
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-cpu python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
     lost-machine shards-host machines-growth machines-16-keys real-bytes-2+0-10g real-server
-    moe-bytes-8 links-4-gloo pipeline-auto
+    moe-bytes-8 links-4-gloo pipeline-auto small-calls-2 call-copies
 """.split()
 DOWNLOADING = "finetune-384 freeze-cache amp-bits ring-ddp-last ring-lora ring-zero2".split()
 
