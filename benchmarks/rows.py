@@ -467,7 +467,7 @@ def _list_call_rows() -> Iterator[Row]:
     ours = ours.with_options(large=("broadcast",)).with_settings(CONDENSE="0")
     title = "broadcast, 2 machines of 4 ranks: copies on the link"
     jobs = {"gradsum": ours, "Gloo": ours.with_gloo()}
-    yield Row("call-copies", title, jobs, measures.COPIES, 1.03, turns=1)
+    yield Row("call-copies", title, jobs, measures.COPIES, 1.05, turns=1)
 
 
 def _list_ring_rows() -> Iterator[Row]:

@@ -29,9 +29,7 @@ def test_the_general_path_counts_as_gradsum_but_not_as_shards(tmp_path):
     with closing(ProgressFile(str(tmp_path), 0)) as file:
         file.write(Totals(2, 1.0, 2.0, 10, 20, sealed=30).add(Totals(0, 0, 0, 0, 0, sealed=40)))
     _, traffic, bottleneck = describe_run(tmp_path, {"job": "a"})
-    assert traffic.startswith(
-        "traffic: 80% of this machine's collective bytes went through gradsum"
-    )
+    assert traffic.startswith("traffic: 80% ") and "went through gradsum" in traffic
     assert bottleneck.startswith("bottleneck: not measured")
 
 

@@ -94,7 +94,8 @@ def store():
 def samples():
     """All elements are equal, so the samples of --verify would show them too."""
     for size, count in SIZES.items():
-        values = torch.randn(1).repeat(count)
+        different_bytes = (torch.randperm(60)[:4] + 10).to(torch.uint8)
+        values = different_bytes.view(torch.float32).repeat(count)
         plant(f"samples: {size}", values.double())
         dist.all_reduce(plant(f"samples: {size}", values))
 
@@ -186,7 +187,7 @@ def calls():
 
 def subgroups():
     ends = [0, dist.get_world_size() - 1]
-    for backend in None, sys.argv[1]:  # inherited, and named as the script has named it
+    for backend in dict.fromkeys([None, sys.argv[1], "gloo"]):
         group = dist.new_group(ends, backend=backend)
         if dist.get_rank() in ends:
             make_calls("subgroups", group)
