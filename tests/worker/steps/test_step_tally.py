@@ -75,7 +75,8 @@ def test_totals_continue_over_a_job_without_steps():
     idle, first = Totals(0, 0.0, 0.0, 1, 1), Totals(3, 5.0, 7.0, 10, 20)
     assert idle.add(first).add(idle).add(Totals(2, 9.0, 11.0, 0, 0)) == Totals(5, 5.0, 11.0, 12, 22)
     sharded = first._replace(carried=8, shards_plain=4, shards_sent=1, cached=3, shards_waited=1.5)
-    assert sharded.add(sharded).add(idle)[5:] == (16, 8, 2, 3, 3.0, 0.0)
+    sharded = sharded._replace(sealed=5)
+    assert sharded.add(sharded).add(idle)[5:] == (16, 8, 2, 3, 3.0, 0.0, 10)
 
 
 def test_an_optimizer_whose_first_parameter_is_still_lazy_has_a_key():
