@@ -90,7 +90,7 @@ def run_scenes(folder, launcher, flags, scenes, *, backend="gloo", ranks=1):
 def test_only_the_store_of_a_job_is_readable(tmp_path, launcher, flags, scenes, backend, ranks):
     flags += " --no-condense"
     secrets = run_scenes(tmp_path, launcher, flags, scenes, backend=backend, ranks=ranks)
-    assert secrets.readable == {"store"} and secrets.hidden
+    assert secrets.readable == {"store"} and secrets.hidden, "\n".join(sorted(secrets.readable))
 
 
 @long
@@ -100,7 +100,7 @@ def test_only_the_store_of_a_job_is_readable(tmp_path, launcher, flags, scenes, 
 )
 def test_without_encryption_every_secret_is_found(tmp_path, launcher, flags, scenes):
     secrets = run_scenes(tmp_path, launcher, flags, scenes)
-    assert secrets.readable and not secrets.hidden
+    assert secrets.readable and not secrets.hidden, "\n".join(sorted(secrets.hidden))
 
 
 @long
