@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+import gradsum.moe
 from benchmarks.scale.costs import BLOCK_BYTES, WIDTH
 from benchmarks.scale.machines import LAUNCH_SHARE
 from benchmarks.scale.resources import Resources
@@ -27,6 +28,17 @@ class Passes:
         """Do the same for a layer that computes as long as so many bytes of the model."""
         seconds = self._resources.delay_stream(direction, nbytes)
         time.sleep(LAUNCH_SHARE * seconds)
+
+
+class PartialPasses(Passes):
+    """Charges a ``share`` of a block's computation in each call, as for a micro-batch."""
+
+    def __init__(self, resources: Resources, share: float) -> None:
+        super().__init__(resources)
+        self._share = share
+
+    def run_block(self, direction: str) -> None:
+        self.run_layer(direction, round(self._share * BLOCK_BYTES))
 
 
 class HybridPasses(Passes):
@@ -78,3 +90,15 @@ class Block(nn.Module):
     def forward(self, x: Tensor) -> Any:
         y = nn.functional.linear(x, self.weight, self.bias)
         return x + _Compute.apply(y, self._passes)  # type: ignore[no-untyped-call]
+
+
+class ExpertBlock(nn.Module):
+    """A residual layer of two tiny experts that stands for a twelfth of the model."""
+
+    def __init__(self, passes: Passes, width: int) -> None:
+        super().__init__()
+        self._passes = passes
+        self.layer = gradsum.moe.MoE(width, 2, top_k=2, intermediate_size=8)
+
+    def forward(self, x: Tensor) -> Any:
+        return x + _Compute.apply(self.layer(x), self._passes)  # type: ignore[no-untyped-call]

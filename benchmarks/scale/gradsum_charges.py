@@ -36,7 +36,7 @@ from gradsum.worker.tensors.lanes import Lanes
 def charge_gradsum(resources: Resources) -> None:
     """Wrap gradsum's functions, for the life of this process. Call it before any group exists."""
     vars(windows)["SCRATCH_SHARE"] = STAGING_BYTES * WINDOWS // BLOCK_BYTES
-    _charge_bus(resources)
+    charge_bus(resources)
     _charge_shards(resources)
     _charge_service(resources, lambda device, host: device.data_ptr())
     _charge_gpu_sums(resources)
@@ -46,7 +46,7 @@ def charge_gradsum(resources: Resources) -> None:
 def charge_optimizer(resources: Resources) -> None:
     """Wrap the functions that ``DistributedOptimizer`` uses, for the life of this process."""
     _scale_portions(resources)
-    _charge_bus(resources)
+    charge_bus(resources)
     # Packed gradients return to other device memory, but each sum arrives in its push's buffer.
     _charge_service(resources, lambda device, host: host.untyped_storage().data_ptr())
 
@@ -99,7 +99,9 @@ def _scale_portions(resources: Resources) -> None:
     precede_calls(staging, "is_large", set_size)
 
 
-def _charge_bus(resources: Resources) -> None:
+def charge_bus(resources: Resources) -> None:
+    """Wrap the copies between the host and the GPU, for the life of this process."""
+
     def charge_copy(target: Tensor, source: Any, *_: Any) -> None:
         if isinstance(source, Tensor) and target.is_cuda != source.is_cuda:
             resources.delay_stream("upload" if target.is_cuda else "download", source.nbytes)

@@ -9,7 +9,7 @@ from typing import Final
 from benchmarks.harness.spec import Spec, Tcp
 from benchmarks.measures import SECONDS, SPEEDUP
 from benchmarks.row import Row
-from benchmarks.scale import vgg
+from benchmarks.scale import split, vgg
 from benchmarks.scale.costs import KINDS, STAGING_BYTES, scale_link
 from benchmarks.scale.machines import MACHINES, Machine
 
@@ -111,6 +111,18 @@ def _create_zero2_row(sums: str, name: str, machine: Machine) -> Row:
     return Row(f"zero2-{sums}-{name}", title, jobs, SPEEDUP, turns=3, group=f"zero2-{sums}")
 
 
+def _list_split_rows() -> Iterator[Row]:
+    """Yield the rows that compare split models with and without encryption."""
+    job = replace(_JOB, workload="scaled_split.SplitSteps", process_group=False)
+    for kind, case in split.KINDS.items():
+        for name in _README_MACHINES:
+            ours = replace(job, timed_mbit=scale_link(MACHINES[name]))
+            ours = ours.with_options(machine=MACHINES[name], kind=kind)
+            jobs = {"gradsum": ours, "--no-encrypt": ours.with_settings(ENCRYPT="0")}
+            title = f"{case}, {name}: speed with encryption"
+            yield Row(f"split-{name}-{kind}", title, jobs, SPEEDUP, turns=3, group=f"split-{kind}")
+
+
 def _list_vgg_rows() -> Iterator[Row]:
     """Yield the rows of VGG-16, first without condensing and then with it."""
     group = replace(
@@ -154,4 +166,5 @@ def list_scale_rows() -> Iterator[Row]:
             yield replace(create_row(name, MACHINES[name], kind), target=target, group=group)
     yield from _list_zero2_rows()
     yield from _list_serial_rows()
+    yield from _list_split_rows()
     yield from _list_vgg_rows()

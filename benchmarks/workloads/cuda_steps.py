@@ -163,8 +163,11 @@ class CudaSteps(Workload):
 
     def check_round(self) -> int:
         if self.round == 1:  # only now does the optimizer's state list ZeRO's master weights
-            self._initial = {weight: _copy_shard(weight) for weight in self._optimizer.state}
+            self._remember_weights()
         return int(not math.isfinite(self._losses[-1]))
+
+    def _remember_weights(self) -> None:
+        self._initial = {weight: _copy_shard(weight) for weight in self._optimizer.state}
 
     def read_details(self) -> dict[str, float]:
         return {

@@ -120,10 +120,12 @@ class ScaledSteps(CudaSteps):
         self._idle_seconds = self._seconds
         self._resources.is_timed = True
 
-    def time_round(self) -> float:
+    def _expect_bytes(self) -> Counter[str]:
         sums = self._resources.sums
-        expected = costs.expect_bytes(self.machine, self.kind, self._system, self.blocks, sums)
-        self._ledger = Ledger(self._costs, expected)
+        return costs.expect_bytes(self.machine, self.kind, self._system, self.blocks, sums)
+
+    def time_round(self) -> float:
+        self._ledger = Ledger(self._costs, self._expect_bytes())
         self._resources.ledger = self._ledger
         copied = count_bus_bytes()
         self._seconds = super().time_round()

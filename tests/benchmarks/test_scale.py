@@ -134,9 +134,8 @@ def test_threads_that_divide_nothing_cost_what_no_threads_do(monkeypatch, name, 
 
 
 def test_the_rows_belong_to_the_suite_cuda():
-    assert select_rows(parse_arguments(["cuda", "scale-*", "zero2-*", "serial-*"])) == list(
-        SCALE_ROWS
-    )
+    patterns = ["scale-*", "zero2-*", "serial-*", "split-*"]
+    assert select_rows(parse_arguments(["cuda", *patterns])) == list(SCALE_ROWS)
     assert not any(row in SCALE_ROWS for row in SUITES["paper"][1])
 
 

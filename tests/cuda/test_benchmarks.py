@@ -51,6 +51,19 @@ def test_a_step_of_the_scale_model_takes_no_less_than_its_busiest_resource():
             assert job["samples"]["seconds"][0] > max(busy.values()), result["name"]
 
 
+@pytest.mark.parametrize("kind", ["pipeline", "experts"])
+def test_a_split_model_sends_fewer_bytes_with_encryption_and_none_over_nccl(kind):
+    (row,) = (row for row in SCALE_ROWS if row.name == f"split-8x100-{kind}")
+    ((result,),) = measure_rows([shrink_row(row)], Options(turns=1))
+    if "skipped" in result:
+        pytest.skip(result["skipped"])
+    assert "failed" not in result, result["failed"]
+    ours, plain = (job["samples"] for (job,) in result["contenders"].values())
+    assert ours["nccl_bytes"] == [0]
+    assert ours["link_bytes"][0] < 0.9 * (plain["link_bytes"][0] + plain["nccl_bytes"][0])
+    assert ours["seconds"][0] > max(ours[f"{name}_s"][0] for name in RESOURCES)
+
+
 @pytest.mark.parametrize(("machine", "winner"), [("8x25", "gradsum"), ("8x100pcie", "NCCL")])
 def test_compare_all_picks_the_winner_of_a_row_of_the_scale_model(machine, winner):
     row = shrink_row(create_comparison(machine, "fsdp"), blocks=4)

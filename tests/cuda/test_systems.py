@@ -21,6 +21,13 @@ def test_a_system_has_the_weights_of_the_cpu(job, case):
     jobs.assert_own_contexts(job, case)
 
 
+@pytest.mark.parametrize(
+    "case", ["hetpipe", "fastmoe", "fastmoe_by_machine", "large_calls", "pipetransformer"]
+)
+def test_nccl_sends_nothing_of_a_split_model_to_another_machine(job, case):
+    assert job.read(f"systems.{case}", "crossing_bytes") == [0] * 4
+
+
 @pytest.mark.parametrize("case", UNSELECTED)
 def test_the_gpu_of_a_stage_is_current_in_its_blocks_only(job, case):
     assert job.read(case) == [[[0], [0]], [[1], [0]]] * 2

@@ -19,5 +19,6 @@ if __name__ == "__main__":
             torch.cuda._sleep(CYCLES)
             check(group, device)
     if group.index == 0:
-        print(json.dumps({"nccl": any(key.gpus for key in group._backends._open)}), flush=True)
+        _, backends = open_exchange(default.get()).links
+        print(json.dumps({"nccl": any(key.gpus for key in backends._open)}), flush=True)
     gradsum.shutdown()

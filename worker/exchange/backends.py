@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,7 +14,6 @@ from gradsum.worker.compat.c10d import PrefixStore
 from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
 from gradsum.worker.exchange.store import PeerStore
-from gradsum.worker.exchange.unprotected import warn_unprotected
 from gradsum.worker.polling import poll
 
 
@@ -50,14 +49,40 @@ class Backends:
         ``gpus`` identifies the GPU of each rank, and is empty for Gloo. A process group names its
         ``channel``, which gets a backend of its own within the machine.
         """
-        peers, key = self._peers, _Key(ranks, gpus, channel)
-        check = partial(peers.check, what, ranks, channel)
-        try:
+        self.start(ranks, gpus, device, what, launch, channel)()
+
+    def start(
+        self,
+        ranks: tuple[int, ...],
+        gpus: tuple[str, ...],
+        device: torch.device,
+        what: str,
+        launch: Callable[[Any], Any],
+        channel: str = "",
+    ) -> Callable[[], None]:
+        """Like ``run``, but return the function that waits."""
+        key = _Key(ranks, gpus, channel)
+        check = partial(self._peers.check, what, ranks, channel)
+        with self._explain_errors(ranks, what, check):
             communicator = self._open.get(key)
             if communicator is None:
                 communicator = self._connect(key, device, check)
                 self._open[key] = communicator
-            communicator.wait(communicator.launch(launch), check)
+            work = communicator.launch(launch)
+
+        def wait() -> None:
+            with self._explain_errors(ranks, what, check):
+                communicator.wait(work, check)
+
+        return wait
+
+    @contextlib.contextmanager
+    def _explain_errors(
+        self, ranks: tuple[int, ...], what: str, check: Callable[[], None]
+    ) -> Iterator[None]:
+        peers = self._peers
+        try:
+            yield
         except (RuntimeError, TimeoutError) as error:
             # The backend names no rank. If one has died, the coordinator does within a lease.
             for _ in poll(peers.session.settings.lease, CHECK_INTERVAL):
@@ -68,8 +93,6 @@ class Backends:
     def _connect(self, key: _Key, device: torch.device, check: Callable[[], None]) -> Communicator:
         ranks, gpus, channel = key
         peers = self._peers
-        if gpus and not channel:
-            warn_unprotected(peers.session, ranks, "the GPU collectives of split models use NCCL")
         store = PrefixStore(f"{ranks} {gpus}{channel}", self.open_store(ranks))
         timeout = peers.session.settings.stall_timeout
         gpu = device if gpus else None

@@ -14,6 +14,7 @@ from gradsum.worker.exchange.backends import Backends
 from gradsum.worker.exchange.group import Group
 from gradsum.worker.exchange.network import choose_exchange_address
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
+from gradsum.worker.exchange.places import gather_placement
 from gradsum.worker.features.components import Resource
 from gradsum.worker.interfaces import Session
 
@@ -63,6 +64,7 @@ class Exchange(Resource):
         )
         self._monitor.start()
         try:
+            self._placement = gather_placement(session)
             peers.connect(partners)
         except BaseException:
             self.abort()
@@ -122,7 +124,8 @@ class Exchange(Resource):
                     f"rank {rank} cannot create a group of ranks {list(members)}",
                     hint=f"list distinct ranks out of {list(self.ranks)}, including this one",
                 )
-            self._groups[members, name] = Group(members, rank, name, self._links)
+            links = None if self._links is None else (*self._links, self._placement)
+            self._groups[members, name] = Group(members, rank, name, links)
         return self._groups[members, name]
 
     @contextlib.contextmanager

@@ -1,8 +1,8 @@
 """Collectives and point-to-point transfers within a group of workers.
 
 Every collective starts with one message to each member, which describes the call. Small CPU tensors
-travel in that message. Others go to a backend once all descriptions match, since a mismatch would
-abort the process or mix unrelated data there.
+travel in that message. Others take one of the group's routes once all descriptions match, since a
+mismatch would abort a backend or mix unrelated data there.
 """
 
 from __future__ import annotations
@@ -12,42 +12,43 @@ import hashlib
 import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from gradsum.errors import MismatchError, UsageError
+from gradsum.errors import MismatchError, PeerLost, ProtocolError, UsageError
+from gradsum.proto import condensing
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.exchange.backends import Backends
-from gradsum.worker.exchange.direct import REDUCTIONS, DirectBackend
-from gradsum.worker.exchange.fallbacks import warn_host_copies
-from gradsum.worker.exchange.frames import as_bytes, from_bytes, split_rows, to_frame
-from gradsum.worker.exchange.peers import SAME_CALLS, Peers
-from gradsum.worker.tensors import accelerators
-from gradsum.worker.tensors.accelerators import has_streams
-from gradsum.worker.tensors.serialization import decode, encode
-from gradsum.worker.tensors.shared_gpus import check_gpu, leaves_gpu_idle
-from gradsum.worker.tensors.stream_copies import (
-    OverlappedDownload,
-    allocate_on_host,
-    upload_overlapped,
+from gradsum.worker.exchange.collectives import SMALL_BYTES
+from gradsum.worker.exchange.frames import (
+    as_bytes,
+    as_flat,
+    condense_frames,
+    from_bytes,
+    restore_frames,
+    split_rows,
+    to_frame,
 )
+from gradsum.worker.exchange.peers import SAME_CALLS, Peers
+from gradsum.worker.exchange.places import Placement
+from gradsum.worker.exchange.routes import Call, Routes
+from gradsum.worker.tensors import accelerators
+from gradsum.worker.tensors.serialization import decode, encode
+from gradsum.worker.tensors.shared_gpus import check_gpu
+from gradsum.worker.tensors.stream_copies import OverlappedDownload, upload_overlapped
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 INLINE_BYTES: Final = 4 << 20
 """The most tensor bytes that a rank sends along with the description of a collective."""
 
-
-class _Call(NamedTuple):
-    """The metadata, GPU IDs and inline payloads that the ranks exchanged to start a collective."""
-
-    what: str
-    values: tuple[Any, ...]
-    gpus: tuple[str, ...]
-    frames: tuple[Sequence[Any], ...]
+_REDUCTIONS: Final[dict[str, Callable[[Tensor, Tensor], Tensor]]] = {
+    "sum": torch.add,
+    "max": torch.maximum,
+    "min": torch.minimum,
+}
 
 
 class Group:
@@ -63,7 +64,11 @@ class Group:
     """
 
     def __init__(
-        self, ranks: tuple[int, ...], rank: int, name: str, links: tuple[Peers, Backends] | None
+        self,
+        ranks: tuple[int, ...],
+        rank: int,
+        name: str,
+        links: tuple[Peers, Backends, Placement] | None,
     ) -> None:
         self.ranks = ranks
         self.index = ranks.index(rank)
@@ -71,7 +76,9 @@ class Group:
         self._channel = hashlib.blake2b(f"{ranks} {name}".encode(), digest_size=8).hexdigest()
         self._calls = 0
         if links is not None:  # a job of one rank needs none
-            self._peers, self._backends = links
+            self._peers, backends, self._placement = links
+            channel = f"{self._channel} tensors"
+            self._routes = Routes(ranks, channel, (self._peers, backends), self._placement)
 
     def __deepcopy__(self, memo: Any) -> Self:
         return self  # copies of a model share its connections
@@ -131,26 +138,29 @@ class Group:
     ) -> Tensor:
         shape = list(rows.shape[1:])
         width = math.prod(shape) * rows.element_size()
-        source, payloads = as_bytes(rows), None
-        if rows.is_cpu and (sum(sends) - sends[self.index]) * width <= INLINE_BYTES:
-            payloads = split_rows(source, sends, width)
+        source, payloads = as_flat(rows), None
+        if self._is_inline(rows, (sum(sends) - sends[self.index]) * width):
+            payloads = split_rows(as_bytes(source), sends, width)
         signature = f"{kind} of {rows.dtype} rows of shape {shape}"
         call = self._meet(what, signature, (sends, recvs), payloads, rows.device)
         self._check_counts(call)
         result = rows.new_empty((sum(recvs), *shape))
-        target = as_bytes(result)
         if all(call.frames):
-            for part, frames in zip(split_rows(target, recvs, width), call.frames, strict=True):
+            parts = split_rows(as_bytes(result), recvs, width)
+            for part, frames in zip(parts, call.frames, strict=True):
                 part[:] = frames[0]
         else:
-            splits = [[count * width for count in counts] for counts in (recvs, sends)]
-            options = dist.AllToAllOptions()
-            self._run(
-                call, source, target, lambda it, x, out: it.alltoall_base(out, x, *splits, options)
-            )
+            splits = [[count * math.prod(shape) for count in counts] for counts in (sends, recvs)]
+            self._routes.all_to_all(call, source, as_flat(result), *splits)
         return result
 
-    def _check_counts(self, call: _Call) -> None:
+    def _is_inline(self, tensor: Tensor, nbytes: int) -> bool:
+        """Return whether ``nbytes`` of a tensor travel with the description of their call."""
+        if self._routes.is_sealed and nbytes > SMALL_BYTES * (self.size - 1):
+            return False  # condensing them saves more than a second message costs
+        return tensor.is_cpu and nbytes <= INLINE_BYTES
+
+    def _check_counts(self, call: Call) -> None:
         sends, recvs = zip(*call.values, strict=True)
         if tuple(zip(*sends, strict=True)) == recvs:
             return
@@ -163,7 +173,7 @@ class Group:
     @untraced
     def all_reduce(self, tensor: Tensor, what: str, op: str = "sum") -> Tensor:
         """Reduce ``tensor`` in place by "sum", "max" or "min", outside autograd, and return it."""
-        if op not in REDUCTIONS:
+        if op not in _REDUCTIONS:
             raise UsageError(f"{what}: unknown reduction {op!r}", hint="use sum, max or min")
         if self.size == 1:
             return tensor
@@ -171,15 +181,11 @@ class Group:
         call = self._meet_with(data, what, op, sends=True)
         if all(call.frames):
             parts = [from_bytes(frames[0], data.dtype, data.shape) for frames in call.frames]
-            result = functools.reduce(REDUCTIONS[op], parts)
+            result = functools.reduce(_REDUCTIONS[op], parts)
         else:
-            result, options = (
-                data.resolve_conj().resolve_neg().contiguous(),
-                dist.AllreduceOptions(),
-            )
-            options.reduceOp = getattr(dist.ReduceOp, op.upper())
-            self._run(call, result, result, lambda it, _, out: it.allreduce([out], options))
-        data.copy_(result)
+            result = as_flat(data)
+            self._routes.all_reduce(call, result, op.upper())
+        data.copy_(result.view(data.shape))
         return tensor
 
     @untraced
@@ -194,21 +200,18 @@ class Group:
         if call.frames[root]:
             result = from_bytes(call.frames[root][0], data.dtype, data.shape)
         else:
-            raw, options = as_bytes(data), dist.BroadcastOptions()
-            options.rootRank = root
-            source, target = (raw, None) if root == self.index else (None, raw)
-            self._run(call, source, target, lambda it, _, out: it.broadcast([out], options))
-            result = raw.view(data.dtype).view(data.shape)
+            result = as_flat(data).view(data.shape)
+            self._routes.broadcast(call, result.view(-1), root)
         if root != self.index:
             data.copy_(upload_overlapped(result, data.device))
         return tensor
 
-    def _meet_with(self, tensor: Tensor, what: str, kind: str, sends: bool) -> _Call:
+    def _meet_with(self, tensor: Tensor, what: str, kind: str, sends: bool) -> Call:
         """Check that all ranks make this call with the same shape and dtype.
 
         If ``sends``, a small CPU tensor is sent inline with the check.
         """
-        small = sends and tensor.is_cpu and tensor.nbytes * (self.size - 1) <= INLINE_BYTES
+        small = sends and self._is_inline(tensor, tensor.nbytes * (self.size - 1))
         payloads = [as_bytes(tensor).numpy().data] * self.size if small else None
         signature = f"{kind} of {tensor.dtype} {list(tensor.shape)}"
         return self._meet(what, signature, None, payloads, tensor.device)
@@ -220,10 +223,11 @@ class Group:
         value: Any = None,
         payloads: Sequence[Any] | None = None,
         device: torch.device | None = None,
-    ) -> _Call:
+    ) -> Call:
         """Exchange ``value`` and payloads within the group; fail the job if the calls differ."""
         gpu = "" if device is None else accelerators.identify_gpu(device)
         if device is not None and self.size > 1:
+            self._routes.require_carriable(what, device)
             check_gpu(self._peers.session, device)
         frames = [()] * self.size if payloads is None else [(payload,) for payload in payloads]
         parts: list[tuple[Any, str, Sequence[Any]]] = [(value, gpu, frames[self.index])] * self.size
@@ -242,40 +246,7 @@ class Group:
                     text = ", but ".join(f"{peers.describe(r)} is in {call}" for r, call in sides)
                     peers.fail(MismatchError(text, peer=f"rank {rank}", hint=SAME_CALLS))
                 parts[index] = its_value, its_gpu, received
-        return _Call(what, *zip(*parts, strict=True))
-
-    def _run(
-        self,
-        call: _Call,
-        source: Tensor | None,
-        target: Tensor | None,
-        launch: Callable[[Any, Any, Any], Any],
-    ) -> None:
-        """Call ``launch(backend, source, target)``: on NCCL if each rank has its own GPU.
-
-        Otherwise it gets CPU tensors, and the host waits only for ``source``. If one is None, the
-        other takes its place. Gloo cannot encrypt, so a job with keys uses its own connections.
-        """
-        gpus = call.gpus if len(set(call.gpus) - {""}) == self.size else ()
-        given: Any = target if source is None else source
-        out: Any = source if target is None else target
-        if not (gpus or out.is_cpu):
-            if out.is_cuda and self.index == 0:
-                users = call.gpus.count(call.gpus[0]) if call.gpus[0] else 0
-                if not leaves_gpu_idle(self._peers.session, users):  # which has its own warning
-                    warn_host_copies()
-            is_in_place, out = given is out, allocate_on_host(out)
-            given = out if is_in_place else allocate_on_host(given)
-            if source is not None:
-                given.copy_(source)
-        if self._peers.has_keys and not gpus:
-            launch(DirectBackend(self._peers, self.ranks, self._channel, call.what), given, out)
-        else:
-            self._backends.run(
-                self.ranks, gpus, out.device, call.what, lambda it: launch(it, given, out)
-            )
-        if target is not None and out is not target:
-            target.copy_(out, non_blocking=has_streams(target.device))
+        return Call(what, *zip(*parts, strict=True))
 
     # -- point to point -----------------------------------------------------------------------
 
@@ -290,15 +261,30 @@ class Group:
         peers, channel = self._peers, f"{self._channel} p2p"
         peers.check(what, (rank,))
         packed = None if meta is None else encode(meta)
-        header = [(dtype_name(tensor.dtype), list(tensor.shape)) for tensor in tensors], packed
+        specs = [(dtype_name(tensor.dtype), list(tensor.shape)) for tensor in tensors]
         download = OverlappedDownload(tensors)
         defer = download.is_pending or peers.deferring
         pairs = zip(download.targets, tensors, strict=True)
-        frames = [to_frame(target, defer and target is given) for target, given in pairs]
+        whole = [to_frame(target, defer and target is given) for target, given in pairs]
+        level = self._choose_level(rank)
+        dtypes = [tensor.dtype for tensor in tensors]
+        frames: list[Any] = []
+
+        def fill_frames() -> None:
+            download.wait()
+            frames.extend(condense_frames(whole, dtypes, level))
+
         if defer:
-            peers.send_after(download.wait, rank, channel, header, frames)
+            peers.send_after(fill_frames, rank, channel, (specs, packed), frames)
         else:
-            peers.send(rank, channel, header, frames)
+            fill_frames()
+            peers.send(rank, channel, (specs, packed), frames)
+
+    def _choose_level(self, rank: int) -> int:
+        """Return the level of condensing for the sends between this rank and another."""
+        if self._placement.seals((self.ranks[self.index], rank)):
+            return self._placement.level
+        return condensing.NOTHING
 
     @untraced
     def recv(self, rank: int, device: torch.device | str, what: str) -> tuple[list[Tensor], Any]:
@@ -309,10 +295,13 @@ class Group:
         self._require_peer(rank, what)
         self._peers.check(what, ())
         (specs, meta), frames = self._peers.receive(rank, f"{self._channel} p2p", what)
-        tensors = [
-            upload_overlapped(from_bytes(frame, getattr(torch, dtype), shape), torch.device(device))
-            for (dtype, shape), frame in zip(specs, frames, strict=True)
-        ]
+        layouts = [(getattr(torch, dtype), shape) for dtype, shape in specs]
+        try:
+            arrived = restore_frames(frames, layouts, self._choose_level(rank))
+        except ProtocolError as error:
+            text = f"{self._peers.describe(rank)} sent an invalid piece in {what}: {error.message}"
+            self._peers.fail(PeerLost(text, peer=f"rank {rank}", hint=error.hint))
+        tensors = [upload_overlapped(tensor, torch.device(device)) for tensor in arrived]
         return tensors, None if meta is None else decode(meta)
 
     def _require_peer(self, rank: int, what: str) -> None:

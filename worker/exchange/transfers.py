@@ -28,11 +28,11 @@ log = logging.getLogger("gradsum.worker")
 PIECE_BYTES: Final = 1 << 20
 MAX_WINDOW: Final = 16 << 20
 MIN_WINDOW: Final = 256 << 10
+MIN_CONDENSED: Final = 32 << 10  # below this size, condensing takes longer than it saves
 
 _BATCHES: Final = 4  # in a window
 _CONFIRM_BYTES: Final = MIN_WINDOW // 2  # so a full window always leads to a confirmation
 _MESSAGE_BYTES: Final = 512  # what a message takes of a window, besides its pieces
-_MIN_CONDENSED: Final = 32 << 10  # below this size, condensing takes longer than it saves
 _DEVICE_PAUSE: Final = 2e-4  # seconds between queries of a device, which cannot wake a thread
 
 
@@ -297,7 +297,7 @@ class Transfers:
         payload = transfer.payload
         pieces = payload.read(PIECE_BYTES, self._batch_bytes)
         sizes = [piece.size for piece in pieces]
-        if payload.nbytes >= _MIN_CONDENSED and transfer.rank in self._terms.distant:
+        if payload.nbytes >= MIN_CONDENSED and transfer.rank in self._terms.distant:
             form = Format(dtype_name(payload.dtype), payload.dtype.itemsize, self._terms.level)
             pieces = [condense_piece(piece, form, is_shared=False) for piece in pieces]
         value = transfer.tag, transfer.what, payload.nbytes, sizes, payload.remaining

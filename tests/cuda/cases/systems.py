@@ -14,7 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 import gradsum.moe
 import gradsum.torch
+from gradsum.worker.exchange import open_exchange
+from gradsum.worker.session.global_session import default
 from tests.cuda.cases.common import DEVICE, RANK, SIZE
+from tests.worker.exchange.checks import check_large_calls, check_sends
 
 WIDTH = 32
 ROWS = 50
@@ -213,6 +216,16 @@ def _train_experts(by_machine=False):
     _train(model, gradsum.DistributedOptimizer(_make_optimizer(model.parameters()), model=model))
     expected = _train_alone(_make_experts())
     return _measure_error(gradsum.full_state_dict(model), expected, _make_experts().state_dict())
+
+
+def large_calls():
+    """The calls of split models, in several pieces. These checks raise unless they are exact."""
+    _start()
+    exchange = open_exchange(default.get())
+    check_large_calls(exchange.group(), DEVICE, rows=400)
+    check_large_calls(exchange.group([0, 2, 1, 3]), DEVICE)
+    check_sends(exchange.group([RANK % 2, RANK % 2 + 2]), DEVICE)
+    return 0.0
 
 
 def pipetransformer():

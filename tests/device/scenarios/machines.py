@@ -100,7 +100,7 @@ def drop_in_groups(run):
     results = []
     with (
         pair_ranks(run),
-        mock.patch.object(job_start, "machine", lambda: str(run.rank // 2)),
+        mock.patch.object(job_start, "identify_place", lambda: bytes([run.rank // 2])),
         mock.patch.object(session, "settings", replace(session.settings, drop_in=True)),
         mock.patch.object(c10d, "_new_process_group_helper", create),
     ):

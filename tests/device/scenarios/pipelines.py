@@ -1,15 +1,19 @@
 """Pipeline, and the exchange that carries its activations."""
 
+import sys
+
 import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import gradsum
-from gradsum.worker.exchange import open_exchange
+from gradsum.proto import condensing
+from gradsum.worker.exchange import Group, open_exchange
+from gradsum.worker.exchange.places import Placement
 from gradsum.worker.session.global_session import default
 from tests.device.run import device_scenario
-from tests.worker.exchange.checks import check_collectives, check_sends
+from tests.worker.exchange.checks import check_collectives, check_large_calls, check_sends
 from tests.worker.pipelines import LanguageModel
 
 WAVES = {"in_flight": 4, "max_grad_norm": 0.05}
@@ -227,3 +231,21 @@ def exchange(run, is_direct=False):
         with run.budget("pipeline", waits * (not run.habit.has_nccl) / 2):
             call()
     return [rows]
+
+
+@device_scenario(ranks=4, consecutive={"places": b"aabb"}, alternating={"places": b"abab"})
+def exchange_across_machines(run, places):
+    """With encryption, NCCL runs only the parts of all-to-alls that lie within a machine."""
+    by_rank = {rank: bytes([place]) for rank, place in enumerate(places)}
+    placement = Placement(by_rank, condensing.find_level(True), 1 << 20, encrypts=True)
+    links = (*open_exchange(default.get()).links, placement)
+    launches = getattr(sys.modules.get("tests.device.simulator.nccl"), "launches", [])
+    earlier = len(launches)
+    check_large_calls(Group((0, 1, 2, 3), run.rank, "machines", links), run.device)
+    pair = (0, 3) if run.rank in (0, 3) else (1, 2)
+    check_sends(Group(pair, run.rank, "machines", links), run.device)
+    calls = [each for each in launches[earlier:] if each.nbytes > 4]  # not those that connect
+    uses_nccl = run.habit.has_nccl and run.device.type == "cuda"
+    expected = [("2 ranks", "alltoall_base")] * 2 if uses_nccl else []
+    assert [(each.group[:7], each.operation) for each in calls] == expected
+    return [run.draw(0, 1)]

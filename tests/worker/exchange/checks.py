@@ -41,12 +41,37 @@ def check_collectives(group, device="cpu"):
     assert group.all_to_all(rows[:0], [0] * size, [0] * size, "nothing").shape == (0, 2)
 
 
+def draw(seed, *shape):
+    """Return the same bfloat16 values on every rank."""
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randn(shape, generator=generator, device="cpu").bfloat16()
+
+
+def check_large_calls(group, device="cpu", rows=40):
+    """Check an uneven all-to-all with its gradient, a broadcast and a sum, in rows of 2 kB."""
+    me, members = group.index, range(group.size)
+    counts = [[rows * ((i + 2 * j + 1) % 4) for j in members] for i in members]
+    inputs = [draw(i, sum(row), 1024) for i, row in enumerate(counts)]
+    expected = torch.cat([x.split(row)[me] for x, row in zip(inputs, counts, strict=True)])
+    sent = inputs[me].to(device, copy=True).requires_grad_()
+    received = group.all_to_all(sent, counts[me], [row[me] for row in counts], LAYER)
+    received.backward(2 * received.detach())
+    assert torch.equal(received.detach().cpu(), expected)
+    assert torch.equal(sent.grad.cpu(), 2 * inputs[me])
+    weights = draw(me, 3 * rows, 1024).to(device).t()
+    group.broadcast(weights, group.ranks[1], "broadcast")
+    assert torch.equal(weights.cpu().t(), draw(1, 3 * rows, 1024))
+    parts = [draw(i, 3 * rows + 1, 1023).round() for i in members]
+    total = group.all_reduce(parts[me].to(device, copy=True), "sum")
+    assert torch.equal(total.cpu(), sum(parts))
+
+
 def check_sends(group, device="cpu"):
     def create(rank, step):
         large = torch.full((1 << 20,), 10.0 * rank + step, device=device)
         return [large, large[:0], large[:6:2].long(), large[0] > 10]
 
-    me, other = group.index, 1 - group.index
+    me, other = group.ranks[group.index], group.ranks[1 - group.index]
     for step in range(3):
         tensors = create(me, step)
         group.send(tensors, other, "send", {"step": step})

@@ -1,5 +1,6 @@
 """The exchange with keys: equal results, nothing readable, and strangers that cost nothing."""
 
+import functools
 import random
 import select
 import socket
@@ -14,13 +15,12 @@ from gradsum.errors import ConfigError, PeerLost
 from gradsum.proto import parcels
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.worker.exchange import group as groups
-from gradsum.worker.exchange import mailbox, nccl, open_exchange, unprotected
+from gradsum.worker.exchange import mailbox
 from gradsum.worker.exchange.backends import Backends
-from gradsum.worker.tensors import accelerators
 from tests.proto.channels import CIPHERS
 from tests.server.zmtp import COMMAND, MORE, REFUSED, greeting, hello, part
 from tests.worker.exchange.checks import check_collectives, check_sends, run
-from tests.worker.naive import LIMIT, NaiveCluster
+from tests.worker.naive import LIMIT
 
 KEYS = {"keys": "unread"}  # the exchange derives its own
 
@@ -59,17 +59,22 @@ def test_all_calls_use_one_port_and_nothing_is_readable(monkeypatch, cipher):
 
 
 @pytest.mark.parametrize("size", [3, 4])
-def test_large_sums_have_the_bits_of_gloo(monkeypatch, size):
+def test_large_sums_are_added_in_the_order_of_the_ranks(monkeypatch, size):
     monkeypatch.setattr(groups, "INLINE_BYTES", -1)
 
-    def work(group):
-        draw = torch.Generator().manual_seed(group.index)
-        tensors = [torch.randn(count, generator=draw) for count in (1, 5, 1001, 2_500_003)]
-        tensors.append(tensors[2].bfloat16())
-        check_collectives(group) if size == 3 else None
-        return [group.all_reduce(each, "x") for each in tensors]
+    def draw(index):
+        generator = torch.Generator().manual_seed(index)
+        tensors = [torch.randn(count, generator=generator) for count in (1, 5, 1001, 2_500_003)]
+        return [*tensors, tensors[2].bfloat16()]
 
-    expected = run(size, work)[0]
+    def add(parts):
+        return functools.reduce(torch.add, [part.float() for part in parts]).to(parts[0].dtype)
+
+    def work(group):
+        check_collectives(group) if size == 3 else None
+        return [group.all_reduce(each, "x") for each in draw(group.index)]
+
+    expected = list(map(add, zip(*map(draw, range(size)), strict=True)))
     for found in run(size, work, **KEYS):
         assert all(map(torch.equal, found, expected))
 
@@ -143,21 +148,3 @@ def test_unknown_peers_lose_only_their_own_connections(monkeypatch, settings):
 
     run(2, work, **settings)
     assert log.log.call_count == 1
-
-
-def test_nccl_is_named_once_in_the_log(monkeypatch):
-    monkeypatch.setattr(groups, "INLINE_BYTES", -1)
-    monkeypatch.setattr(unprotected, "log", log := Mock())
-    monkeypatch.setattr(accelerators, "identify_gpu", lambda device: str(random.random()))
-    monkeypatch.setattr(nccl, "connect", Mock())
-    monkeypatch.setattr(nccl, "shut_down", Mock())
-    unprotected._warn_once.cache_clear()
-
-    def work(client):
-        for _ in range(2):
-            open_exchange(client).group().all_reduce(torch.ones(1), "x")
-
-    NaiveCluster(2).run(work)
-    log.warning.assert_not_called()
-    NaiveCluster(2, **KEYS).run(work)
-    assert ["NCCL" in call.args[1] for call in log.warning.call_args_list] == [True]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import ipaddress
 import os
 import socket
@@ -10,10 +9,9 @@ import uuid
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from _gradsum_autoload import NODE_VARIABLE
 from gradsum.proto.address import parse_addresses
-from gradsum.proto.shm.segment import machine
 from gradsum.worker.compat.c10d import PrefixStore, Store
+from gradsum.worker.exchange.places import identify_place
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.progress import agree_on_earlier_steps
 
@@ -35,19 +33,6 @@ class JobStart(NamedTuple):
     def is_local(self, ranks: Iterable[int]) -> bool:
         """Return whether these ranks are on one machine of several."""
         return self.spans_machines(self.machines) and not self.spans_machines(ranks)
-
-
-def identify_place() -> bytes:
-    """Return a digest that the workers of one launcher on one machine share.
-
-    If srun or mpirun starts several launchers on a machine, they count as one.
-    """
-    env = os.environ
-    sizes = {env[name] for name in ("GRADSUM_NODE_SIZE", "LOCAL_WORLD_SIZE") if name in env}
-    shares_machine = "GRADSUM_LAUNCHER" in env and len(sizes) > 1
-    launcher = None if shares_machine else env.get(NODE_VARIABLE)
-    place = repr((socket.gethostname(), machine(), launcher))
-    return hashlib.blake2b(place.encode(), digest_size=8).digest()
 
 
 def agree_on_start(session: Session) -> JobStart | None:

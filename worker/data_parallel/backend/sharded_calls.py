@@ -31,7 +31,6 @@ from gradsum.worker.data_parallel.backend.early_gathers import (
     guard_gather,
 )
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
-from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_choices import agree_on
@@ -57,6 +56,7 @@ from gradsum.worker.data_parallel.slow_paths import (
     explain_blocking,
     explain_gathers,
 )
+from gradsum.worker.exchange.places import identify_place
 from gradsum.worker.features.components import Resource
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing

@@ -293,7 +293,9 @@ class _Route:
             packed.zero_()
         for field, tensor in zip(unpack(packed), tensors, strict=True):
             field.copy_(tensor)
-        return unpack(group.all_to_all(packed, send, recv, what))
+        # The first tensor has most of the bytes, which condense only under its dtype.
+        received = group.all_to_all(packed.view(tensors[0].dtype), send, recv, what)
+        return unpack(received.view(torch.uint8))
 
 
 class _Dispatch(torch.autograd.Function):

@@ -55,7 +55,8 @@ def time_blocks(info: ModelInfo, device: torch.device) -> dict[int, float]:
 def time_transfer(group: Group, peer: int, device: torch.device, nbytes: int) -> float:
     """Return the seconds per byte of a message to ``peer``, which makes the same call."""
     what, times = "the measurement of a link", []
-    payload = torch.zeros(min(nbytes, _MAX_TRANSFER_BYTES) or 1, dtype=torch.uint8, device=device)
+    size = min(nbytes, _MAX_TRANSFER_BYTES) or 1
+    payload = torch.ones(size, dtype=torch.uint8, device=device)  # zeros would not be sent
     leads = group.ranks[group.index] < peer
     for _ in range(4):
         start = time.perf_counter()

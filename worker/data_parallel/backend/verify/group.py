@@ -19,7 +19,6 @@ from torch import Tensor
 from gradsum.errors import GradsumError, MismatchError, StallTimeout, StrictError
 from gradsum.ranges import format_ranges
 from gradsum.worker.compat.c10d import Store
-from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_choices import agree_on
 from gradsum.worker.data_parallel.backend.verify.job import Verification
@@ -35,6 +34,7 @@ from gradsum.worker.data_parallel.backend.verify.values import Rounding, add_edg
 from gradsum.worker.data_parallel.backend.work import PythonWork
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.sharded.calls import Call
+from gradsum.worker.exchange.places import identify_place
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.accelerators import is_capturing
 from gradsum.worker.tensors.wire_bytes import dtype_name
