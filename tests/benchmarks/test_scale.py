@@ -9,7 +9,7 @@ from benchmarks import manual
 from benchmarks.__main__ import SUITES, parse_arguments, select_rows
 from benchmarks.harness.results import read_results
 from benchmarks.rows import SCALE_ROWS
-from benchmarks.scale import costs
+from benchmarks.scale import costs, split
 from benchmarks.scale.ledger import Ledger
 from benchmarks.scale.machines import CORE_SECONDS, MACHINES, Assumed, Machine, Reported
 from tests.benchmarks.timings import find_row
@@ -131,6 +131,26 @@ def test_threads_that_divide_nothing_cost_what_no_threads_do(monkeypatch, name, 
     assert serial != costs.list_costs(replace(MACHINES[name], threads=3), kind)
     monkeypatch.setattr(costs.payload_threads, "share_cores", lambda *_: 0)
     assert serial == costs.list_costs(replace(MACHINES[name], threads=0), kind)
+
+
+def calculate_split_step(name, kind, encrypts):
+    """Return the busy seconds of each resource."""
+    expected = split.expect_bytes(MACHINES[name], kind, encrypts=encrypts)
+    ledger = Ledger(split.list_costs(MACHINES[name]), expected)
+    for charge, nbytes in expected.items():
+        ledger.add_charge(charge, nbytes)
+    return ledger.sum_busy_times()
+
+
+@pytest.mark.parametrize("name", ["1x10", "4x40", "8x25", "8x100"])
+def test_the_manual_has_what_encryption_costs_split_models(name):
+    page = (manual.RESULTS.parent / "reference/measurements.md").read_text("utf-8")
+    plain, ours = (calculate_split_step(name, "experts", each) for each in (False, True))
+    link, host = 0.71 * plain["link"], ours["down"] + ours["host"] + ours["up"]
+    step, best, worst = (5 + each for each in (plain["link"], max(link, host), link + host))
+    cells = f"{step:.1f} s | {link:.1f} s | {host:.1f} s | {best:.1f} to {worst:.1f} s"
+    assert f"| `{name}` | {cells} | {step / worst:.2f} to {step / best:.2f} |" in page
+    assert calculate_split_step(name, "pipeline", True)["host"] < 0.1
 
 
 def test_the_rows_belong_to_the_suite_cuda():

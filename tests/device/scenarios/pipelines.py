@@ -233,7 +233,7 @@ def exchange(run, is_direct=False):
     return [rows]
 
 
-@device_scenario(ranks=4, consecutive={"places": b"aabb"}, alternating={"places": b"abab"})
+@device_scenario(ranks=4, consecutive={"places": b"aabb"}, scattered={"places": b"abba"})
 def exchange_across_machines(run, places):
     """With encryption, NCCL runs only the parts of all-to-alls that lie within a machine."""
     by_rank = {rank: bytes([place]) for rank, place in enumerate(places)}
@@ -242,7 +242,7 @@ def exchange_across_machines(run, places):
     launches = getattr(sys.modules.get("tests.device.simulator.nccl"), "launches", [])
     earlier = len(launches)
     check_large_calls(Group((0, 1, 2, 3), run.rank, "machines", links), run.device)
-    pair = (0, 3) if run.rank in (0, 3) else (1, 2)
+    pair = run.rank % 2, run.rank % 2 + 2
     check_sends(Group(pair, run.rank, "machines", links), run.device)
     calls = [each for each in launches[earlier:] if each.nbytes > 4]  # not those that connect
     uses_nccl = run.habit.has_nccl and run.device.type == "cuda"

@@ -14,6 +14,7 @@ import torch
 from gradsum.errors import ConfigError, PeerLost
 from gradsum.proto import parcels
 from gradsum.proto.transport.pipes import Pipe
+from gradsum.proto.transport.pump import create_poller
 from gradsum.worker.exchange import group as groups
 from gradsum.worker.exchange import mailbox
 from gradsum.worker.exchange.backends import Backends
@@ -34,6 +35,8 @@ def test_all_calls_use_one_port_and_nothing_is_readable(monkeypatch, cipher):
     monkeypatch.setattr(groups, "INLINE_BYTES", -1)
     monkeypatch.setattr(parcels, "PIECE_BYTES", 1 << 20)
     monkeypatch.setattr(Backends, "run", lambda *_: pytest.fail("Gloo was used"))
+    # A poller that defers its work would encrypt a body only after this test has recorded it.
+    monkeypatch.setattr(mailbox, "create_poller", lambda **_: create_poller())
     sent, send = [], Pipe.send
 
     def record(pipe, head, body=None, route=b""):
