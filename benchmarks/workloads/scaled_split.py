@@ -32,7 +32,7 @@ def _install_charges() -> Resources:
 
 
 def _compute_loss(output: Tensor, target: Tensor) -> Tensor:
-    return (output.float() - target).square().mean()
+    return (output.float() - target[:, None]).square().mean()
 
 
 @dataclass
@@ -67,16 +67,18 @@ class SplitSteps(ScaledSteps):
         self._model = gradsum.moe.shard(nn.Sequential(*blocks).bfloat16()).cuda()
         torch.manual_seed(1 + self.rank)
         tokens = split.count_tokens(self.machine, self.kind)
-        self._inputs = torch.randn(tokens, split.EXPERT_WIDTH).bfloat16().cuda().requires_grad_()
+        self._inputs = torch.randn(tokens, split.EXPERT_WIDTH).bfloat16().cuda()
 
     def _set_up_pipeline(self) -> None:
         passes = PartialPasses(self._resources, split.STAGES / split.MICROBATCHES)
-        blocks = [Block(passes, is_frozen=False) for _ in range(self.blocks)]
+        first, *others = (Block(passes, is_frozen=False) for _ in range(self.blocks))
         tokens = split.MICROBATCHES * split.count_tokens(self.machine, self.kind)
-        self._inputs = torch.randn(tokens, costs.WIDTH).bfloat16()
-        self._targets = torch.randn(tokens, costs.WIDTH)
+        # The batch is tiny, as at full size, since the stages copy a sample of it to compare it.
+        self._inputs = torch.arange(tokens)
+        self._targets = torch.randn(tokens)
+        embedded = nn.Sequential(nn.Embedding(tokens, costs.WIDTH), first)
         self._model = gradsum.Pipeline(
-            nn.Sequential(*blocks).bfloat16(),
+            nn.Sequential(embedded, *others).bfloat16(),
             partial(torch.optim.SGD, lr=0.01),
             example=(self._inputs, self._targets),
             loss_fn=_compute_loss,
@@ -91,9 +93,9 @@ class SplitSteps(ScaledSteps):
         if self.kind == "pipeline":
             return self._model.step(self._inputs, self._targets)
         self._model.zero_grad()
-        self._inputs.grad = None
-        self._compute_loss(self._inputs).backward()
-        return self._inputs.grad.float().norm()  # which depends on all four exchanges of a layer
+        inputs: Any = self._inputs.detach().requires_grad_()
+        self._compute_loss(inputs).backward()
+        return inputs.grad.float().norm()  # which depends on all four exchanges of a layer
 
     def _expect_bytes(self) -> Counter[str]:
         return split.expect_bytes(self.machine, self.kind, self.blocks, encrypts=self._encrypts)

@@ -20,7 +20,12 @@ BUDGETS = {
     "local_steps": Budget("`LocalSGD`, `DiLoCo` and `slack`, between rounds", 1),
     "pipeline": Budget("a `Pipeline` stage, with any number of micro-batches", 2),
     "scaled_waves": Budget("in addition, `in_flight` with `GradScaler`", 1, "minibatch"),
-    "experts": Budget("sharded experts, with NCCL between all of their ranks", 1, "layer and step", needs_nccl=True),
+    "experts": Budget(
+        "sharded experts, with NCCL between all of their ranks",
+        1,
+        "layer and step",
+        needs_nccl=True,
+    ),
     "sparse": Budget("`sparse_gradients`", 0, "backward pass"),
     "sparse_clipping": Budget("`clip_grad_norm_` with `sparse_gradients`", 0, "call"),
     "hosted_lookup": Budget("a hosted table, for ids on the device", 1, "lookup or prefetch"),
