@@ -21,6 +21,7 @@ from benchmarks.scale.ledger import SCALAR_BYTES
 from benchmarks.scale.resources import Resources
 from benchmarks.scale.split_charges import charge_split_models
 from benchmarks.workloads.scaled_steps import ScaledSteps
+from gradsum.worker.exchange import open_exchange
 from gradsum.worker.session.global_session import default
 
 
@@ -91,7 +92,10 @@ class SplitSteps(ScaledSteps):
 
     def _take_step(self) -> Any:
         if self.kind == "pipeline":
-            return self._model.step(self._inputs, self._targets)
+            loss = self._model.step(self._inputs, self._targets)
+            # The last stage's last send may still be running, and belongs to this step.
+            open_exchange(default.get()).group().check_in("the end of a step")
+            return loss
         self._model.zero_grad()
         inputs: Any = self._inputs.detach().requires_grad_()
         self._compute_loss(inputs).backward()
