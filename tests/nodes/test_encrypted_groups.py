@@ -9,7 +9,7 @@ import pytest
 
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
-from gradsum.worker.data_parallel.backend.job_start import identify_place
+from gradsum.worker.exchange.places import identify_place
 from tests.support.daemons import Daemons
 from tests.support.processes import LIMIT, Processes
 from tests.support.unmodified import PATH

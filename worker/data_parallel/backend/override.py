@@ -45,7 +45,7 @@ from gradsum.worker.compat.c10d import (
 )
 from gradsum.worker.data_parallel.backend.creation import Join, Replacement
 from gradsum.worker.data_parallel.backend.devices import NAME, find_nccl_name
-from gradsum.worker.data_parallel.backend.job_start import find_master_address, identify_place
+from gradsum.worker.data_parallel.backend.job_start import find_master_address
 from gradsum.worker.data_parallel.backend.nccl_links import pass_on_device
 from gradsum.worker.data_parallel.backend.plain_groups import (
     Obstacle,
@@ -57,6 +57,7 @@ from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.script_store import needs_own_store, open_own_store
 from gradsum.worker.exchange.default_device import set_default_device
+from gradsum.worker.exchange.places import identify_place
 from gradsum.worker.features.conflicts import (
     ELASTIC,
     OVERRIDE,

@@ -19,10 +19,10 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import GroupRequest, PrefixStore, Store
-from gradsum.worker.data_parallel.backend.job_start import identify_place
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.backend.sealed.requests import NO_ENCRYPT
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
+from gradsum.worker.exchange.places import identify_place
 from gradsum.worker.features.nodes import Node
 
 

@@ -7,6 +7,7 @@ saves a checkpoint does not disturb training.
 
 from __future__ import annotations
 
+import hmac
 import logging
 import threading
 from collections.abc import Collection, Iterator
@@ -33,7 +34,6 @@ from gradsum.worker.data_parallel.backend.early_gathers import (
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.same_choices import agree_on
 from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.fsdp.obstacles import describe_scatter
@@ -87,16 +87,20 @@ def open_sharded_job(client: Client, ranks: tuple[int, ...]) -> ShardedJob | Non
     return client.features.keep(ShardedJob(client, terms))
 
 
-def spans_machines(job: ShardedJob | None, ranks: tuple[int, ...], store: Store) -> bool:
+def spans_machines(
+    job: ShardedJob | None, ranks: tuple[int, ...], member: int, store: Store
+) -> bool:
     """Return whether a new group's ranks are on several machines. All of them must call this."""
     if job is not None:
         return len({job.places[each] for each in ranks}) > 1
-    place = identify_place().hex()
-    is_other = agree_on(store, "first place", place) != place
-    store.add("other places", int(is_other))
-    if store.add("located ranks", 1) == len(ranks):
-        store.set("spans machines", str(store.add("other places", 0)))
-    return store.get("spans machines") != b"0"
+    place = identify_place()
+
+    def prove(rank: int) -> bytes:
+        """The store is not authenticated, so it must not show what lets a rank pass for local."""
+        return hmac.digest(place, b"%d" % rank, "sha256").hex().encode()
+
+    store.set(f"place/{ranks[member]}", prove(ranks[member]).decode())
+    return any(store.get(f"place/{rank}") != prove(rank) for rank in ranks)
 
 
 def create_sharded_calls(
