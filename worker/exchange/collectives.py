@@ -20,7 +20,9 @@ from gradsum.errors import PeerLost, StallTimeout
 from gradsum.worker.exchange.payload import Payload
 from gradsum.worker.exchange.peers import Peers
 from gradsum.worker.exchange.reductions import combine, divide
-from gradsum.worker.exchange.transfers import Terms, Transfer, Transfers
+from gradsum.worker.exchange.transfers import DEVICE_PAUSE, Terms, Transfer, Transfers
+from gradsum.worker.polling import poll
+from gradsum.worker.protocol.rounds import Ready
 
 SMALL_BYTES: Final = 64 << 10
 """Up to this size, the number of hops matters more than the bytes."""
@@ -102,6 +104,16 @@ class Collectives:
             raise
         finally:
             self._nearby = None
+
+    def wait_for_device(self, event: Ready) -> None:
+        """Block until the device has reached an event, within the running call's timeout."""
+        for _ in poll(self._timeout, DEVICE_PAUSE):
+            if event.done():
+                return
+            self.transfers.check(self._what)
+        text = f"{self._what}: timed out after {self._timeout:g} s waiting for its own device"
+        hint = "look for an earlier collective that some rank has not made"
+        self._peers.fail(StallTimeout(text, peer=f"rank {self._peers.rank}", hint=hint))
 
     def move(self, sends: Parts, fills: Parts, relay: int | None = None) -> None:
         """Send tensors to other members and fill tensors from them, and wait for both.

@@ -29,11 +29,12 @@ PIECE_BYTES: Final = 1 << 20
 MAX_WINDOW: Final = 16 << 20
 MIN_WINDOW: Final = 256 << 10
 MIN_CONDENSED: Final = 32 << 10  # below this size, condensing takes longer than it saves
+DEVICE_PAUSE: Final = 2e-4
+"""Seconds between queries of a device, which cannot wake a thread."""
 
 _BATCHES: Final = 4  # in a window
 _CONFIRM_BYTES: Final = MIN_WINDOW // 2  # so a full window always leads to a confirmation
 _MESSAGE_BYTES: Final = 512  # what a message takes of a window, besides its pieces
-_DEVICE_PAUSE: Final = 2e-4  # seconds between queries of a device, which cannot wake a thread
 
 
 class Terms(NamedTuple):
@@ -60,6 +61,9 @@ class Transfer:
         what: The name of a collective, which both ends must give. A receive of a collective needs
             exactly the bytes of its payload, and any other at most those.
         relay: A rank to which a receive passes on its messages.
+
+    Attributes:
+        finish: What a receive calls once its payload has been written, on any thread.
     """
 
     def __init__(
@@ -75,6 +79,7 @@ class Transfer:
         self.tag = tag
         self.what = what
         self.relay = relay
+        self.finish: Callable[[], None] | None = None
         self.number = 0  # in the order in which transfers were started
         self.has_begun = False
         self.is_done = False
@@ -182,7 +187,7 @@ class Transfers:
             return self._arrivals != arrivals or is_over()
 
         if self._waits_for_device:
-            time.sleep(_DEVICE_PAUSE)
+            time.sleep(DEVICE_PAUSE)
             self._peers.read(has_news, 0.0)
         else:
             self._peers.read(has_news, CHECK_INTERVAL)
@@ -333,6 +338,9 @@ class Transfers:
         self._confirm(*key, sum(sizes) + _MESSAGE_BYTES)
         if not remaining:
             transfer.payload.release()
+            if transfer.finish is not None:
+                transfer.finish()
+            transfer.finish = None
             transfer.is_done = True
         return True
 

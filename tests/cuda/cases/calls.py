@@ -155,15 +155,18 @@ def asynchronous_calls_return_at_once():
 
 def a_busy_stream_that_waits_delays_no_other():
     work, side = dist.all_reduce(_own(), async_op=True), torch.cuda.Stream()
-    group, received = dist.new_group(), _own()
-    dist.broadcast(received, 0, group)
+    group, _ = dist.new_subgroups()  # between machines, a call with keys would block the host
+    received, root = _own(), RANK - LOCAL + 1
+    dist.broadcast(received, root, group)
     with torch.cuda.stream(side):
         if RANK == 0:
-            dist.broadcast(received, 1, group)  # the others make this call only after the next sum
+            dist.broadcast(
+                received, root, group
+            )  # the others make this call only after the next sum
         work.wait()
     value = _sum()
     if RANK != 0:
-        dist.broadcast(received, 1, group)
+        dist.broadcast(received, root, group)
     side.synchronize()
     return value
 
@@ -249,11 +252,14 @@ def timeouts():
 
 
 def sequence_numbers_count_collectives():
-    count = dist.group.WORLD._get_backend(DEVICE)._get_sequence_number_for_group
+    machine, _ = dist.new_subgroups()  # NCCL runs its calls even with keys
+    count = machine._get_backend(DEVICE)._get_sequence_number_for_group
     before = count()
-    dist.broadcast(_own(), 0)
+    dist.broadcast(_own(), RANK - LOCAL, machine)
     assert count() == before + 1  # gradsum finds the calls of torch's own groups by it
-    ring()
+    operations = [dist.P2POp(op, _own(), RANK ^ 1, machine) for op in (dist.isend, dist.irecv)]
+    for work in dist.batch_isend_irecv(operations):
+        work.wait()
     return count() - before
 
 

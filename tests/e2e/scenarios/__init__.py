@@ -40,6 +40,7 @@ KINDS: Final = (
     "residuals",
     "reslicing",
     "running",
+    "sealed",
     "settings",
     "sharded",
     "sparse",
@@ -54,6 +55,7 @@ EARLY: Final = not hasattr(ProcessGroup, "shutdown")
 """Whether this torch is older than 2.7."""
 
 NOT_EARLY: Final = (
+    "sealed",
     "settings",
     "sharded",
     "hooks_that_a_compiled_model_does_not_call_are_an_error",

@@ -1,4 +1,4 @@
-"""Timeouts, store keys and notices of the backend."""
+"""Timeouts and store keys of the backend."""
 
 import threading
 from datetime import timedelta
@@ -13,12 +13,11 @@ import gradsum.torch
 from gradsum.errors import StallTimeout
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.data_parallel.backend import plaintext, stalls
+from gradsum.worker.data_parallel.backend import stalls
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout, Timeouts
 from gradsum.worker.protocol.handle import Handle
 from tests.support.process_groups import KEPT, process_group
-from tests.worker.naive import NaiveCluster
 
 
 @pytest.mark.parametrize(
@@ -86,39 +85,6 @@ def test_a_restart_under_torchrun_shares_no_keys_with_the_last_start(monkeypatch
             KEPT.append(dist.new_group())
             assert [group.get_group_store().add("starts", 1) for group in KEPT[-2:]] == [1, 1]
         gradsum.shutdown()
-
-
-@pytest.mark.parametrize(
-    "name, tensor, warns",
-    [
-        ("all_reduce", torch.ones(2).to_sparse(), True),
-        ("_reduce_scatter_base", torch.ones(100), True),
-        ("reduce", torch.ones(100), True),
-        ("reduce", torch.ones(1), False),
-        ("broadcast", torch.ones(100), False),
-        ("allgather", torch.ones(100), False),
-    ],
-)
-def test_gradients_outside_the_service_are_announced(name, tensor, warns):
-    client = Mock(session=Mock(settings=Settings(drop_in=True)))
-    plaintext.warn_of_gradients(client, name, [[tensor]])
-    assert client.warn_once.called == warns
-
-
-@pytest.mark.parametrize(
-    "keys, crosses_network, level",
-    [("k", True, "WARNING"), ("k", False, "INFO"), (None, False, "")],
-)
-def test_sparse_sums_are_announced_once(caplog, keys, crosses_network, level):
-    def work(client):
-        client.session.settings = Mock(keys=keys)
-        client.warn_once("another call is not protected")
-        for _ in range(2 * (client.session.rank == 0)):
-            plaintext.announce_sparse_sums(client, crosses_network)
-
-    with caplog.at_level("INFO"), caplog.at_level("INFO", plaintext.log.name):
-        NaiveCluster(2).run(work)
-    assert "".join(r.levelname for r in caplog.records if "sparse" in r.message) == level
 
 
 @pytest.mark.parametrize("drop_in", [True, False])

@@ -37,7 +37,7 @@ class Rank:
         if method not in READERS:
             return self.calls.start_transfer(method, values, self.timeout)
         request = READERS[method](values, Member(self.rank, self.size))
-        return self.calls.start_call(request, self.timeout, None)
+        return self.calls.submit_call(request, self.timeout)
 
     def call(self, method, *values):
         self.start(method, *values).wait()

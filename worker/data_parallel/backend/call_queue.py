@@ -1,4 +1,4 @@
-"""Runs a process group's calls on CPU tensors in order, on a thread of their own, as Gloo does.
+"""Runs a process group's asynchronous calls in order, on a thread of their own, as Gloo does.
 
 Ranks may therefore start asynchronous calls on several groups in different orders. The callbacks of
 futures run on that thread too, and may wait for other calls.
@@ -24,7 +24,8 @@ class CallQueue:
         failure: The error of the first call that has failed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, thread_name: str = _THREAD) -> None:
+        self._thread_name = thread_name
         self.failure: BaseException | None = None
         self._calls: deque[tuple[Callable[[], None], CarriedWork]] = deque()
         self._unfinished: set[CarriedWork] = set()
@@ -32,7 +33,7 @@ class CallQueue:
         self._closed = threading.Event()
         self._running = threading.RLock()  # a signal handler may interrupt ``run_call``
         self._threads = [
-            threading.Thread(target=target, name=_THREAD, daemon=True)
+            threading.Thread(target=target, name=thread_name, daemon=True)
             for target in (self._serve, self._stand_by)
         ]
         for thread in self._threads:
@@ -44,13 +45,13 @@ class CallQueue:
             self._unfinished.add(work)
             self._calls.append((run, work))
             self._changed.notify()
-        if threading.current_thread().name == _THREAD or self._closed.is_set():
+        if threading.current_thread().name == self._thread_name or self._closed.is_set():
             self._drain()
 
     def run_call(self, run: Callable[[], None]) -> None:
         """Run a call on this thread, after the queued ones."""
         if self._calls:
-            if threading.current_thread().name == _THREAD:
+            if threading.current_thread().name == self._thread_name:
                 self._drain()
             else:
                 self.wait_for_calls()

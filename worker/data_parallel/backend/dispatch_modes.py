@@ -5,7 +5,10 @@ torch's ``c10d`` operator. A kernel below all modes hands that operator back to 
 sees one operator and none of gradsum's own, and a traced graph makes a carried call when it runs.
 
 The stand-in has no backend for real tensors, so no operator can reach Gloo or NCCL unnoticed. The
-kernels are registered at the first call under a mode, since the calls of all groups pass them.
+kernels are registered only once they are needed, since the calls of all groups pass them.
+
+A group that encrypts needs them too. Torch's C++ code calls some methods that Python cannot
+override, as for ``all_gather_into_tensor_out``, and their operators would go to Gloo or NCCL.
 
 Torch promises none of this, so a sum of one rank is tried at that moment. If it goes wrong, modes
 do not see carried calls, and those that trace them are refused.
@@ -21,7 +24,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, partial
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
@@ -65,6 +68,7 @@ _OPTIONS: Final[dict[str, Any]] = {
     "alltoall_base": dist.AllToAllOptions,
     "broadcast": dist.BroadcastOptions,
     "gather": dist.GatherOptions,
+    "gather_into_tensor": dist.GatherOptions,
     "reduce": dist.ReduceOptions,
     "scatter": dist.ScatterOptions,
 }
@@ -127,6 +131,13 @@ def _can_dispatch() -> bool:
     return is_supported
 
 
+def intercept_operators(group: Any) -> None:
+    """Hand the operators that name a group itself to its methods, instead of its backends."""
+    _groups[group] = weakref.ref(group)
+    with _registration_lock:
+        _load_kernels()
+
+
 def dispatch_call(group: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Make a call of a group's method through the active modes, and return its Work."""
     _groups[group.stand_in] = weakref.ref(group)
@@ -182,17 +193,19 @@ def _passes_trial() -> bool:
 def _register_kernels() -> torch.library.Library:
     library = torch.library.Library("c10d", "IMPL")
     for name in (*_OPTIONS, *_TRANSFERS):
-        operator = getattr(torch.ops.c10d, _TRANSFERS.get(name, f"{name}_")).default
-        kernel = partial(_run_operator, name, operator)
+        overloads = getattr(torch.ops.c10d, _TRANSFERS.get(name, f"{name}_"), None)
+        if overloads is None and not hasattr(ProcessGroup, name):  # this torch is older
+            continue
+        operator = cast(Any, overloads).default
+        names = [argument.name for argument in get_schema(operator).arguments]
+        kernel = partial(_run_operator, name, operator, names)
         library.impl(operator, kernel, _KEY, with_keyset=True)
     return library
 
 
 @untraced
-def _run_operator(name: str, operator: Any, keys: Any, *args: Any) -> Any:
-    """Hand an operator on a stand-in's real tensors to its group, and pass on any other."""
-    schema = get_schema(operator)
-    names = [argument.name for argument in schema.arguments]
+def _run_operator(name: str, operator: Any, names: list[str], keys: Any, *args: Any) -> Any:
+    """Hand an operator on a known group's real tensors to that group, and pass on any other."""
     position = names.index("process_group")
     reference = _groups.get(ProcessGroup.unbox(args[position]))
     group = None if reference is None else reference()
@@ -205,7 +218,7 @@ def _run_operator(name: str, operator: Any, keys: Any, *args: Any) -> Any:
     finally:
         _thread.is_in_kernel = was_in_kernel
     boxed = ProcessGroup.barrier(_WorkSource(work), dist.BarrierOptions()).boxed()
-    return boxed if len(schema.returns) == 1 else (args[0], boxed)
+    return boxed if len(get_schema(operator).returns) == 1 else (args[0], boxed)
 
 
 def _start_call(group: Any, name: str, tensors: tuple[Any, ...], given: dict[str, Any]) -> Any:
@@ -213,7 +226,9 @@ def _start_call(group: Any, name: str, tensors: tuple[Any, ...], given: dict[str
     issued = _thread.issued
     if issued is None or issued.group is not group or issued.has_started:
         work = getattr(group, name)(*tensors, *_list_options(name, given))
-        must_wait = True  # a traced graph contains no wait()
+        # A traced graph contains no wait(). A send could wait for a receive that follows it.
+        is_traced = ProcessGroup.unbox(given["process_group"]) is not group
+        must_wait = is_traced or (name not in _TRANSFERS and not given.get("async_op", True))
     else:
         start = issued.start
         if _identify_tensors(tensors) != _identify_tensors((start.args, start.keywords)):

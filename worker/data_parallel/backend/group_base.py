@@ -116,6 +116,7 @@ class GroupBase(ProcessGroup):
         start: Callable[[], Any],
         *,
         is_async: bool,
+        root: int = -1,
     ) -> Any:
         """Start a call that neither Gloo nor NCCL runs, between the group's hooks."""
         if not self._pre_hooks and not self._post_hooks:
@@ -124,7 +125,7 @@ class GroupBase(ProcessGroup):
         both = {"name": name, "async_op": is_async, "op_id": next(self._hook_ids)}
         tensors = {"input_tensors": inputs, "output_tensors": outputs}
         for hook in list(self._pre_hooks.values()):
-            hook(SimpleNamespace(**both, **tensors, root=-1, device=None))
+            hook(SimpleNamespace(**both, **tensors, root=root, device=None))
         work = start()
         for hook in list(self._post_hooks.values()):
             hook(SimpleNamespace(**both, work=work, group=None, window=None))

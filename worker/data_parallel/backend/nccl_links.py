@@ -44,6 +44,7 @@ class NcclLinks:
 
     Attributes:
         needs_warm_up: Whether the script expects its next collective on a GPU to connect NCCL.
+        has_had_collective: Whether the script has made a call that would have connected it.
         runs_barriers: Whether torch would run a barrier without ``device_ids`` on NCCL.
     """
 
@@ -57,6 +58,7 @@ class NcclLinks:
         is_lazy = device is None or "lazy" in replaced or getattr(options, "lazy_init", False)
         self._is_connected = not is_lazy
         self.needs_warm_up = bool(replaced) and is_lazy and backend.size() > 1
+        self.has_had_collective = False
         self.runs_barriers = "cpu" not in replaced or device is not None
 
     @property

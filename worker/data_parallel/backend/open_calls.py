@@ -38,6 +38,7 @@ from gradsum.worker.data_parallel.backend.work import (
     NO_TIMEOUT,
     CarriedWork,
     HandledWork,
+    QueuedWork,
     SumWork,
     TransferWork,
 )
@@ -100,6 +101,7 @@ class OpenCall:
         """Record the Work with which the call has been started."""
         is_nccl = is_nccl and not isinstance(work, ScatterWork | TransferWork)  # may end a batch
         is_carried = isinstance(work, CarriedWork | HandledWork)  # the current stream follows it
+        is_carried = is_carried and not isinstance(work, QueuedWork)
         self.work, self.is_nccl = work, is_nccl and not is_carried
         self.has_instant_future = is_nccl or is_carried
         if work is None and self.end is None:
@@ -123,6 +125,8 @@ class OpenCall:
             return work.would_block()
         if isinstance(work, TransferWork):
             return not work.has_ended()
+        if isinstance(work, QueuedWork):
+            return not work.is_completed()
         return not work.get_future().done()
 
     def find_error(self) -> Exception | None:
@@ -130,8 +134,10 @@ class OpenCall:
         work = self.work
         if work is None or self.is_nccl or self.would_block():
             return None
-        if isinstance(work, SumWork):
+        if isinstance(work, SumWork | QueuedWork):
             return work.exception()
+        if isinstance(work, TransferWork):  # it has ended, and no stream must wait for it yet
+            return None
         try:
             self.wait()
         except RuntimeError as error:
@@ -184,6 +190,8 @@ class OpenCall:
             self.end = work.get_last_copy()
         elif isinstance(work, ScatterWork):
             self.end = cast(DeviceEvent | None, work.end)
+        elif isinstance(work, QueuedWork):  # all streams can use its tensors
+            self.end = None
         elif work is not None:  # NCCL's own event cannot be kept without its tensors
             self.record_event()
         self.release_tensors()
@@ -210,6 +218,9 @@ class Batch:
     carried: list[Callable[[], object]] = field(default_factory=list)  # to run after NCCL's launch
     works: list[Any] = field(default_factory=list)  # of the carried calls
     transfers: list[TransferWork] = field(default_factory=list)  # on the exchange
+    launched: list[Any] = field(default_factory=list)  # the Works of the general path's collectives
+    own_sends: list[torch.Tensor] = field(default_factory=list)  # to this rank, without NCCL
+    own_receives: list[torch.Tensor] = field(default_factory=list)
     has_forwarded: bool = False  # any call, also a transfer
     has_nccl_collective: bool = False
     transfers_left: int = 0  # of ``batch_isend_irecv``, if the group itself has begun the batch

@@ -83,9 +83,14 @@ class CallOrder:
         self._monitor = monitor
         self._numbers = itertools.count()
         self._transfers: list[tuple[torch.device, TransferWork]] = []
+        self._follows_synchronize = False
         if is_enabled:
-            _orders.append(weakref.ref(self, _orders.remove))
-            patches.SYNCHRONIZE.install_each(_synchronize)
+            self._follow_synchronize()
+
+    def _follow_synchronize(self) -> None:
+        self._follows_synchronize = True
+        _orders.append(weakref.ref(self, _orders.remove))
+        patches.SYNCHRONIZE.install_each(_synchronize)
 
     def begin_call(self, call: OpenCall, arguments: Any, *, is_nccl: bool = False) -> None:
         """Give a call on a GPU its place, and wait for the calls whose memory it shares."""
@@ -127,9 +132,9 @@ class CallOrder:
             return work  # adapting it would cost functional collectives their overlap
         return adapt_work(OrderedWork(self, call, work))
 
-    def begin_transfer(self, transfer: OpenCall, arguments: Any) -> None:
-        """Wait for the calls whose memory a send or receive shares, unless NCCL runs them."""
-        calls = [call for call in self._calls.list_ordered() if not call.is_nccl]
+    def begin_transfer(self, transfer: OpenCall, arguments: Any, *, is_nccl: bool) -> None:
+        """Wait for the calls whose memory a send or receive shares, unless NCCL runs both."""
+        calls = [call for call in self._calls.list_ordered() if not (is_nccl and call.is_nccl)]
         if not calls:
             return
         tensors = [tensor for tensor in list_tensors(arguments) if tensor.is_cuda]
@@ -141,9 +146,10 @@ class CallOrder:
 
     def add_transfer(self, device: torch.device, work: TransferWork) -> None:
         """Track a send or receive on the exchange, for which synchronizing its GPU must wait."""
-        if self.is_enabled:
-            earlier = [pair for pair in self._transfers if not pair[1].has_ended()]
-            self._transfers = [*earlier, (device, work)]
+        if not self._follows_synchronize:  # also in a group without the order, as with NCCL
+            self._follow_synchronize()
+        earlier = [pair for pair in self._transfers if not pair[1].has_ended()]
+        self._transfers = [*earlier, (device, work)]
 
     def follow_in_backward(self, call: OpenCall) -> None:
         """Take a sum of DDP or FSDP2 out of the order, but end its pass after the earlier calls."""

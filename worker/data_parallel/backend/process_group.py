@@ -77,7 +77,7 @@ from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, star
 from gradsum.worker.data_parallel.backend.comparison import Route
 from gradsum.worker.data_parallel.backend.dispatch_modes import (
     dispatch_call,
-    has_own_dispatch,
+    intercept_operators,
     must_dispatch,
 )
 from gradsum.worker.data_parallel.backend.gloo_links import GlooLinks
@@ -92,14 +92,9 @@ from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall,
 from gradsum.worker.data_parallel.backend.order import CallOrder
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.same_scales import Change, SameScales
-from gradsum.worker.data_parallel.backend.sealed.calls import SealedCalls, refuse_call
-from gradsum.worker.data_parallel.backend.sealed.requests import (
-    READERS,
-    Member,
-    Request,
-    list_arguments,
-    refuse_arguments,
-)
+from gradsum.worker.data_parallel.backend.sealed.calls import SealedCalls
+from gradsum.worker.data_parallel.backend.sealed.requests import READERS, Request, list_arguments
+from gradsum.worker.data_parallel.backend.sealed.route import SealedRoute
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
@@ -110,7 +105,6 @@ from gradsum.worker.data_parallel.backend.work import (
     ChainedWork,
     HandledWork,
     SumWork,
-    TransferWork,
     adapt_work,
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
@@ -118,7 +112,6 @@ from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.sharded.calls import Call
 from gradsum.worker.data_parallel.slow_paths import explain_group
-from gradsum.worker.exchange.collectives import Parts
 from gradsum.worker.features.conflicts import ALL_REDUCES
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
@@ -248,15 +241,15 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
             return self._carry(shards, carried)
         call = self._open_call(name, arguments)
         start = partial(getattr(self, route), call, name)
+        if name in TRANSFERS and sealed is not None:
+            return self._seal_transfer(sealed, call, name, list_arguments(args, kwargs))
         if name in TRANSFERS:
-            self._order.begin_transfer(call, arguments)
-            if sealed is not None:
-                return self._seal_transfer(sealed, call, name, list_arguments(args, kwargs))
+            self._order.begin_transfer(call, arguments, is_nccl=True)
             return _call(start, name, args, kwargs)
         if sealed is not None:
             request = self._read_request(sealed, name, list_arguments(args, kwargs), tensors)
             self._order.begin_call(call, tensors)
-            return self._order.add_call(call, self._seal_call(sealed, call, request))
+            return self._order.add_call(call, sealed.start_call(self, call, request))
         self._order.begin_call(call, [args, kwargs], is_nccl=self.has_nccl)
         work = _call(start, name, args, kwargs)
         self._follow_nccl(call, work)
@@ -287,7 +280,6 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self.is_replacement = parts.is_replacement
         self.job_start = parts.job_start
         self._calls = parts.calls
-        self._member = Member(rank, size)
         self._abort_error: GradsumError | None = None
         self._gloo_works: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._rank_count: Any = None  # the Work with which join() has last counted active ranks
@@ -315,6 +307,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._monitor = StallMonitor(session, weakref.proxy(store), self._calls, timeout, is_strict)
         self._order = CallOrder(session, timeout, self._calls, self._monitor, parts.keeps_order)
         self._callbacks = self._order.callbacks
+        self._sealed: SealedRoute | None = None
+        if parts.sealed is not None:
+            engines = parts.timeouts, parts.nccl_links, self._plain
+            self._sealed = SealedRoute(parts.sealed, self._calls, self._order, *engines)
+            intercept_operators(self)
         self._watched = WatchedGroup(self._plain, self._calls)
         if parts.losses is not None:
             parts.losses.add_group(self._watched)
@@ -343,6 +340,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         gpu = _find_gpu(arguments) if self.has_nccl else None
         if gpu is not None:
             check_gpu(self.parts.client.session, gpu, TORCH_LOCAL_RANK)
+            if name not in TRANSFERS and self.parts.nccl_links is not None:
+                self.parts.nccl_links.has_had_collective = True
         return OpenCall(name, self._calls.peers, gpu)
 
     def begin_forward(self, ddp: Any) -> None:
@@ -514,8 +513,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     def _is_captured(self, call: OpenCall) -> bool:
         """Return whether a call is part of a CUDA graph and goes to NCCL, and announce that."""
         is_captured = not call.uses_gloo and is_capturing(call.device)
-        if is_captured and self.parts.sealed is not None:
-            self._require_carriable(self.parts.sealed, "all_reduce", call.device, ())
+        if is_captured and self._sealed is not None:
+            self._sealed.require_carriable("all_reduce", call.device, [])
         if is_captured and self.parts.models is not None:
             announce_captured_sums(self.parts.client, self.rank())
         return is_captured
@@ -638,18 +637,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             request.after_division.append(call.sampled.sample_results)
         elif call.sampled:
             call.sampled.follow_work(work)
-        if (links := self._find_cold_links()) and tensors[0].is_cuda:
-            work.wait()  # NCCL's first call blocks too
-            links.warm_up(self._store, tensors[0].device)
+        self._warm_up(work, tensors[0].device)
         return adapt_work(work)
 
     def _sum_samples(self, samples: torch.Tensor) -> Any:
         """Start an all-reduce of ``--verify`` without the servers, unseen by the script's hooks."""
         call = self._open_call("all_reduce", [samples])
-        if (sealed := self.parts.sealed) is not None:
-            self._require_carriable(sealed, "all_reduce", samples.device, ())
-            request = READERS["allreduce"]([samples], self._member)
-            return sealed.start_call(request, self._get_timeout(call).timeout.total_seconds(), None)
+        if self._sealed is not None:
+            return self._sealed.start_samples(call, samples)
         backend = self.parts.links.backend if call.uses_gloo else self.parts.nccl
         options = dist.AllreduceOptions()
         start = partial(self._calls.forward, call, backend, "allreduce", [samples], options)
@@ -657,6 +652,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if self.parts.nccl_links is not None and not call.uses_gloo:
             self.parts.nccl_links.needs_warm_up = False
         return work
+
+    def _warm_up(self, work: Any, device: torch.device) -> None:
+        """Connect NCCL if a call that it has not run would have been its first."""
+        if device.type == "cuda" and (links := self._find_cold_links()):
+            work.wait()  # NCCL's first call blocks too
+            links.warm_up(self._store, device)
 
     def _find_cold_links(self) -> NcclLinks | None:
         """Return NCCL's links if the running call must connect them. Sums of gradients need not."""
@@ -677,7 +678,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
         if (sealed := self._find_sealed(tensors)) is not None:
             request = self._read_request(sealed, method, list_arguments(args, kwargs), tensors)
-            return self._seal_call(sealed, call, request)
+            return sealed.start_call(self, call, request)
         start = partial(self._forward, call, method)
         is_rejected = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
         if is_rejected and method == "allreduce":
@@ -694,8 +695,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         Torch waits only for the Work from ``_end_batch``, so NCCL also runs the batch's
         all-reduces.
         """
-        if self.parts.sealed is not None:
-            self._connect_neighbors(self.parts.sealed, device)
+        if self._sealed is not None and self._calls.batch is None:
+            self._sealed.begin_batch(device)
         getattr(self._plain, START_COALESCING)(device)
         self._calls.begin_batch()
 
@@ -718,113 +719,48 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 scatter.end.wait()
         if batch.carried and work is None:
             work = HandledWork()
-        if batch.transfers:
-            work = BatchWork(batch.transfers, work)
-        is_nccl = self.has_nccl and not batch.transfers
+        is_nccl = self.has_nccl
+        if batch.transfers or batch.launched:
+            others = batch.launched if work is None else [work, *batch.launched]
+            work = BatchWork(batch.transfers, others)
+            is_nccl = False
         self._order.begin_call(call, batch.tensors, is_nccl=is_nccl)
         return self._order.add_call(call, work, is_nccl=is_nccl)
 
     # -- the general path ----------------------------------------------------------------------
 
-    def _find_sealed(self, tensors: list[torch.Tensor]) -> SealedCalls | None:
+    def _find_sealed(self, tensors: list[torch.Tensor]) -> SealedRoute | None:
         """Return the general path, unless Gloo or NCCL may have these tensors."""
-        sealed = self.parts.sealed
-        if sealed is None or (tensors and all(tensor.is_meta for tensor in tensors)):
+        if self._sealed is None or (tensors and all(tensor.is_meta for tensor in tensors)):
             return None
-        return sealed
+        return self._sealed
 
-    @raises_runtime_errors
-    def _require_carriable(
-        self, sealed: SealedCalls, name: str, device: torch.device, tensors: Sequence[torch.Tensor]
-    ) -> None:
-        sealed.require_carriable(name, device)
-        for tensor in filter(has_own_dispatch, tensors):
-            reason = f"its tensor is of the class {type(tensor).__name__}"
-            refuse_call(name, reason, "pass a plain tensor")
-
-    @raises_runtime_errors
     def _read_request(
-        self, sealed: SealedCalls, method: str, values: list[Any], tensors: list[torch.Tensor]
+        self, sealed: SealedRoute, method: str, values: list[Any], tensors: list[torch.Tensor]
     ) -> Request:
-        request = READERS[method](values, self._member)
-        self._require_carriable(sealed, method.strip("_"), request.device, tensors)
-        if request.operation == "ALLREDUCE":
-            traffic.count_sealed_sum(tensors)
-        else:
-            traffic.count_forwarded(method, values, is_sealed=True)
+        request = sealed.read_request(method, values, tensors)
         if request.operation == "REDUCE_SCATTER":
             self._inspect_gradients(request.inputs)
         return request
 
-    def _seal_call(self, sealed: SealedCalls, call: OpenCall, request: Request) -> Any:
-        """Start a collective on the exchange. In a batch, one on GPUs runs after NCCL's launch."""
-        timeout, _ = self._get_timeout(call).choose_limits(request.options.timeout)
-        nearby = None if call.uses_gloo else partial(self._move_nearby, call.device)
-        start = partial(sealed.start_call, request, timeout.total_seconds(), nearby)
-        if not call.uses_gloo and self._calls.batch is not None:
-            self._calls.batch.carried.append(start)
-            return HandledWork()
-        if not call.uses_gloo:
-            self._connect_neighbors(sealed, call.device)
-        is_async = request.options.is_async
-        work = self.run_with_hooks(
-            request.operation, request.inputs, request.outputs, start, is_async=is_async
-        )
-        if request.device.type == "cpu":
-            work.create_script_future = self._callbacks.create_future
-        return adapt_work(work)
-
-    @raises_runtime_errors
     def _seal_transfer(
-        self, sealed: SealedCalls, call: OpenCall, name: str, values: list[Any]
+        self, sealed: SealedRoute, call: OpenCall, name: str, values: list[Any]
     ) -> Any:
         """Start a send or receive. NCCL keeps those between the GPUs of one machine."""
-        traffic.count_forwarded(name, values, is_sealed=True)
         if call.uses_gloo:
-            return adapt_work(self._start_transfer(sealed, call, name, values))
-        if name != "recv_anysource" and values[1] in sealed.neighbors:
-            return self._forward_p2p(call, name, *values)
+            return sealed.start_transfer(self, call, name, values)
 
         def start() -> Any:
-            work = self._start_transfer(sealed, call, name, values)
-            if self._calls.batch is None:
-                self._order.add_transfer(call.device, work)
-                return adapt_work(work)
-            self._calls.batch.transfers.append(work)
-            self._calls.batch.tensors += values[0]
+            if sealed.keeps_on_nccl(call, name, values):
+                self._order.begin_transfer(call, values[0], is_nccl=True)
+                work = _call(partial(self._forward, call, name), name, tuple(values), {})
+            else:
+                work = sealed.start_transfer(self, call, name, values)
+            if self._calls.batch is not None:
+                self._calls.batch.tensors += values[0]
             return work
 
         return self._join_batch(call.device, start)
-
-    def _start_transfer(
-        self, sealed: SealedCalls, call: OpenCall, name: str, values: list[Any]
-    ) -> TransferWork:
-        if not values[0]:
-            refuse_arguments(name, "no tensor")
-        self._require_carriable(sealed, name, values[0][0].device, values[0])
-        return sealed.start_transfer(name, values, self._get_timeout(call).timeout.total_seconds())
-
-    def _connect_neighbors(self, sealed: SealedCalls, device: torch.device) -> None:
-        """Connect NCCL in the first call on GPUs, since later only neighbors may use it."""
-        links = self.parts.nccl_links
-        if links is None or links.is_connected or not sealed.has_neighbors:
-            return
-        if device.type == "cuda" and not is_capturing(device):
-            signal = torch.zeros(1, device=device)
-            self._forward(self._open_call("all_reduce", [signal]), "allreduce", [signal]).wait()
-            links.needs_warm_up = False
-
-    def _move_nearby(self, device: torch.device, sends: Parts, fills: Parts) -> None:
-        """Let NCCL move the part of a collective that lies within this machine."""
-        call = OpenCall("transfers within a machine", self._calls.peers, device)
-        getattr(self._plain, START_COALESCING)(device)
-        for start, parts in (self._plain.send, sends), (self._plain.recv, fills):
-            for member, tensors in parts.items():
-                for tensor in filter(torch.Tensor.numel, tensors):
-                    start([tensor.view(torch.uint8)], member, 0)
-        work = self._forward(call, END_COALESCING, device)
-        if work is not None:
-            work.wait()
 
     # -- other collectives ---------------------------------------------------------------------
 
@@ -852,6 +788,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         )
         if isinstance(work, CarriedWork) and call.device.type == "cpu":
             work.create_script_future = self._callbacks.create_future
+        if self._sealed is None and self._calls.batch is None:  # or no later call needs NCCL
+            self._warm_up(work, call.device)
         return self._order.add_call(opened, work)
 
     def _divert(self, routes: ShardRoutes, call: Call) -> Any:
@@ -924,6 +862,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         opts = args[0] if args else kwargs.get("opts")
         is_nccl = getattr(getattr(opts, "device", None), "type", None) == "cuda"
         call.uses_gloo = not (is_nccl and self.has_nccl)
+        if self.parts.nccl_links is not None and self.parts.nccl_links.runs_barriers:
+            self.parts.nccl_links.has_had_collective = True
         is_between_passes = self._is_between_passes()
         if is_between_passes and self.parts.models is not None:
             self.parts.models.collect()  # the buckets of a pass that has failed

@@ -402,6 +402,10 @@ class CarriedWork(BackgroundWork):
         return raw.then(lambda done: done.value())  # C++ sees only an error that a callback raises
 
 
+class QueuedWork(CarriedWork):
+    """The Work of a call that a thread runs, also on a GPU. Only the host waits for it."""
+
+
 class TransferWork(PythonWork):
     """A base class for sends and receives on the exchange, for which the host waits."""
 
@@ -418,12 +422,12 @@ class TransferWork(PythonWork):
 
 
 class BatchWork(TransferWork):
-    """The one Work of a batch that has transfers on the exchange, and perhaps ``others``."""
+    """The one Work of a batch that has calls on the general path. Streams wait for ``others``."""
 
-    def __init__(self, transfers: list[TransferWork], others: Any) -> None:
+    def __init__(self, transfers: list[TransferWork], others: list[Any]) -> None:
         super().__init__()
         self._transfers = transfers
-        self._works: list[Any] = transfers if others is None else [*transfers, others]
+        self._works: list[Any] = [*transfers, *others]
 
     def has_ended(self) -> bool:
         return all(work.has_ended() for work in self._transfers)

@@ -1,8 +1,8 @@
 """Starts the calls of one process group on the general path, or refuses them.
 
-CPU tensors and GPU tensors have separate orders, as they have with Gloo and NCCL. Asynchronous
-calls on CPU tensors run in order on a thread. A call on a device blocks, and passes through host
-memory in pieces, except for what NCCL can move within the machine.
+CPU tensors and GPU tensors have separate orders, as they have with Gloo and NCCL. The calls of an
+order run one at a time, either on the caller's thread or on one of gradsum. A device's tensors pass
+through host memory in pieces, except for what NCCL can move within the machine.
 """
 
 from __future__ import annotations
@@ -19,20 +19,25 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
+from gradsum.worker.data_parallel.backend.early_gathers import LaunchedWork
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.sealed.requests import NO_ENCRYPT, Request
 from gradsum.worker.data_parallel.backend.sealed.sends import Sends
-from gradsum.worker.data_parallel.backend.work import CarriedWork, TransferWork
+from gradsum.worker.data_parallel.backend.work import CarriedWork, QueuedWork, TransferWork
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.exchange.collectives import Collectives, Nearby
 from gradsum.worker.features.components import Resource
 from gradsum.worker.tensors.accelerators import is_capturing
+from gradsum.worker.tensors.lanes import TRANSFER_THREAD, DeviceEvent, Lanes, lanes_of
 
 _UNKNOWN_RANKS: Final = (
     "no earlier group with gradsum's backend has all workers of the job",
     "give the default group gradsum's backend and all workers",
 )
-_LEFT: Final = ("the worker has left the job", "make the call before gradsum.shutdown()")
+_LEFT: Final = (
+    "the worker has left the job",
+    "make the call before gradsum.shutdown() and before the end of the script",
+)
 _CAPTURED: Final = (
     "it is captured in a CUDA graph",
     "make the call outside of the graph, as with torch.cuda.make_graphed_callables()",
@@ -67,7 +72,8 @@ class SealedCalls(Resource):
         self._sends: dict[str, Sends] = {}
         self._locks = {"cpu": threading.RLock(), "cuda": threading.RLock()}
         self._running: set[str] = set()
-        self._queue: CallQueue | None = None
+        self._queues: dict[str, CallQueue] = {}
+        self._queues_lock = threading.RLock()
         if job is None:
             return
         label = f"calls {hash(ranks):x}"
@@ -97,32 +103,52 @@ class SealedCalls(Resource):
         self._client.session.mark_active()
         return self._sends[self._choose_order(values[0][0].device)].start(name, values, timeout)
 
-    def start_call(self, request: Request, timeout: float, nearby: Nearby | None) -> CarriedWork:
-        """Start a collective. Only an asynchronous one on CPU tensors returns before its end."""
-        self._client.session.mark_active()  # or a job without all-reduces would seem stalled
+    def run_call(self, request: Request, timeout: float, nearby: Nearby | None) -> CarriedWork:
+        """Run a collective on this thread. Its last kernels may still be on the current stream."""
         device = request.device
         order = self._choose_order(device)
-        work = CarriedWork(request.what, request.outputs or request.inputs)
-        run = partial(self._run, order, request, timeout, nearby)
-        if device.type == "cpu" and request.options.is_async:
-            self._queue = self._queue or CallQueue()
-            self._queue.submit_call(run, work)
-            return work
-        if order == "cpu" and self._queue is not None:
-            self._queue.run_call(run)
+        run = partial(self._run, order, request.what, request.run, timeout, nearby)
+        if (queue := self._queues.get(order)) is not None:
+            queue.run_call(run)
         else:
             run()
+        if device.type != "cpu" and (lanes := lanes_of(device)) is not None:
+            return LaunchedWork(request.what, request.results, lanes)
+        work = CarriedWork(request.what, request.results)
         work.complete(None)
+        return work
+
+    def submit_call(self, request: Request, timeout: float) -> QueuedWork:
+        """Queue a collective for a thread, which moves all of it through host memory."""
+        order = self._choose_order(request.device)
+        run = request.run
+        if (lanes := lanes_of(request.device)) is not None:
+            run = partial(_run_behind, lanes, lanes.record_event(), run)
+        if order not in self._queues:
+            with self._queues_lock:
+                if order not in self._queues:
+                    self._queues[order] = CallQueue(TRANSFER_THREAD)
+        work = QueuedWork(request.what, request.results)
+        self._queues[order].submit_call(
+            partial(self._run, order, request.what, run, timeout, None), work
+        )
         return work
 
     @raises_runtime_errors
     @hidden_from_modes
-    def _run(self, order: str, request: Request, timeout: float, nearby: Nearby | None) -> None:
+    def _run(
+        self,
+        order: str,
+        what: str,
+        run: Callable[[Collectives], None],
+        timeout: float,
+        nearby: Nearby | None,
+    ) -> None:
+        self._client.session.mark_active()  # or a job without all-reduces would seem stalled
         group = self._groups[order]
-        run: Callable[[], None] = partial(request.run, group)
         # In inference mode every tensor can be written.
-        with self._use_order(order, request.what), torch.inference_mode():
-            group.run_call(request.what, timeout, run, nearby)
+        with self._use_order(order, what), torch.inference_mode():
+            group.run_call(what, timeout, partial(run, group), nearby)
 
     @contextmanager
     def _use_order(self, order: str, what: str) -> Iterator[None]:
@@ -141,11 +167,11 @@ class SealedCalls(Resource):
 
     @raises_runtime_errors
     def require_results(self) -> None:
-        """Wait for the asynchronous collectives so far, and raise if one has failed."""
-        if self._queue is not None:
-            self._queue.wait_for_calls()
-            if self._queue.failure is not None:
-                raise self._queue.failure
+        """Wait for the asynchronous collectives on CPU tensors, and raise if one has failed."""
+        if (queue := self._queues.get("cpu")) is not None:
+            queue.wait_for_calls()
+            if queue.failure is not None:
+                raise queue.failure
 
     def abandon(self, error: GradsumError) -> None:
         """Make the running and later calls raise, since their group has been aborted."""
@@ -154,8 +180,8 @@ class SealedCalls(Resource):
             self._sends[order].transfers.abandon(error)
 
     def prepare_to_leave(self, timeout: float) -> None:
-        if self._queue is not None:
-            self._queue.wait_for_calls()  # as long as Gloo would, since a late rank needs them
+        for queue in list(self._queues.values()):
+            queue.wait_for_calls()  # as long as Gloo would, since a late rank needs them
         for sends in self._sends.values():
             sends.finish_sends(self._client.session.settings.shutdown_timeout)
 
@@ -168,7 +194,17 @@ class SealedCalls(Resource):
         self._obstacle = _LEFT
         self._client.features.remove(self)
         timeout = self._client.session.settings.shutdown_timeout
-        if self._queue is not None:
-            self._queue.close(timeout)
+        for queue in list(self._queues.values()):
+            queue.close(timeout)
         for sends in self._sends.values():
             sends.close(timeout)
+
+
+def _run_behind(
+    lanes: Lanes, start: DeviceEvent, run: Callable[[Collectives], None], group: Collectives
+) -> None:
+    """Run a call after an event, on a stream that waits for no other, and wait for its kernels."""
+    group.wait_for_device(start)
+    with lanes.upload_stream():
+        run(group)
+        lanes.record_event().wait()

@@ -27,6 +27,8 @@ _KEYWORDS: Final = """tensor tensors output output_tensor output_tensors output_
     root dstRank srcRank tag op opts timeout""".split()
 """The names of the arguments of all overloads, in their order."""
 
+_ROOTED: Final = ("BROADCAST", "GATHER", "REDUCE", "SCATTER")
+
 
 class Member(NamedTuple):
     """This process in its group."""
@@ -60,6 +62,16 @@ class Request(NamedTuple):
     inputs: list[Tensor]
     outputs: list[Tensor]
     options: Options
+
+    @property
+    def root(self) -> int:
+        """The root rank, or -1 if the call has none."""
+        return self.options.root if self.operation in _ROOTED else -1
+
+    @property
+    def results(self) -> list[Tensor]:
+        """The value of its future."""
+        return self.outputs or self.inputs
 
     @property
     def device(self) -> torch.device:

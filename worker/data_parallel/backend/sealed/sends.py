@@ -6,6 +6,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -21,7 +22,7 @@ from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, TransferWork
 from gradsum.worker.exchange.payload import Payload
 from gradsum.worker.exchange.peers import Peers
 from gradsum.worker.exchange.transfers import Terms, Transfer, Transfers
-from gradsum.worker.tensors.lanes import TRANSFER_THREAD
+from gradsum.worker.tensors.lanes import TRANSFER_THREAD, lanes_of
 
 _PATIENCE: Final = 0.002  # seconds in which the script may begin to wait, which saves a switch
 
@@ -43,8 +44,6 @@ class Sends:
     def start(self, name: str, values: Sequence[Any], timeout: float) -> TransferWork:
         """Start a call of a group's method ``send``, ``recv`` or ``recv_anysource``."""
         tensors, *member, tag = values
-        if len(tensors) != 1:
-            refuse_arguments(name, f"{len(tensors)} tensors instead of one")
         rank = self._find_rank(name, member[0]) if member else None
         tensor = alias(tensors[0])
         flat = flatten(tensor)
@@ -52,17 +51,16 @@ class Sends:
         what = f"send to {peer}" if name == "send" else f"recv from {peer}"
         self.transfers.check(what)
         transfer = Transfer(Payload([flat]), rank, tag)
-        copy = None
         if name == "send":
             self.transfers.start_send(transfer)
             self.transfers.advance()
         else:
-            self.transfers.start_receive(transfer)
             if flat.data_ptr() != tensor.data_ptr():
-                copy = tensor, flat
+                transfer.finish = partial(_write_strided, tensor, flat)
+            self.transfers.start_receive(transfer)
         if not transfer.is_done:
             self._wake_thread()
-        return _Work(self, transfer, what, list(tensors), copy, timeout)
+        return _Work(self, transfer, what, list(tensors), timeout)
 
     def _find_rank(self, name: str, member: int) -> int:
         if not 0 <= member < len(self.ranks):
@@ -105,6 +103,7 @@ class Sends:
     def _should_rest(self) -> bool:
         return bool(self._waiting) or self.transfers.is_idle or self._closed.is_set()
 
+    @hidden_from_modes
     def finish_sends(self, timeout: float) -> None:
         """Give the sends for which the script has not waited some seconds to leave."""
         with suppress(GradsumError):
@@ -120,8 +119,18 @@ class Sends:
         self.transfers.abandon(UsageError("the process group has been closed", hint=hint))
 
 
+def _write_strided(tensor: Tensor, flat: Tensor) -> None:
+    """Write what a receive has got to its tensor, and block until all streams can see it."""
+    write = partial(write_back, tensor, flat)
+    if (lanes := lanes_of(tensor.device)) is not None:
+        lanes.run_upload(write).wait()
+        return
+    with torch.inference_mode():  # in this mode every tensor can be written
+        write()
+
+
 class _Work(TransferWork):
-    """The Work of one send or receive. ``copy`` has a strided output and its flat stand-in."""
+    """The Work of one send or receive."""
 
     def __init__(
         self,
@@ -129,7 +138,6 @@ class _Work(TransferWork):
         transfer: Transfer,
         what: str,
         tensors: list[Tensor],
-        copy: tuple[Tensor, Tensor] | None,
         timeout: float,
     ) -> None:
         super().__init__()
@@ -137,7 +145,6 @@ class _Work(TransferWork):
         self._transfer = transfer
         self._what = what
         self._tensors = tensors
-        self._copy = copy
         self._timeout = timeout
 
     def has_ended(self) -> bool:
@@ -149,15 +156,11 @@ class _Work(TransferWork):
         if not self._transfer.is_done:
             seconds = timeout.total_seconds() if timeout > NO_TIMEOUT else self._timeout
             self._sends.wait([self._transfer], self._what, seconds)
-        if self._copy is not None:
-            with torch.inference_mode():  # in this mode every tensor can be written
-                write_back(*self._copy)
-            self._copy = None
         return True
 
     def is_completed(self) -> bool:
         if self._transfer.is_done:
-            return self.wait()
+            return True
         try:
             self._sends.transfers.check(self._what)
         except GradsumError:

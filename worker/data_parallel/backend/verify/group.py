@@ -135,6 +135,7 @@ class GroupSampler:
     Args:
         name: The same on all ranks of the group.
         is_default: Whether it is torch's default group.
+        is_sealed: Whether its samples take the general path, and so are encrypted.
     """
 
     def __init__(
@@ -147,10 +148,12 @@ class GroupSampler:
         *,
         has_nccl: bool,
         is_default: bool,
+        is_sealed: bool,
     ) -> None:
         self._verification = verification
         self._ends_check = verification.add_group(store, ranks, is_default=is_default)
         self._ranks = ranks
+        self._is_sealed = is_sealed
         self._row = ranks.index(session.rank)
         self._additions = min(len(ranks), max(session.local_size, _USUAL_MACHINE)) - 1
         keys = [f"{verification.name}/{name}/place/{rank}" for rank in ranks]
@@ -228,7 +231,9 @@ class GroupSampler:
         positions = add_edges(positions, length, itemsize, shards, neighbors)
         nbytes = shard.numel() * shard.itemsize * shards
         spans = self._spans_machines
-        return Subject(description, kind, backend, series.name, nbytes, positions, spans)
+        return Subject(
+            description, kind, backend, series.name, nbytes, positions, spans, self._is_sealed
+        )
 
     def _describe_reduction(
         self, result: Tensor, op: str, shards: int, factor: float | Tensor

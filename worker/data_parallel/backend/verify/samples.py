@@ -22,7 +22,7 @@ from gradsum.worker.tensors.lanes import lanes_of
 from gradsum.worker.tensors.wire_bytes import reals
 
 StartSum = Callable[[Tensor], Any]
-"""Starts an asynchronous all-reduce on Gloo or NCCL, and returns its Work."""
+"""Starts an asynchronous all-reduce on Gloo, NCCL or the general path, and returns its Work."""
 
 
 class Subject(NamedTuple):
@@ -35,6 +35,7 @@ class Subject(NamedTuple):
         series: The name of the calls that this backend of its process group would run.
         nbytes: The size of its whole tensor.
         spans_machines: Whether its ranks are on several machines.
+        is_sealed: Whether its samples are encrypted.
     """
 
     description: str
@@ -44,6 +45,12 @@ class Subject(NamedTuple):
     nbytes: int
     positions: Positions
     spans_machines: bool
+    is_sealed: bool = False
+
+    @property
+    def reference(self) -> str:
+        """The name of what sums its samples."""
+        return "the general path" if self.is_sealed else self.backend
 
 
 class Outcome(NamedTuple):
@@ -123,7 +130,7 @@ class Samples(ABC):
             return ""
         index = tuple(finding.wrong.nonzero()[0].tolist())
         return (
-            f"{self.subject.description} differs from {self.subject.backend}'s in {count} of "
+            f"{self.subject.description} differs from {self.subject.reference}'s in {count} of "
             f"{finding.wrong.numel()} samples. {self._describe_element(*index)} is "
             f"{finding.found[index].item()} instead of {finding.expected[index].item()}"
         )
