@@ -43,6 +43,7 @@ def test_the_job_ends_with_the_name_of_the_failed_rank(tmp_path, way, fault):
 def test_with_restarts_only_the_ranks_that_wait_for_a_lost_machine_end(tmp_path, ways):
     with jobs.Job(tmp_path, gpus=3, variables={"GRADSUM_LEASE": "20"}) as job:
         command = f"{LAUNCHERS['gradsum']} --max-restarts 1 --nnodes 2 --nproc-per-node 3"
+        command += " --no-encrypt"  # otherwise no rank would wait in NCCL for the other machine
         command += f" --master-addr {job.machines[0].address}"
         for node in range(2):
             words = f"{command} --node-rank {node} -m tests.cuda.lost_machine {ways}"

@@ -49,9 +49,18 @@ def test_synchronize_does_not_raise_the_error_of_a_wait_again(ours):
     assert ours.read("stalls.synchronize_after_a_failed_wait")[0] == ["StallTimeout", "returned"]
 
 
-def test_a_rank_that_is_late_for_nccl_is_named(ours):
+def test_a_rank_that_is_late_for_a_broadcast_is_named(ours):
     assert ours.read("stalls.late_for_a_broadcast") == [2.0, 2.0]
-    (warning,) = [line for line in ours.log.splitlines() if "broadcast of 5 x float32" in line]
+    assert "broadcast from group rank 1: waiting for rank 1 for" in ours.logs[0]
+
+
+@pytest.mark.long
+def test_nccl_keeps_the_order_too_and_a_rank_that_is_late_for_it_is_named(tmp_path, stock):
+    job = run_slowly(tmp_path, [*ORDER, "stalls.late_for_a_broadcast"], flags="--no-encrypt")
+    for case in ORDER:
+        jobs.assert_same_values(stock, job, case)
+    assert job.read("stalls.late_for_a_broadcast") == [2.0, 2.0]
+    (warning,) = [line for line in job.log.splitlines() if "broadcast of 5 x float32" in line]
     assert "waiting for rank 1;" in warning
 
 

@@ -67,5 +67,7 @@ def test_a_sharded_job_gets_both_verdicts(tmp_path, case):
     verified, compared = re.findall(r"gradsum --(?:verify|compare-all): (.*)", job.log)
     print(verified, compared, sep="\n")
     kinds = r"\d+ all-gathers, \d+ reduce-scatters"
-    assert re.search(rf"in 6 steps against NCCL on 4 ranks .*{kinds}.* all were right", verified)
+    assert re.search(
+        rf"in 6 steps against the general path on 4 ranks .*{kinds}.* all were right", verified
+    )
     assert re.search(r"step time with gradsum .* with NCCL .* Continuing with", compared)

@@ -32,7 +32,7 @@ def test_right_results_pass_and_keep_their_bits_and_overlap(job, case, kinds, ov
     for found in job.read(case):
         assert found["mismatches"] == []
         assert set(found["calls"]) == kinds
-        assert found["backends"] == ["NCCL"]
+        assert found["backends"] == ["the general path"]
         assert [found["value"], found["late"], found["early"]] == found["unchecked"]
         assert all(found[overlap] for overlap in overlaps)
     jobs.assert_own_contexts(job, case)

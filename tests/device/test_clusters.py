@@ -42,7 +42,7 @@ def list_cases(launcher, gpus):
         compared = (it for it in list_cases("run", gpus) if it.startswith(("large", "weights")))
         cases += [f"stock-{name}" for name in compared]
     if launcher == "run":
-        cases += [f"orders-ddp-{SEEDS}-planted", "captured-call"]
+        cases += [f"orders-ddp-{SEEDS}-planted"]
     return [*cases, "extremes-ddp", "captured-ddp"]
 
 
@@ -205,8 +205,20 @@ def test_a_mean_in_float16_does_not_overflow(get_job, launcher):
     assert {value for rank in ranks for value in rank["gradients"]} == {53248.0}
 
 
-def test_a_captured_all_reduce_goes_to_nccl(get_job):
-    job = get_job("run")
+@pytest.fixture(scope="module", params=["run", pytest.param("group", marks=pytest.mark.long)])
+def plain_job(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain") / "job"
+    return run_job(folder, request.param, 2, ["captured-call", "captured-ddp"], encrypts=False)
+
+
+@pytest.mark.parametrize("launcher", ["run", "group"])
+def test_a_capture_in_an_encrypted_group_is_refused_by_name(get_job, launcher):
+    for rank in get_job(launcher).read("captured-ddp"):
+        assert "captured in a CUDA graph" in rank["error"] and "--no-encrypt" in rank["error"]
+
+
+def test_a_captured_all_reduce_goes_to_nccl(plain_job):
+    job = plain_job
     size = 2 * job.gpus
     for rank in job.read("captured-call"):
         assert rank["sums"] == [size * (size + 1) / 2] and rank["crossed"] == 0
@@ -214,9 +226,15 @@ def test_a_captured_all_reduce_goes_to_nccl(get_job):
         assert group.startswith(f"{size} ranks") and (operation, nbytes) == ("allreduce", 4000)
 
 
-@pytest.mark.parametrize("launcher", ["run", "group", "attach"])
-def test_a_captured_backward_pass_goes_to_nccl_with_one_warning(get_job, launcher):
-    job = get_job(launcher)
+def test_a_captured_backward_pass_goes_to_nccl_with_one_warning(plain_job):
+    check_captured_pass(plain_job)
+
+
+def test_a_captured_backward_pass_of_attach_does_so_too(get_job):
+    check_captured_pass(get_job("attach"))
+
+
+def check_captured_pass(job):
     ranks = job.read("captured-ddp")
     assert not [rank["error"] for rank in ranks if "error" in rank]
     check_replicas(ranks, "ddp", "gradients")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(2000)
 
 def test_gpus_sum_first_and_the_mean_is_rounded_once(tmp_path):
     cases = [f"means-ddp-{name}" for name in ("float32", "unused", "views", "static")]
-    job = run_job(tmp_path / "job", "divide", GPUS, [*cases, "captured-ddp"])
+    job = run_job(tmp_path / "job", "divide", GPUS, [*cases, "captured-ddp"], encrypts=False)
     assert job.exit_codes == [0, 0], job.log[-8000:]
     for case in cases:
         for rank in job.read(case):

@@ -35,7 +35,6 @@ def list_cases(mode):
         "sharded_padding-call",
         "sharded_orders-fsdp-3",
         "sharded_save-fsdp",
-        "sharded_capture-call",
         *(f"sharded_async-call-{name}" for name in async_checks.CHECKS if mode == "all"),
         *(["sharded_async_costs-call", "sharded_unawaited-call"] if mode == "all" else []),
         *(["sharded_planted-fsdp"] if mode == "all" else []),
@@ -152,8 +151,9 @@ def test_a_checkpoint_is_saved_during_training(job):
         assert rank["training_error"] == rank["loading_error"] == 0 < rank["moved"]
 
 
-@each_mode
-def test_captured_calls_stay_with_nccl_and_the_summary_says_why(job, mode):
+@pytest.mark.parametrize("mode", [pytest.param("gather", marks=pytest.mark.long), "all"])
+def test_captured_calls_stay_with_nccl_and_the_summary_says_why(tmp_path, mode):
+    job = run_job(tmp_path / "job", mode, 2, ["sharded_capture-call"], encrypts=False)
     size = 2 * job.gpus
     for rank in job.read("sharded_capture-call"):
         groups, operations, sizes = zip(*rank["launches"], strict=True)

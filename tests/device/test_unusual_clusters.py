@@ -10,11 +10,17 @@ pytestmark = pytest.mark.timeout(1200)
 
 
 @pytest.mark.parametrize(
-    ("gpus", "last"), [(2, "backend"), pytest.param(3, "attach", marks=pytest.mark.long)]
+    ("gpus", "last", "encrypts"),
+    [
+        (2, "backend", True),
+        pytest.param(2, "backend", False, marks=pytest.mark.long),
+        pytest.param(3, "attach", False, marks=pytest.mark.long),
+    ],
 )
-def test_gradients_equal_those_of_one_process(tmp_path, gpus, last):
-    job = run_job(tmp_path / "job", "run", gpus, [f"unusual-ddp-{last}"], 300.0 * gpus)
-    assert {rank["cases"] for rank in job.read(f"unusual-ddp-{last}")} == {30}
+def test_gradients_equal_those_of_one_process(tmp_path, gpus, last, encrypts):
+    case = f"unusual-ddp-{last}"
+    job = run_job(tmp_path / "job", "run", gpus, [case], 300.0 * gpus, encrypts=encrypts)
+    assert {rank["cases"] for rank in job.read(case)} == {28 if encrypts else 30}
     assert job.exit_codes == [0, 0], job.log[-8000:]
 
 

@@ -51,7 +51,8 @@ def test_a_right_job_gets_one_line_and_the_summary_repeats_it(tmp_path):
     job = run(tmp_path, "9", "right")
     assert job.exit_codes == [0, 0], job.tail
     (line,) = re.findall(r"gradsum --verify: (.*)", job.log)
-    assert "12 calls in 6 steps against Gloo on 2 ranks (6 all-gathers, 6 reduce-scatters;" in line
+    assert "12 calls in 6 steps against the general path on 2 ranks" in line
+    assert "(6 all-gathers, 6 reduce-scatters;" in line and line.endswith("were encrypted.")
     assert f"gradsum run: verify: {line}\n" in job.logs[0]
 
 

@@ -66,7 +66,7 @@ class Job(NamedTuple):
         return results
 
 
-def run_job(folder, launcher, gpus, cases, limit=500.0):
+def run_job(folder, launcher, gpus, cases, limit=500.0, *, encrypts=True):
     """Run ``cases`` under a launcher on each machine, for at most ``limit`` seconds."""
     build_library()
     folder.mkdir(parents=True)
@@ -88,6 +88,8 @@ def run_job(folder, launcher, gpus, cases, limit=500.0):
     command, *options = (word.format(**values) for word in LAUNCHERS[launcher].split())
     shared = f"--nnodes {MACHINES} --nproc-per-node {gpus} --keys keys"
     shared += f" --coordinator 127.0.0.1:{find_lasting_port()}"
+    if not encrypts:  # as the capture of a call between machines requires
+        shared += " --no-encrypt"
     nodes = []
     try:
         for node in range(MACHINES):

@@ -20,6 +20,7 @@ from torch.utils.checkpoint import checkpoint
 import gradsum
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.compat.autograd import call_after_backward
+from gradsum.worker.session.global_session import default
 from tests.device import simulator
 from tests.device.cluster.blocks import WIDTH, Blocks, compare_step, compute_loss, draw, shard
 from tests.device.cluster.changed_reduction import hsdp_whose_reduction_changes
@@ -280,7 +281,9 @@ def the_join_of_gradsum(wrap):
 def unusual(place, last):
     """Run all cases under ``gradsum run``, and end with ``gradsum.join()`` for one wrapper."""
     wrappers = {"backend": DDP, "attach": attached}
-    cases = [partial(case, wrap) for case in WRAPPED for wrap in wrappers.values()]
+    encrypts = default.get().session.settings.encrypts  # and so refuses a capture
+    wrapped = [case for case in WRAPPED if not (encrypts and case is a_captured_step)]
+    cases = [partial(case, wrap) for case in wrapped for wrap in wrappers.values()]
     cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
     cases += [hsdp_that_changes_its_habits, hsdp_with_a_callback_that_scales_the_gradients]
     cases += [hsdp_whose_reduction_changes, partial(hooks, place), a_few_trained_parameters]

@@ -83,7 +83,7 @@ def a_sealed_call_names_a_rank_that_has_left(stage):
     with two_machines(stage), group(stage):
         if stage.rank == 2:
             gradsum.shutdown()
-            with pytest.raises(RuntimeError, match=r"has left the job.*--no-encrypt"):
+            with pytest.raises(RuntimeError, match=r"has left the job\n.*--no-encrypt"):
                 dist.broadcast(torch.ones(1), 2)
         else:
             with pytest.raises(PeerLost, match="rank 2 has exited while rank"):

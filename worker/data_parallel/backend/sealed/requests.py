@@ -54,6 +54,7 @@ class Request(NamedTuple):
         operation: The name by which torch's hooks know it.
         what: Its description, which must be equal on all ranks.
         run: Runs it on aliases of the tensors, which autograd does not see being written.
+        outputs: Empty if it writes to its inputs, as in torch's hooks.
     """
 
     operation: str
@@ -167,7 +168,7 @@ def _read_broadcast(values: Sequence[Any], member: Member) -> Request:
     aliases.insert(0, aliases.pop(options.root_tensor))
     run = partial(operations.broadcast, aliases, options.root)
     what = f"broadcast from group rank {options.root}"
-    return Request("BROADCAST", what, run, tensors, tensors, options)
+    return Request("BROADCAST", what, run, tensors, [], options)
 
 
 def _read_all_reduce(values: Sequence[Any], member: Member, *, is_coalesced: bool) -> Request:
@@ -185,7 +186,7 @@ def _read_all_reduce(values: Sequence[Any], member: Member, *, is_coalesced: boo
     else:
         run = partial(operations.all_reduce, list(map(alias, tensors)), op, factor)
     what = _describe_reduction("all_reduce", op, tensors if is_coalesced else tensors[:1])
-    return Request("ALLREDUCE", what, run, tensors, tensors, options)
+    return Request("ALLREDUCE", what, run, tensors, [], options)
 
 
 def _read_reduce(values: Sequence[Any], member: Member) -> Request:
@@ -197,7 +198,7 @@ def _read_reduce(values: Sequence[Any], member: Member) -> Request:
     _check_reduction("reduce", op, tensors)
     run = partial(operations.reduce, alias(tensors[0]), options.root, op, factor)
     what = f"{_describe_reduction('reduce', op, tensors)} to group rank {options.root}"
-    return Request("REDUCE", what, run, tensors, tensors, options)
+    return Request("REDUCE", what, run, tensors, [], options)
 
 
 def _read_one_and_all(name: str, one: Any, every: Any, is_root: bool, size: int) -> Any:
