@@ -49,6 +49,16 @@ def test_torchrun_has_the_same_values_and_sends_them_with_nccl(tmp_path, job, sh
 
 
 @LONG
+def test_the_backend_gradsum_has_these_values_too(tmp_path):
+    cases = [case for case in CASES if "unawaited" not in case]  # that one needs NCCL's order
+    job = jobs.run_job(tmp_path, "gradsum", cases, backend="gradsum", device_id=False)
+    for case in cases:
+        job.read(case)
+    assert not any(job.read("sealed.every_call"))
+    jobs.assert_success(job)
+
+
+@LONG
 def test_without_encryption_a_carried_gather_connects_nccl(tmp_path):
     case = "sealed.a_batch_of_two_ranks_follows_a_gather"
     job = jobs.run_job(tmp_path, "gradsum", [case], device_id=False, flags="--no-encrypt")

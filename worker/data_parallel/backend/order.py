@@ -42,6 +42,7 @@ from gradsum.worker.data_parallel.backend.work import (
     BackgroundWork,
     HandledWork,
     PythonWork,
+    QueuedWork,
     TransferWork,
     WrappedWork,
     adapt_work,
@@ -82,7 +83,7 @@ class CallOrder:
         self._calls = calls
         self._monitor = monitor
         self._numbers = itertools.count()
-        self._transfers: list[tuple[torch.device, TransferWork]] = []
+        self._transfers: list[tuple[torch.device, TransferWork | QueuedWork]] = []
         self._follows_synchronize = False
         if is_enabled:
             self._follow_synchronize()
@@ -144,8 +145,8 @@ class CallOrder:
         transfer.release_tensors()  # only their addresses are needed
         self._wait_for(transfer.select_overlapping(calls))
 
-    def add_transfer(self, device: torch.device, work: TransferWork) -> None:
-        """Track a send or receive on the exchange, for which synchronizing its GPU must wait."""
+    def add_transfer(self, device: torch.device, work: TransferWork | QueuedWork) -> None:
+        """Track a call outside of the order, for which synchronizing its GPU must wait."""
         if not self._follows_synchronize:  # also in a group without the order, as with NCCL
             self._follow_synchronize()
         earlier = [pair for pair in self._transfers if not pair[1].has_ended()]

@@ -657,7 +657,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Connect NCCL if a call that it has not run would have been its first."""
         if device.type == "cuda" and (links := self._find_cold_links()):
             work.wait()  # NCCL's first call blocks too
-            links.warm_up(self._store, device)
+            links.warm_up(self._store, None if device.index is None else device)
 
     def _find_cold_links(self) -> NcclLinks | None:
         """Return NCCL's links if the running call must connect them. Sums of gradients need not."""
@@ -719,6 +719,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 scatter.end.wait()
         if batch.carried and work is None:
             work = HandledWork()
+        if batch.carried and self._sealed is None:
+            self._warm_up(work, device)
         is_nccl = self.has_nccl
         if batch.transfers or batch.launched:
             others = batch.launched if work is None else [work, *batch.launched]

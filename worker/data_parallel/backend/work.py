@@ -405,6 +405,10 @@ class CarriedWork(BackgroundWork):
 class QueuedWork(CarriedWork):
     """The Work of a call that a thread runs, also on a GPU. Only the host waits for it."""
 
+    def has_ended(self) -> bool:
+        """Return whether ``wait`` would return at once, and without an error."""
+        return self.is_completed() and self.exception() is None
+
 
 class TransferWork(PythonWork):
     """A base class for sends and receives on the exchange, for which the host waits."""

@@ -87,8 +87,10 @@ class SealedRoute:
 
     def start_call(self, group: GroupBase, call: OpenCall, request: Request) -> Any:
         """Start a collective. In a batch, one on GPUs runs after NCCL's launch."""
-        start = partial(self._start_call, call, request)
         batch = self._calls.batch
+        # An order does not track the calls within a batch, or those of DDP and FSDP2.
+        may_return = call.is_ordered if self._order.is_enabled else batch is None
+        start = partial(self._start_call, call, request, may_return)
         if batch is not None and not call.uses_gloo:
             start = partial(_defer_call, batch, start)
         work = group.run_with_hooks(
@@ -103,7 +105,7 @@ class SealedRoute:
             work.create_script_future = self._order.callbacks.create_future
         return adapt_work(work)
 
-    def _start_call(self, call: OpenCall, request: Request) -> Any:
+    def _start_call(self, call: OpenCall, request: Request, may_return: bool) -> Any:
         timeout = self._get_timeout(call).choose_limits(request.options.timeout)[0].total_seconds()
         device = request.device
         if device.type == "cpu":
@@ -114,13 +116,20 @@ class SealedRoute:
         if not call.uses_gloo:
             self._connect_neighbors(device)
             nearby = partial(self._move_nearby, device)
-        if call.is_ordered and request.options.is_async and self._can_submit(call, request):
-            return self._sealed.submit_call(request, timeout)
-        return self._sealed.run_call(request, timeout, nearby)
+        if not (may_return and request.options.is_async and self._can_submit(call, request)):
+            return self._sealed.run_call(request, timeout, nearby)
+        work = self._sealed.submit_call(request, timeout)
+        if not call.is_ordered:  # these wait for it as they would for NCCL's call
+            self._order.add_transfer(device, work)
+            self._order.callbacks.serve_gpu_call(work)
+            self._calls.set_last_nccl(work)
+        return work
 
     def _can_submit(self, call: OpenCall, request: Request) -> bool:
         """Return whether a call on a GPU needs no NCCL, which only the script's threads launch."""
-        if request.inputs and request.inputs[0].is_sparse:
+        if request.device.type != "cuda" or request.results[0].is_sparse:
+            return False
+        if call.uses_gloo and not call.is_ordered:
             return False
         if call.uses_gloo or len(self._sealed.neighbors) == 1:
             return True
