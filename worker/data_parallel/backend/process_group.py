@@ -657,7 +657,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Connect NCCL if a call that it has not run would have been its first."""
         if device.type == "cuda" and (links := self._find_cold_links()):
             work.wait()  # NCCL's first call blocks too
-            links.warm_up(self._store, None if device.index is None else device)
+            index = cast("int | None", device.index)  # the device of a batch may have none
+            links.warm_up(self._store, None if index is None else device)
 
     def _find_cold_links(self) -> NcclLinks | None:
         """Return NCCL's links if the running call must connect them. Sums of gradients need not."""
