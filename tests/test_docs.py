@@ -218,7 +218,10 @@ def test_every_block_is_run_or_says_why_not() -> None:
 
 def test_the_newest_entry_of_the_changelog_fits_a_page() -> None:
     newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
-    assert len(newest.split()) <= 600
+    changes, _, upgrade = newest.partition("\n### Upgrading")
+    assert len(changes.split()) <= 600
+    # Every break needs its step, so only the length of a step is limited.
+    assert all(len(step.split()) <= 70 for step in re.split(r"\n- |\n\n", upgrade))
 
 
 def test_shown_output_may_differ_only_in_numbers_hosts_and_omissions() -> None:
