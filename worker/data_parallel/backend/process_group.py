@@ -696,8 +696,6 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         Torch waits only for the Work from ``_end_batch``, so NCCL also runs the batch's
         all-reduces.
         """
-        if self._sealed is not None and self._calls.batch is None:
-            self._sealed.begin_batch(device)
         getattr(self._plain, START_COALESCING)(device)
         self._calls.begin_batch()
 
@@ -754,6 +752,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return sealed.start_transfer(self, call, name, values)
 
         def start() -> Any:
+            sealed.prepare_batch(call.device)
             if sealed.keeps_on_nccl(call, name, values):
                 self._order.begin_transfer(call, values[0], is_nccl=True)
                 work = _call(partial(self._forward, call, name), name, tuple(values), {})

@@ -185,10 +185,24 @@ class SealedRoute:
 
     # -- NCCL within the machine ---------------------------------------------------------------
 
-    def begin_batch(self, device: torch.device) -> None:
-        """Connect NCCL if a batch is the first call on GPUs, which all ranks must then make."""
-        if self._links is not None and not self._links.has_had_collective:
+    def prepare_batch(self, device: torch.device) -> None:
+        """Connect NCCL if the open batch is the first call on GPUs, which all ranks must then make.
+
+        This waits for the batch's first transfer, since torch also opens a batch to abort a group.
+        """
+        links = self._links
+        if links is None or links.has_had_collective or links.is_connected:
+            return
+        batch = self._calls.batch
+        if batch is None or batch.tensors or not self._sealed.has_neighbors:
+            return
+        getattr(self._plain, END_COALESCING)(device)  # it is still empty
+        self._calls.batch = None
+        try:
             self._connect_neighbors(device)
+        finally:
+            self._calls.batch = batch
+            getattr(self._plain, START_COALESCING)(device)
 
     def _connect_neighbors(self, device: torch.device) -> None:
         """Connect NCCL in a call of all ranks, since later only neighbors may use it."""
