@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Final
 
 from gradsum.deploy.launch.service import ServicePlan, count_processes
+from gradsum.proto.transport.own_ports import LISTENERS
 from gradsum.settings.table import Settings
 from gradsum.settings.values import port_numbers
 
@@ -75,6 +76,13 @@ def count_listeners(plan: ServicePlan) -> int:
     if plan.is_mapped and not plan.site:  # its relays are on loopback
         return max(servers, relays)
     return servers + relays
+
+
+def declare_listeners(plan: ServicePlan, port_range: str | None) -> dict[str, str]:
+    """Return the variable that keeps workers away from the daemons' ports in ``port_range``."""
+    if port_range is None:
+        return {}
+    return {LISTENERS: str(count_listeners(replace(plan, table_servers=0)))}
 
 
 def needs_port(port_range: str | None, listeners: int, port: int) -> bool:

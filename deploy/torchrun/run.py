@@ -259,6 +259,7 @@ class _LocalMachine:
             GRADSUM_COORDINATOR=address,
             GRADSUM_NODE=self._node.renew(),
             **self._node.run_notes.variables,
+            **planning.declare_listeners(plan, settings.port_range),
         )
         if relays and not site:
             os.environ.update(planning.make_relay_variables(settings.local))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import zmq
@@ -74,6 +74,9 @@ class Listeners:
 
     Without a ``context`` for it, there is no control socket. Connections that no Acceptor trusts
     are closed by ``guard``. Call ``serve`` after each poll, and by ``guard.due``.
+
+    ``ports`` replace those of ``port_range``; 0 stands for an ephemeral one. If ``unbounded``, the
+    send queues have no limit.
     """
 
     def __init__(
@@ -82,9 +85,12 @@ class Listeners:
         context: Context | None,
         keys: Keys | None,
         *,
+        ports: Sequence[int] = (),
+        unbounded: bool = False,
         outlasts_outages: bool = False,
     ) -> None:
         self._settings = settings
+        self._ports, self._unbounded = ports, unbounded
         self._outlasts_outages = outlasts_outages
         self._advertised = parse_advertised(settings.advertise, settings.port_range)
         self._authenticator: Authenticator | None = None
@@ -105,10 +111,14 @@ class Listeners:
         dead server's port never reaches the wrong kind of socket.
         """
         settings = self._settings
-        if settings.port_range is None:
+        if self._ports:
+            ports = list(self._ports)
+        elif settings.port_range is None:
             return self._bind(context, limit, 0)
-        reserved = int(os.environ.get(RESERVED, 0))
-        ports = [port for port in port_numbers(settings.port_range) if port != reserved][offset::2]
+        else:
+            reserved = int(os.environ.get(RESERVED, 0))
+            ports = [each for each in port_numbers(settings.port_range) if each != reserved]
+            ports = ports[offset::2]
         for port in (*ports, *ports):  # two processes that race for a port may both fail
             try:
                 return self._bind(context, limit, port)
@@ -135,6 +145,7 @@ class Listeners:
             tickets=limit == DATA_LIMIT,
             handshake_timeout=max(self.guard.timeout, patience),
             outlasts_outages=self._outlasts_outages,
+            unbounded=self._unbounded,
         )
         self.guard.addresses.add((address.host, address.port))
         authenticator = self._authenticator if limit == CONTROL_LIMIT else None

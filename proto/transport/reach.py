@@ -13,16 +13,21 @@ from gradsum.proto.address import Address, Advertised
 from gradsum.proto.transport.beacon import Beacon, probe
 
 PROBE_TIMEOUT: Final = 4.0  # seconds; enough for two lost packets
+_PARALLEL_PROBES: Final = 64
 
 Gather = Callable[[str, Any], list[Any]]
 """Takes a name and this member's value, and returns the values of all members as plain data."""
 
 
 class Target(NamedTuple):
-    """An address of this machine, and how other machines are to reach it."""
+    """An address of this machine, and how other machines are to reach it.
+
+    ``ports`` replace those that ``find_failures`` is given.
+    """
 
     host: str
     outer: Advertised = Advertised()
+    ports: tuple[int, ...] = ()
 
 
 class Failure(NamedTuple):
@@ -47,11 +52,11 @@ def find_failures(
         ports: Those to listen on. A target on which all of them are in use is not tested.
     """
     with closing(Beacon()) as beacon:
-        hosts = {target.host for target in targets or ()}
-        listening = {host: _listen(beacon, host, ports) for host in hosts}
+        places = {(target.host, target.ports) for target in targets or ()}
+        listening = {place: _listen(beacon, place[0], place[1] or ports) for place in places}
         own = []
-        for host, outer in targets or ():
-            port, problem = listening[host]
+        for host, outer, own_ports in targets or ():
+            port, problem = listening[host, own_ports]
             own.append((*outer.translate(Address(host, port)), problem))
         offers = [
             (token, Failure(owner, owner, number, Address(host, port), problem))
@@ -59,17 +64,19 @@ def find_failures(
             for number, (host, port, problem) in enumerate(offered)
         ]
 
-        def connect(offer: tuple[str, Failure]) -> str | None:
-            token, tested = offer
-            if targets is None or token == beacon.token or not tested.address.port:
+        def connect(destination: tuple[str, Address]) -> str | None:
+            token, address = destination
+            if targets is None or token == beacon.token or not address.port:
                 return None
-            return probe(tested.address, token, PROBE_TIMEOUT)
+            return probe(address, token, PROBE_TIMEOUT)
 
+        distinct = list(dict.fromkeys((token, tested.address) for token, tested in offers))
+        with ThreadPoolExecutor(_PARALLEL_PROBES) as threads:
+            reasons = dict(zip(distinct, threads.map(connect, distinct), strict=True))
         failed: dict[str, list[int]] = {}  # by reason, which keeps the message short
-        with ThreadPoolExecutor(64) as threads:
-            for index, reason in enumerate(threads.map(connect, offers)):
-                if reason:
-                    failed.setdefault(reason, []).append(index)
+        for index, (token, tested) in enumerate(offers):
+            if reason := reasons[token, tested.address]:
+                failed.setdefault(reason, []).append(index)
         reports = gather(f"{name} probes", failed)
     failures = [tested for _, tested in offers if tested.reason]
     for source, report in enumerate(reports):

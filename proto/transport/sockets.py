@@ -168,10 +168,12 @@ def bind_router(
     tickets: bool = False,
     handshake_timeout: float = _HANDSHAKE_TIMEOUT,
     outlasts_outages: bool = False,
+    unbounded: bool = False,
 ) -> tuple[Socket, Address]:
     """Bind a ROUTER socket and return it with its address. Port 0 selects a free port.
 
     ``authenticator`` admits connections by key; with ``tickets``, the context's TicketGate does.
+    If ``unbounded``, the send queues have no limit.
 
     Raises:
         AddressUnavailable: The port is in use, or the host is not an address of this machine.
@@ -188,6 +190,8 @@ def bind_router(
         socket.setsockopt(zmq.IPV6, int(":" in literal))
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         _set_limits(socket, max_message, handshake_timeout)
+        if unbounded:
+            socket.setsockopt(zmq.SNDHWM, 0)
         _set_send_buffer(socket, literal)
         _enable_keepalive(socket, heartbeat)
         if outlasts_outages:

@@ -1,4 +1,7 @@
-"""Prints its sums and its connections. The argument is "nccl", its interface, or "service"."""
+"""Prints its sums and its connections. The argument is "nccl", its interface, or "service".
+
+With "hidden", Gloo uses the tunnel, which the exchange does not find.
+"""
 
 import json
 import os
@@ -9,6 +12,8 @@ import torch
 import torch.distributed as dist
 
 import gradsum
+from gradsum.worker.exchange import Exchange, network
+from gradsum.worker.session.global_session import default
 
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 total = torch.full([1 << 18], rank + 1.0)
@@ -17,7 +22,11 @@ if sys.argv[1] == "service":
     total = gradsum.push_pull(total, name="total", average=False)
     barrier = gradsum.barrier
 else:
-    if sys.argv[1] != "nccl":
+    if sys.argv[1] == "hidden":
+        os.environ["GLOO_SOCKET_IFNAME"] = "wg0"
+        network._list_choices = lambda settings, route, _: ([route], [route])
+        network.is_loopback = bool
+    elif sys.argv[1] != "nccl":
         os.environ["NCCL_SOCKET_IFNAME"] = sys.argv[1]
     interface = os.environ.get("GLOO_SOCKET_IFNAME")
     dist.init_process_group("nccl")
@@ -31,6 +40,10 @@ else:
 sockets = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
 store = int(os.environ["MASTER_PORT"])
 peers = {each.raddr.ip for each in sockets if store not in (each.raddr.port, each.laddr.port)}
+result = {"sums": total.unique().tolist(), "peers": sorted(peers)}
+if exchange := default.get().features.find(Exchange):
+    result["port"] = exchange.links[0].mailbox.address.port
+    result["shards"] = default.get().session.notes.get("shards_plain")
 barrier()
 with open(f"result-{rank}", "w") as file:
-    json.dump({"sums": total.unique().tolist(), "peers": sorted(peers)}, file)
+    json.dump(result, file)

@@ -35,11 +35,15 @@ def serve(net, node, coordinator, options="", backend="nccl", **env):
     return net.start(node, f"launch --serve {place} {options} -- python {WORKER} {backend}", **env)
 
 
+def read_results(net):
+    return [json.loads(path.read_text()) for path in sorted(net.folder.glob("result-*"))]
+
+
 def finish(net, nodes, size=2):
     """Check the sums, and return the addresses to which each rank has had connections."""
     for node in nodes:
         assert node.wait() == 0, "\n".join(each.tail for each in nodes)
-    results = [json.loads((net.folder / f"result-{rank}").read_text()) for rank in range(size)]
+    results = read_results(net)
     assert [each["sums"] for each in results] == [[size * (size + 1) / 2]] * size
     return [set(each["peers"]) for each in results]
 
@@ -137,16 +141,49 @@ def test_a_start_that_cannot_connect_names_machines_address_and_remedy(tmp_path)
             assert node.wait() != 0 and text in node.err and "?  hint" not in node.err, node.tail
 
 
-@long
-def test_collectives_refuse_a_closed_machine_by_name(tmp_path):
+@pytest.mark.parametrize(
+    ("options", "action"),
+    [
+        ("", "reject with tcp reset"),
+        pytest.param("--nproc-per-node 2", "drop", marks=long),
+        pytest.param("--insecure --collectives all", "reject", marks=long),
+    ],
+)
+def test_a_closed_machine_carries_all_calls_on_its_own_connections(tmp_path, options, action):
     with rent(tmp_path) as net:
-        net.refuse_connections(1)
-        nodes = [run(net, i, net.private(0), "--collectives all") for i in range(2)]
-        text = (
-            "--collectives needs every machine to admit connections, but host0 cannot reach host1"
-        )
+        net.refuse_connections(1, action=action)
+        env = {"GRADSUM_KEYS": ""} if "--insecure" in options else {}
+        nodes = [run(net, i, net.private(0), options, **env) for i in range(2)]
+        finish(net, nodes, 4 if "--nproc" in options else 2)
+        assert all(each["shards"] for each in read_results(net))
+
+
+@long
+def test_workers_take_the_ports_that_their_servers_leave(tmp_path):
+    with rent(tmp_path) as net:
+        options = "--nproc-per-node 2 --local off --port-range 7710-7715"
+        finish(net, [run(net, i, net.private(0), options) for i in range(2)], 4)
+        ports = [each["port"] for each in read_results(net)]
+        for machine in ports[:2], ports[2:]:
+            assert min(machine) in range(7712, 7715) and 7715 not in machine, ports
+
+
+@long
+@pytest.mark.parametrize("options", ["", "--no-encrypt"])
+def test_workers_without_any_direction_never_fall_back_to_plain_text(tmp_path, options):
+    with rent(tmp_path) as net:
+        for i in range(2):
+            net.refuse_connections(i, but="7700-7741, 29500")
+        options += " --port-range 7710-7712 --local off"
+        env = {"GRADSUM_CONNECT_TIMEOUT": "15"}
+        nodes = [run(net, i, net.private(0), options, "hidden", **env) for i in range(2)]
+        if "--no-encrypt" in options:
+            finish(net, nodes)
+            assert not any(each["shards"] for each in read_results(net))
+            assert "neither of ranks 0 and 1 admits a connection" in nodes[0].err
+            return
         for node in nodes:
-            assert node.wait() == 1 and text in node.err, node.tail
+            assert node.wait() == 1 and "--no-encrypt leaves" in node.err, node.tail
 
 
 def map_ports(net, node, count, address=None):

@@ -12,7 +12,7 @@ from gradsum.errors import GradsumError, ProtocolError, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange.backends import Backends
 from gradsum.worker.exchange.group import Group
-from gradsum.worker.exchange.network import choose_exchange_address
+from gradsum.worker.exchange.network import choose_exchange_network
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
 from gradsum.worker.exchange.places import gather_placement
 from gradsum.worker.features.components import Resource
@@ -56,9 +56,9 @@ class Exchange(Resource):
         self._links: tuple[Peers, Backends] | None = None
         if len(self.ranks) == 1:
             return
-        host, outer = choose_exchange_address(session)
-        peers = Peers(session, host, self.labels, outer)
-        self._links = peers, Backends(peers, host)
+        reachability = choose_exchange_network(session)
+        peers = Peers(session, reachability, self.labels)
+        self._links = peers, Backends(peers, reachability.host)
         self._monitor = threading.Thread(
             target=self._watch, args=self._links, name="gradsum-exchange", daemon=True
         )

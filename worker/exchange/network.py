@@ -1,7 +1,7 @@
 """Chooses the network on which workers connect to each other, for Gloo and for the exchange.
 
-Both need ephemeral ports, which may be closed where the servers' ports are open. So the workers
-test the user's choice, and fall back together. Nothing is tested if there is nothing to choose.
+Their ports may be closed where the servers' ports are open. So the workers test the user's choice,
+and fall back together. The same test tells the exchange in which direction each pair can connect.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import Advertised, is_loopback, parse_addresses, parse_advertised
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport import interfaces
-from gradsum.proto.transport.reach import Failure, Target, find_failures
+from gradsum.proto.transport.own_ports import list_worker_ports
+from gradsum.proto.transport.reach import Failure, find_failures
 from gradsum.proto.transport.sockets import resolve
 from gradsum.settings.table import Settings
+from gradsum.worker.exchange.reachability import Reachability, list_targets, split_failures
 from gradsum.worker.interfaces import Session
 
 log = logging.getLogger("gradsum.worker")
@@ -32,10 +34,21 @@ _gloo_interfaces: Final[WeakKeyDictionary[Session, str]] = WeakKeyDictionary()
 
 
 class Network(NamedTuple):
-    """This machine's addresses on one network, and the host that leads to them through NAT."""
+    """This machine's addresses on one network, and what leads to them through NAT."""
 
     hosts: list[str]
-    outer: str | None = None
+    outer: Advertised = Advertised()
+
+
+class Agreement(NamedTuple):
+    """The index of a network, and the failures of its test.
+
+    ``testers`` has for each rank the position of the one that has tested for its machine.
+    """
+
+    network: int
+    failures: list[Failure]
+    testers: dict[int, int]
 
 
 def find_local_host(coordinator: str | None) -> str:
@@ -53,25 +66,28 @@ def find_local_host(coordinator: str | None) -> str:
     raise Unreachable(f"no route to the coordinator at {coordinator}", hint="run gradsum doctor")
 
 
-def choose_exchange_address(session: Session) -> tuple[str, str | None]:
-    """Return the address on which this rank's exchange listens, and its outer one. Collective."""
+def choose_exchange_network(session: Session) -> Reachability:
+    """Return where this rank's exchange listens, and who can connect to whom. Collective."""
     settings = session.settings
     route = find_local_host(settings.coordinator)
     chosen, selected = _list_choices(settings, route, route)
-    if not settings.carries_shards:
+    if not settings.carries_calls:
         chosen = chosen[:1]
     named = route if is_loopback(route) else interfaces.find_gloo_address(os.environ)
     networks = [Network(chosen), Network(selected), Network([route]), Network([named])]
-    outer = None
+    outer = Advertised()
     with suppress(ConfigError):  # the setting may be meant for a server with its own port range
-        outer = parse_advertised(settings.advertise, settings.port_range).host
-    if outer is None:
+        outer = parse_advertised(settings.advertise, settings.port_range)
+    if outer.host is None:
         networks.append(Network([route]))
     else:
         inner = interfaces.read_bind(settings) or route
-        networks.append(Network([_look_up(inner)], _look_up(outer)))
-    network = networks[_agree(session, "the exchange", networks)]
-    return network.hosts[settings.local_rank % len(network.hosts)], network.outer
+        networks.append(Network([_look_up(inner)], outer._replace(host=_look_up(outer.host))))
+    ports = list_worker_ports(settings)
+    index, failures, testers = _agree(session, "the exchange", networks, ports)
+    hosts, outer = networks[index]
+    targets = list_targets(hosts, outer, ports)
+    return Reachability(session.rank, settings.local_rank, targets, failures, testers)
 
 
 def choose_gloo_interface(session: Session) -> None:
@@ -88,7 +104,7 @@ def choose_gloo_interface(session: Session) -> None:
         hosts = [chosen[0], selected[0], usual, route]
         hosts = [host if host == usual else _find_address_for_gloo(host) for host in hosts]
     networks = [Network([host]) for host in hosts]
-    host = hosts[_agree(session, "Gloo", networks, is_gloo=True)]
+    host = hosts[_agree(session, "Gloo", networks, is_gloo=True).network]
     if host != usual and (interface := interfaces.find_interface(host)):
         _gloo_interfaces[session] = interface
         if not session.settings.local_rank:
@@ -140,56 +156,73 @@ def _look_up(host: str) -> str:
 
 
 def _agree(
-    session: Session, user: str, networks: Sequence[Network], *, is_gloo: bool = False
-) -> int:
-    """Return the index of the first network on which all machines connect, or else _USUAL.
+    session: Session,
+    user: str,
+    networks: Sequence[Network],
+    ports: Sequence[int] = (),
+    *,
+    is_gloo: bool = False,
+) -> Agreement:
+    """Agree on the first network on which all machines connect, or else on the best other one.
 
-    Gloo needs one address family, but only one direction between two ranks. The addresses decide
-    which, so it stays on the usual network if that has a direction for each pair.
-
-    Raises:
-        Unreachable: If ``--collectives`` needs the exchange, and no network connects.
+    Gloo needs one address family, and is not tested if there is nothing to choose. ``ports`` are
+    tested beside the ephemeral ones.
     """
 
     def gather(name: str, value: Any) -> list[Any]:
         return [each for _, each in sorted(session.gather(name, value).items())]
 
-    own = [(",".join(network.hosts), network.outer) for network in networks]
+    own = [(",".join(network.hosts), network.outer.host) for network in networks]
     distinct = list(dict.fromkeys(own))
-    offer = session.rank, socket.gethostname(), machine(), distinct, list(map(distinct.index, own))
+    place = socket.gethostname(), machine(), session.settings.port_range
+    offer = session.rank, *place, distinct, list(map(distinct.index, own))
     members = gather(f"network of {user}", offer)
-    speakers: dict[str, int] = {}  # one rank of each machine
-    for rank, *description in members:
-        speakers.setdefault(repr(description), rank)
+    speakers: dict[str, int] = {}  # the position of one rank of each machine
+    testers = {}
+    for position, (rank, *description) in enumerate(members):
+        testers[rank] = speakers.setdefault(repr(description), position)
     options = [[listed[order[i]] for *_, listed, order in members] for i in range(len(networks))]
-    is_required = session.settings.carries_shards and not is_gloo
-    has_choice = len(speakers) > 1 and any(option != options[_USUAL] for option in options)
-    if not (has_choice or is_required):
-        return _USUAL
-    names = [host for _, host, *_ in members]
+    has_choice = any(option != options[_USUAL] for option in options)
+    if len(speakers) == 1 or (is_gloo and not has_choice):
+        return Agreement(_USUAL, [], testers)
+    is_tester = members[testers[session.rank]][0] == session.rank
     failed: dict[int, list[Failure]] = {}
     for index, (network, option) in enumerate(zip(networks, options, strict=True)):
         has_two_families = len({":" in hosts for hosts, _ in option}) > 1
         if options.index(option) < index or (is_gloo and has_two_families):
             continue
-        targets = None
-        if session.rank in speakers.values():
-            targets = [Target(host, Advertised(network.outer)) for host in network.hosts]
-        failures = find_failures(gather, f"ports of {user}", targets)
-        if not failures:
+        targets = list_targets(*network, ports) if is_tester else None
+        failed[index] = find_failures(gather, f"ports of {user}", targets)
+        ephemeral, _ = split_failures(failed[index])
+        if not ephemeral:
             break
-        failed[index] = failures
     else:
-        if is_required:
-            raise _refuse_collectives(failed[0][0], names)
-        one_way = [index for index in failed if is_gloo and _has_one_direction(failed[index])]
-        may_stay = options.index(options[_USUAL]) in one_way
-        index = _USUAL if may_stay else min(one_way, default=_USUAL)
+        index = _choose_one_way(failed, options.index(options[_USUAL]), is_gloo=is_gloo)
     is_choice_ignored = options[0] != options[_USUAL] == options[index]
     if is_choice_ignored and 0 in failed and session.rank == members[0][0]:
+        ephemeral, _ = split_failures(failed[0])
+        names = [host for _, host, *_ in members]
         text = "%s does not use the chosen network, since %s; to use it, %s"
-        log.warning(text, user, _describe(failed[0][0], names), _REMEDY)
-    return index
+        log.warning(text, user, _describe(ephemeral[0], names), _REMEDY)
+    return Agreement(index, failed.get(index, []), testers)
+
+
+def _choose_one_way(failed: dict[int, list[Failure]], usual: int, *, is_gloo: bool) -> int:
+    """Return the first network that has a direction for each pair of machines, or else ``usual``.
+
+    Ephemeral ports count first, since there are enough for all ranks. Gloo's addresses decide
+    which direction it takes, so it stays on the usual network if that has one for each pair.
+    """
+    on_any_port, in_range = [], []
+    for index, failures in failed.items():
+        ephemeral, ranged = split_failures(failures)
+        if _has_one_direction(ephemeral):
+            on_any_port.append(index)
+        elif _has_one_direction(ranged):
+            in_range.append(index)
+    if is_gloo and usual in on_any_port:
+        return usual
+    return min(on_any_port or in_range, default=usual)
 
 
 def _has_one_direction(failures: Sequence[Failure]) -> bool:
@@ -201,12 +234,3 @@ def _has_one_direction(failures: Sequence[Failure]) -> bool:
 def _describe(failure: Failure, names: Sequence[str]) -> str:
     source, owner = names[failure.source], names[failure.owner]
     return f"{source} cannot reach {owner} at {failure.address} ({failure.reason})"
-
-
-def _refuse_collectives(failure: Failure, names: Sequence[str]) -> Unreachable:
-    return Unreachable(
-        f"--collectives needs every machine to admit connections, but {_describe(failure, names)}",
-        peer=names[failure.owner],
-        hint=f"remove --collectives, select a tunnel with {interfaces.NCCL}, or {_REMEDY}; behind "
-        "1:1 NAT, also pass each machine's outer address as --advertise",
-    )

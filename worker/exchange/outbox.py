@@ -1,4 +1,4 @@
-"""The sending half of a mailbox: at most one connection to each other rank."""
+"""The sending half of a mailbox, for the ranks that admit this one's connections."""
 
 from __future__ import annotations
 
@@ -7,55 +7,44 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-import zmq
-
-from gradsum.errors import ConfigError, ProtocolError
-from gradsum.proto.address import Address
-from gradsum.proto.handshake import Permit, Terms
+from gradsum.proto.handshake import Terms
 from gradsum.proto.parcels import Parcels
-from gradsum.proto.transport.dialer import DataConnections, Dialer
+from gradsum.proto.transport.descriptors import has_unacknowledged_bytes
+from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.listeners import LINGER
-from gradsum.system import open_files
+from gradsum.proto.transport.pipes import Pipe
+from gradsum.worker.exchange.dials import Dial, Dials
+
+Early = list[tuple[Any, list[bytes]]]
+"""The headers and payloads of the messages that wait for a connection's proof."""
 
 
-class Outbox:
-    """Sends for any thread, and shares no lock, queue or TCP stream with another outbox.
+def send_parcel(
+    pipe: Pipe, parcels: Parcels, header: Any, payloads: Sequence[Any], route: bytes = b""
+) -> bool:
+    """Queue a copy of a message, and return False if the connection is known to have failed."""
+    for head, body in parcels.encode(header, payloads):
+        if not parcels.is_encrypting and body:
+            body = memoryview(bytes(body))
+        if not pipe.send(head, body, route):
+            return False
+    return True
 
-    It adds the time at which a connection is found to have failed to ``disconnected``.
 
-    Attributes:
-        connections: Those that have been dialed, by rank.
-        proven: The encoders of those whose other end is proven.
-    """
+class Outbox(Dials):
+    """Sends for any thread, and shares no lock, queue or TCP stream with another outbox."""
 
     def __init__(self, dialer: Dialer, terms: Terms, disconnected: dict[int, float]) -> None:
-        self.connections: dict[int, DataConnections] = {}
-        self.proven: dict[int, Parcels] = {}
-        self._dialer, self._terms, self._disconnected = dialer, terms, disconnected
-        self._early: dict[int, list[tuple[Any, list[bytes]]]] = {}  # the messages before a proof
-        self._dials: dict[int, tuple[Address, Permit, float]] = {}  # with the end of the retries
+        super().__init__(dialer, terms, disconnected)
+        self._early: dict[int, Early] = {}
+        self._descriptors: dict[int, int] = {}
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def dial(self, rank: int, address: Address, permit: Permit, patience: float) -> None:
-        """Start the handshake with a rank once, and retry it for ``patience`` seconds."""
+    def dial(self, rank: int, dial: Dial) -> None:
         with self._lock:
-            if rank not in self.connections and not self._is_closed:
-                self._dials[rank] = address, permit, time.monotonic() + patience
-                self._open(rank)
-
-    def _open(self, rank: int) -> None:
-        address, permit, _ = self._dials[rank]
-        connections = DataConnections(self._dialer, f"rank {rank}")
-        try:
-            connections.open(address, permit, self._terms)
-        except zmq.ZMQError as error:
-            text = f"cannot open a connection to rank {rank}: {error}"
-            raise ConfigError(text, hint=open_files.REMEDY) from None
-        if rank in self.connections:
-            self.connections[rank].close()
-        self.connections[rank] = connections
-        self._dialer.poller.flush()
+            if not self._is_closed:
+                super().dial(rank, dial)
 
     def check_connections(self) -> None:
         """Verify the proofs that have arrived, and note the connections that have failed."""
@@ -66,20 +55,12 @@ class Outbox:
                 if pipe.socket not in ready:
                     continue
                 for _, proof, _ in pipe.receive():
-                    try:
-                        connections.verify_proof(0, proof)
-                    except ProtocolError as error:
-                        raise ProtocolError(error.message, peer=f"rank {rank}") from None
-                    self.proven[rank] = Parcels(connections.endpoints[0], 0)
+                    self._verify_proof(rank, proof)
+                    self._descriptors[rank] = pipe.find_descriptor(b"")
                     for message in self._early.pop(rank, ()):
                         self._send_parcel(rank, *message)
-                if not pipe.broken:
-                    continue
-                _, _, retry_until = self._dials[rank]
-                if rank not in self.proven and time.monotonic() < retry_until:
-                    self._open(rank)  # nothing has been encrypted with the permit yet
-                else:
-                    self._disconnected.setdefault(rank, time.monotonic())
+                if pipe.broken:
+                    self._retry_or_give_up(rank)
 
     def send(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:
         """Queue a copy of a message without blocking."""
@@ -90,14 +71,22 @@ class Outbox:
                 self._send_parcel(rank, header, payloads)
 
     def _send_parcel(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:
-        parcels, (pipe,) = self.proven[rank], self.connections[rank].pipes
-        for head, body in parcels.encode(header, payloads):
-            if not parcels.is_encrypting and body:
-                body = memoryview(bytes(body))
-            if not pipe.send(head, body):
-                self._disconnected.setdefault(rank, time.monotonic())
-                break
+        (pipe,) = self.connections[rank].pipes
+        if not send_parcel(pipe, self.proven[rank], header, payloads):
+            self._disconnected.setdefault(rank, time.monotonic())
         self._dialer.poller.flush()
+
+    def take_early(self, rank: int) -> Early:
+        """Return and forget the messages for a rank that has not been dialed."""
+        with self._lock:
+            return self._early.pop(rank, [])
+
+    def is_sending(self, rank: int) -> bool:
+        """Return whether a message has not yet reached the machine of a rank."""
+        with self._lock:
+            if rank not in self._descriptors:
+                return rank in self._early
+            return has_unacknowledged_bytes(self._descriptors[rank])
 
     def close(self) -> None:
         """Close all sockets."""

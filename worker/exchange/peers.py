@@ -3,6 +3,8 @@
 The coordinator reports ranks that crash or stop responding, and a rank that exits says so itself.
 It tells only the ranks that it is connected to, and the others learn it from the coordinator.
 
+As with Gloo, a lost connection fails the job only if a call needs it.
+
 Deadlocks are found by edge chasing (Chandy, Misra and Haas): a blocked rank sends a probe that
 states what it needs. A rank that has not provided this and is itself blocked, here or in the
 service, adds its own need and forwards the probe. A probe that returns has found a cycle. A rank
@@ -34,6 +36,7 @@ from gradsum.errors import (
 )
 from gradsum.proto.codec import reader_of
 from gradsum.worker.exchange.mailbox import FOREGROUND, Mailbox
+from gradsum.worker.exchange.reachability import Listing, Reachability
 from gradsum.worker.interfaces import Session, Wait
 
 log = logging.getLogger("gradsum.worker")
@@ -50,6 +53,7 @@ SAME_GROUP_CALLS: Final = (
     "all ranks of a process group must make the same calls in the same order, with equal sizes, "
     "dtypes and operations"
 )
+_RESET_DELAY: Final = 1.0  # seconds from a message to the reset with which a firewall answers it
 _RESTART: Final = "restart the job from its last checkpoint"
 
 _Record = TypeVar("_Record")
@@ -67,18 +71,19 @@ class Peers:
 
     Args:
         session: The job, which fails if a call here does.
-        host: The numeric address to listen on.
+        reachability: Where to listen, and who can connect to whom.
         labels: Descriptions of ranks for error messages.
-        outer: The numeric address that leads to ``host`` through 1:1 NAT.
     """
 
     def __init__(
-        self, session: Session, host: str, labels: dict[int, str], outer: str | None = None
+        self, session: Session, reachability: Reachability, labels: dict[int, str]
     ) -> None:
         self.session = session
         self.rank = session.rank
         self.others = [rank for rank in session.ranks if rank != self.rank]
-        self.mailbox = Mailbox(host, session.settings, self._deliver, outer)
+        self.reachability = reachability
+        host, ports = reachability.host, reachability.ports
+        self.mailbox = Mailbox(host, session.settings, self._deliver, ports)
         self.has_keys = False
         """Whether any rank has keys, so that no tensor may travel over Gloo."""
         self.published: dict[str, bytes] = {}
@@ -90,6 +95,10 @@ class Peers:
         self._abandoned: list[tuple[str, GradsumError]] = []  # by the prefix of the channels
         self._forwards_failures = False
         self._on_demand: set[int] = set()  # the ranks that are connected at their first use
+        self._separated: set[int] = set()  # those to which the tests have found no direction
+        self._tried: dict[int, float] = {}  # when each of those was first needed
+        self._needed: set[int] = set()  # the ranks that a call has awaited after a disconnect
+        self._last_sent: dict[int, float] = {}
         self._queues: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
         self._sent: dict[tuple[int, str], int] = defaultdict(int)
         self._received: dict[tuple[int, str], int] = defaultdict(int)
@@ -111,13 +120,12 @@ class Peers:
         if partners is not None:
             self._forwards_failures = True
             self._on_demand = set(self.others).difference(partners)
-        ranks = [rank for rank in self.others if rank not in self._on_demand]
         mailbox, timeout = self.mailbox, self.session.settings.connect_timeout
         identities = self._gather("exchange", mailbox.identity)
         self.has_keys = any(i.terms.ciphers for i in (mailbox.identity, *identities.values()))
         try:
-            mailbox.admit(identities, len(ranks))
-            mailbox.connect(self._gather("exchange ports", mailbox.address), ranks)
+            mailbox.admit(identities, len(self.others) - len(self._on_demand))
+            ranks = self._dial_partners(may_postpone=partners is not None)
             deadline = time.monotonic() + timeout
             while missing := mailbox.await_handshakes(ranks, CHECK_INTERVAL):
                 self.check("connecting the workers", missing)
@@ -126,14 +134,36 @@ class Peers:
         except (ConfigError, ProtocolError, Unreachable) as error:
             self._fail_connection(error)
 
+    def _dial_partners(self, *, may_postpone: bool) -> list[int]:
+        """Learn the addresses, start to connect in the directions that work, and return to whom."""
+        reachability = self.reachability
+        own = reachability.describe_port(self.mailbox.address)
+        listings: dict[int, Listing] = self._gather("exchange ports", own)
+        reachability.listings = {self.rank: own, **listings}
+        closed = {rank for rank in self.others if not reachability.can_dial(self.rank, rank)}
+        unable = {rank for rank in self.others if not reachability.can_dial(rank, self.rank)}
+        if may_postpone:  # the job may never need them
+            self._separated = closed & unable
+            self._on_demand |= self._separated
+        ranks = [rank for rank in self.others if rank not in self._on_demand]
+        addresses = {rank: reachability.find_address(rank) for rank in self.others}
+        self.mailbox.connect(addresses, ranks, closed=closed - unable, called_back=unable - closed)
+        return ranks
+
     def _describe_unreachable(self, rank: int) -> Unreachable:
         mailbox, timeout = self.mailbox, self.session.settings.connect_timeout
+        hint = (
+            "let one of the two machines admit TCP connections from the other, on a --port-range "
+            "with room for the workers or on all ports; behind NAT, pass --advertise or select a "
+            "tunnel with NCCL_SOCKET_IFNAME"
+        )
+        if rank in self._separated and self.session.settings.encrypts:
+            hint += "; --no-encrypt leaves a process group's calls to Gloo or NCCL, in plain text"
         return Unreachable(
-            f"rank {self.rank} at {mailbox.address} and rank {rank} at "
+            f"rank {self.rank} at {self.reachability.listings[self.rank].outer} and rank {rank} at "
             f"{mailbox.addresses[rank]} could not connect within {timeout:g} s",
             peer=f"rank {rank}",
-            hint="allow TCP connections between workers on all ports; behind 1:1 NAT, "
-            "pass --advertise, and behind mapped ports, select a tunnel",
+            hint=hint,
         )
 
     def _list_dialed(self) -> list[int]:
@@ -172,8 +202,12 @@ class Peers:
         lane: int = FOREGROUND,
     ) -> None:
         """Queue a copy of a message without blocking. A channel must keep to one ``lane``."""
-        self._sent[rank, channel] += 1
+        self._count_message(rank, channel)
         self._post(rank, ("data", channel, value), frames, lane)
+
+    def _count_message(self, rank: int, channel: str) -> None:
+        self._sent[rank, channel] += 1
+        self._last_sent[rank] = time.monotonic()
 
     def _post(
         self, rank: int, header: Any, frames: Sequence[Any] = (), lane: int = FOREGROUND
@@ -207,7 +241,7 @@ class Peers:
             except Exception as error:
                 self.fail(GradsumError(f"could not send to {self.describe(rank)}: {error!r}"))
 
-        self._sent[rank, channel] += 1
+        self._count_message(rank, channel)
         self._sender = self._sender or ThreadPoolExecutor(1, "gradsum-send")
         self._deferred = self._sender.submit(send)
 
@@ -264,8 +298,16 @@ class Peers:
         return bool(self._queues.get((rank, channel)))
 
     def has_exited(self, rank: int) -> bool:
-        """Return whether a rank has exited. If so, all its messages have been read."""
+        """Return whether a rank that the caller waits for has exited.
+
+        If so, all its messages have been read. If its connection is lost, the job will fail.
+        """
+        self._note_wait(rank)
         return rank in self._exited
+
+    def _note_wait(self, rank: int) -> None:
+        if rank in self.mailbox.disconnected:
+            self._needed.add(rank)
 
     def _block(self, ready: Callable[[], object], wait: Wait, timeout: float) -> None:
         (rank,), start = wait.ranks, time.monotonic()
@@ -274,7 +316,7 @@ class Peers:
         if wait is not self._wait:  # it is concurrent
             probe_after, limit, same_calls = math.inf, "the group's timeout", SAME_GROUP_CALLS
         while True:
-            exited = rank in self._exited  # if so, all its messages have been delivered
+            exited = self.has_exited(rank)
             self.read(ready, CHECK_INTERVAL)
             if ready():
                 return
@@ -403,6 +445,8 @@ class Peers:
         except PeerLost as error:
             self._add_label(error)
             raise
+        for rank in ranks if self.mailbox.disconnected else ():
+            self._note_wait(rank)
         for rank in self.lost.intersection(ranks) if self.lost else ():
             text = f"{what} needs {self.describe(rank)}, which is no longer in the job"
             self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
@@ -418,11 +462,25 @@ class Peers:
         self._exited |= self._on_demand & self.session.departed  # a rank leaves after its flush
         self.lost = self.lost | set(self.others).difference(self.session.ranks, self._exited)
         self.check("", ())
-        # If the process has died, the coordinator knows the cause and reports it within a lease.
-        overdue = time.monotonic() - self.session.settings.lease
-        for rank, since in list(self.mailbox.disconnected.items()):
-            if since < overdue and rank not in self._exited | self.lost:
-                if rank in self._on_demand and not self.mailbox.has_reached(rank):
+        self._require_connections()
+
+    def _require_connections(self) -> None:
+        """Fail the job if a call needs a connection that is lost, or that cannot be made."""
+        mailbox, settings, now = self.mailbox, self.session.settings, time.monotonic()
+        gone = self._exited | self.lost
+        for rank in gone:
+            mailbox.stop_dialing(rank)
+        for rank in self._separated - gone:  # they are tried, since a test can fail under load
+            is_connecting = rank in self._last_sent and not mailbox.has_reached(rank)
+            if is_connecting and now > self._tried.setdefault(rank, now) + settings.connect_timeout:
+                self.fail(self._describe_unreachable(rank))
+        for rank, since in list(mailbox.disconnected.items()):
+            # If the process has died, the coordinator knows the cause and reports it in a lease.
+            if rank in gone or now < since + settings.lease:
+                continue
+            may_lack_message = self._last_sent.get(rank, -math.inf) > since - _RESET_DELAY
+            if rank in self._needed or may_lack_message:
+                if rank in self._on_demand and not mailbox.has_reached(rank):
                     self.fail(self._describe_unreachable(rank))
                 text = f"rank {self.rank} has lost its connection to {self.describe(rank)}"
                 self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
@@ -433,9 +491,8 @@ class Peers:
         Returns without an error after ``shutdown_timeout``, or if the job fails. A process group's
         call ends before its last pieces have left, so those get ``stall_timeout``.
         """
-        settings = self.session.settings
-        timeout = settings.stall_timeout if settings.carries_shards else settings.shutdown_timeout
-        deadline = time.monotonic() + timeout
+        settings, start = self.session.settings, time.monotonic()
+        timeout = settings.stall_timeout if settings.carries_calls else settings.shutdown_timeout
         told: set[int] = set()
 
         def flushed() -> bool:
@@ -446,13 +503,23 @@ class Peers:
             if self._deferred is not None:
                 self._deferred.result(timeout)
             told.update(self._list_dialed())
+            # A firewall may have forgotten an idle connection, and then no answer comes.
+            idle = {rank for rank in told if self._is_idle(rank)}
             for rank in told - self._exited:
                 lanes = self.mailbox.list_lanes(rank)
                 for lane in lanes:
                     self.mailbox.send(rank, ("exit", len(lanes)), (), lane)
-            while not flushed() and time.monotonic() < deadline:
+            while not flushed() and (waited := time.monotonic() - start) < timeout:
+                if waited > settings.shutdown_timeout:
+                    told.difference_update(idle)
                 self.check("", ())
                 self.read(flushed, CHECK_INTERVAL)
+
+    def _is_idle(self, rank: int) -> bool:
+        """Return whether all messages to a rank have long left, and have reached its machine."""
+        silence = time.monotonic() - self._last_sent.get(rank, -math.inf)
+        is_silent = silence > self.session.settings.shutdown_timeout
+        return is_silent and not self.mailbox.is_sending(rank)
 
     def close(self) -> None:
         """Close the connections. Later calls raise an error."""

@@ -89,7 +89,7 @@ def test_the_coordinator_reports_the_exit_of_an_unconnected_rank():
 def test_an_unreachable_rank_is_named_with_its_address(closed_port):
     def work(peers):
         if peers.rank == 0:
-            peers.mailbox.addresses[2], peers.mailbox._connect_timeout = closed_port, 0.0
+            peers.mailbox.addresses[2], peers.mailbox._patience = closed_port, 0.0
             peers.send(2, "x", None)
             peers.receive(2, "x", "x")
 

@@ -81,7 +81,7 @@ def test_a_stuck_lane_delays_the_exit_but_no_other_message():
 def test_an_altered_background_message_fails_the_job():
     def work(peers):
         if (pipe := open_lane(peers)) is not None:
-            pipe.send = lambda head, body: Pipe.send(pipe, head, memoryview(bytes(body)[::-1]))
+            pipe.send = lambda head, body, _: Pipe.send(pipe, head, memoryview(bytes(body)[::-1]))
             peers.send(1, "slow", None, (), BACKGROUND)
         peers.receive(1 - peers.rank, "slow", "x", is_concurrent=True)
 

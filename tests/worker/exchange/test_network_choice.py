@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from gradsum.config import load
-from gradsum.errors import Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.transport import interfaces, own_ports, reach
+from gradsum.settings.table import Settings
 from gradsum.worker.exchange import network
 
 
@@ -34,7 +34,7 @@ def agree(monkeypatch):
 
             session = SimpleNamespace(rank=rank, gather=gather, settings=load(flags, {}))
             networks = [network.Network([f"127.0.{n}.{1 + rank // 2}"]) for n in numbers]
-            return numbers[network._agree(session, "it", networks, is_gloo=is_gloo)]
+            return numbers[network._agree(session, "it", networks, is_gloo=is_gloo).network]
 
         monkeypatch.setattr(reach, "probe", probe)
         with ThreadPoolExecutor(4) as threads:
@@ -66,10 +66,40 @@ def test_gloo_takes_the_first_network_that_connects(
     assert len(warnings) == warns
 
 
-def test_collectives_refuse_a_machine_that_admits_no_connection(agree):
-    text = r"--collectives needs .* cannot reach .* at 127.0.3.2:\d+ \(timed out\)"
-    with pytest.raises(Unreachable, match=text):
-        agree("333", "3.2", collectives="all")
+@pytest.mark.parametrize(
+    ("numbers", "closed", "expected"),
+    [
+        ("333", "3.2", ("3", 2)),
+        ("1133", "1.2", ("3", 4)),
+        ("1133", "1.2 3.2", ("1", 4)),
+        ("3334", "3.1 3.2 4.1", ("4", 4)),
+        ("1133", "1.1 1.2 3.1 3.2", ("3", 4)),
+    ],
+)
+def test_the_exchange_needs_only_one_direction(agree, numbers, closed, expected):
+    assert agree(numbers, closed) == expected
+
+
+@pytest.mark.parametrize(
+    ("variables", "flags", "expected"),
+    [
+        ({}, {"port_range": None}, []),
+        ({}, {"port_range": "7710-7712"}, [7712, 7711, 7710]),
+        ({}, {"port_range": "7710-7712", "local_rank": 1}, [7711, 7710, 7712]),
+        ({"MASTER_PORT": "7712"}, {"port_range": "7710-7712", "coordinator": "a:7710"}, [7711]),
+        ({own_ports.RESERVED: "7701"}, {"port_range": "7700-7702"}, [7702]),
+        ({own_ports.LISTENERS: "1"}, {"port_range": "7710-7711"}, []),
+        ({own_ports.LISTENERS: "1"}, {"port_range": "7710-7712"}, []),
+        ({own_ports.LISTENERS: "2"}, {"port_range": "7710-7716"}, [7715, 7714]),
+        ({own_ports.LISTENERS: "1"}, {"port_range": "7710-7715", "table_servers": 1}, [7714]),
+        ({own_ports.LISTENERS: "1"}, {"port_range": "7700-7705"}, [7704]),
+    ],
+)
+def test_workers_leave_the_ports_of_daemons_and_store(monkeypatch, variables, flags, expected):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    settings = Settings(**{"table_servers": 0, **flags})
+    assert own_ports.list_worker_ports(settings) == expected
 
 
 def test_only_the_users_own_variable_of_gloo_is_a_selection():

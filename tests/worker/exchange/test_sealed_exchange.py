@@ -88,7 +88,7 @@ def test_an_altered_message_fails_the_job_by_name(monkeypatch, settings):
         if group.index:
             return group.recv(0, "cpu", "x")
         (pipe,) = group._peers.mailbox._outboxes[0].connections[1].pipes
-        pipe.send = lambda head, body: Pipe.send(pipe, head, memoryview(bytes(body)[::-1]))
+        pipe.send = lambda head, body, _: Pipe.send(pipe, head, memoryview(bytes(body)[::-1]))
         group.send([torch.ones(3)], 1, "x")
         return group.recv(1, "cpu", "x")
 

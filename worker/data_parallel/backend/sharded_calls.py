@@ -178,6 +178,8 @@ class ShardedCalls(Resource):
                 f"the group of ranks {format_ranges(ranks)} has unequally many ranks on "
                 f"its machines, from {few} to {many}"
             )
+        if pair := job.peers.reachability.find_separated_pair(ranks):
+            return f"neither of ranks {pair[0]} and {pair[1]} admits a connection from the other"
         label = f"shards {hash(ranks):x}"
         name = f"{label} {self._client.turn(label)}"
         machines = MachineRanks(tuple(map(tuple, rows.values())), ranks[self._rank], name)

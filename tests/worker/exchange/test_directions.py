@@ -1,0 +1,222 @@
+"""Pairs that connect in one direction or in none, and connections that are lost."""
+
+import socket
+import threading
+import time
+
+import pytest
+
+from gradsum.errors import PeerLost, Unreachable
+from gradsum.proto import kernels, sealing
+from gradsum.proto.address import Address, Advertised
+from gradsum.proto.transport.descriptors import borrow_socket
+from gradsum.proto.transport.pipes import Pipe
+from gradsum.proto.transport.ports import find_lasting_port
+from gradsum.proto.transport.reach import Failure
+from gradsum.worker.exchange import exchange, open_exchange
+from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
+from gradsum.worker.exchange.reachability import Reachability, list_targets
+from tests.support.polling import until
+from tests.worker.naive import LIMIT, NaiveCluster
+
+PARTNERS = [[1], [0, 2], [1]]
+HASTY = {"lease": 0.4, "suspect": 0.2, "heartbeat": 0.05}
+HOST = "127.0.0.1"
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Run three ranks on a machine each. The ``closed`` ones announce a port that refuses."""
+
+    def run(work, closed=(), ports=(), **settings):
+        def choose(session):
+            targets = list_targets([HOST], Advertised(), ports)
+            failures = [
+                Failure(source, owner, number, refusing, "refused")
+                for source in range(3)
+                for owner in closed
+                for number in range(len(targets))
+            ]
+            found = Reachability(session.rank, 0, targets, failures, {n: n for n in range(3)})
+            if session.rank in closed:
+                describe = found.describe_port
+                found.describe_port = lambda _: describe(refusing)
+            return found
+
+        monkeypatch.setattr(exchange, "choose_exchange_network", choose)
+        cluster = NaiveCluster(3, **{"keys": "unread", **settings})
+        return cluster.run(lambda it: work(open_exchange(it, PARTNERS[it.session.rank]).links[0]))
+
+    with socket.socket() as unused:
+        unused.bind((HOST, 0))
+        refusing = Address(*unused.getsockname())
+        yield run
+
+
+def receive(peers, rank, channel="x"):
+    return peers.receive(rank, channel, "x", is_concurrent=True)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_native"),
+    [
+        ({"payload_threads": 2}, True),
+        ({"keys": None, "collectives": "allreduce"}, True),
+        ({}, False),
+    ],
+)
+def test_a_closed_rank_exchanges_with_all_on_both_lanes(run, monkeypatch, settings, is_native):
+    monkeypatch.setattr(sealing, "REKEY_MESSAGES", 7)
+    if not is_native:
+        monkeypatch.setattr(kernels, "native", None)
+    payloads = [bytes([number]) * 9000 * number for number in range(20)]
+    routes = [(rank, lane) for rank in range(3) for lane in (FOREGROUND, BACKGROUND)]
+
+    def work(peers):
+        own = [(rank, lane) for rank, lane in routes if rank != peers.rank]
+        for _ in range(2):  # during the handshakes, and after them
+            for payload in payloads:
+                for rank, lane in own:
+                    peers.send(rank, str(lane), None, [scratch := bytearray(payload)], lane)
+                    scratch[:] = bytes(len(scratch))
+            for payload in payloads:
+                for rank, lane in own:
+                    assert bytes(*receive(peers, rank, str(lane)).frames) == payload
+        return [sorted(each.proven) for each in peers.mailbox._callback_outboxes]
+
+    assert run(work, closed=[2], **settings) == [[[2], [2]], [[2], [2]], [[], []]]
+
+
+@pytest.mark.parametrize("lane", [FOREGROUND, BACKGROUND])
+@pytest.mark.parametrize("closed", [0, 2])
+def test_first_messages_arrive_although_their_sender_exits(run, closed, lane):
+    def work(peers):
+        if peers.rank == 0:
+            for number in range(3000):  # more than ZeroMQ queues by default
+                peers.send(2, "x", number, (), lane)
+            peers.flush()
+            return peers._flushed | peers._exited
+        if peers.rank == 2:
+            until(lambda: peers.has_exited(0), LIMIT)
+            return [message.value for message in peers.take_arrived(0, "x")]
+        return None
+
+    told, _, received = run(work, closed=[closed])
+    assert 2 in told and received == list(range(3000))
+
+
+def test_a_sender_does_not_wait_for_a_reader(run):
+    def work(peers):
+        if peers.rank == 2:
+            return receive(peers, 1).value
+        if peers.rank == 0:
+            return None
+        box, is_waiting = peers.mailbox, threading.Event()
+
+        def wait_until_woken(_):
+            del box._reading.poll
+            is_waiting.set()
+            until(lambda: box._wake_reader in box._reading.poll(1000), LIMIT)
+
+        until(lambda: peers.has_exited(0), LIMIT)
+        box._reading.poll = wait_until_woken
+        assert is_waiting.wait(LIMIT)
+        peers.send(2, "x", "sent")
+        return None
+
+    assert run(work, closed=[2])[2] == "sent"
+
+
+def test_an_altered_message_on_a_callback_fails_the_job(run):
+    def work(peers):
+        if peers.rank == 1:
+            pipe = peers.mailbox._inbox
+            pipe.send = lambda head, body, route: Pipe.send(
+                pipe, head, body and memoryview(bytes(body)[::-1]), route
+            )
+            peers.send(2, "x", None)
+        until(lambda: peers.failure, LIMIT)
+        peers.check("", ())
+
+    with pytest.raises(PeerLost, match=r"between rank 2 and rank 1 .*authentication"):
+        run(work, closed=[2])
+
+
+def test_a_pair_without_a_direction_fails_only_when_it_is_needed(run):
+    seen = []
+
+    def work(peers):
+        find = peers.reachability.find_separated_pair
+        seen.append((find(range(3)), find([0, 2])))
+        peers.session.barrier()
+        if peers.rank == 1:
+            peers.send(2, "x", None)
+        receive(peers, 1 if peers.rank != 1 else 0)
+
+    with pytest.raises(Unreachable, match=r"(?s)rank 1 at .* and rank 2 at .*--no-encrypt"):
+        run(work, closed=[1, 2], connect_timeout=3.0)
+    assert seen == [((1, 2), None)] * 3
+
+
+def reset_connections(peers):
+    """Let rank 1 end its accepted connections to rank 2, and wait until that has noticed."""
+    if peers.rank == 1:
+        for descriptor in peers.mailbox._listeners.guard._trusted[2].values():
+            with borrow_socket(descriptor) as connection:
+                connection.shutdown(socket.SHUT_RDWR)
+    if peers.rank == 2:
+        until(lambda: peers.mailbox.disconnected, LIMIT)
+        time.sleep(2 * HASTY["lease"])
+        peers.poll()
+    peers.session.barrier()
+
+
+@pytest.mark.parametrize("closed", [(), (2,)])
+def test_a_job_outlasts_the_reset_of_an_idle_connection(run, closed):
+    def work(peers):
+        reset_connections(peers)
+        return peers.failure
+
+    assert run(work, closed, shutdown_timeout=0.5, **HASTY) == [None] * 3
+
+
+@pytest.mark.parametrize(("closed", "sender"), [((), 2), ((2,), 1)])
+def test_a_message_on_a_lost_connection_fails_the_job(run, closed, sender):
+    def work(peers):
+        reset_connections(peers)
+        if peers.rank == sender:
+            peers.send(3 - sender, "x", None)
+        until(lambda: peers.failure, LIMIT)
+        peers.check("", ())
+
+    with pytest.raises(PeerLost, match=f"rank {sender} has lost its connection"):
+        run(work, closed, **HASTY)
+
+
+def test_workers_fill_the_range_and_then_take_ephemeral_ports(run):
+    port = find_lasting_port()
+
+    def work(peers):
+        for rank in peers.others:
+            peers.send(rank, "x", peers.mailbox.address.port)
+        return [peers.mailbox.address.port, *(receive(peers, n).value for n in peers.others)]
+
+    assert run(work, ports=[port])[0].count(port) == 1
+
+
+def test_a_range_that_is_closed_is_not_used_and_mapped_ports_are_announced():
+    def create(*failed):
+        targets = list_targets([HOST], Advertised("gateway", ((7712, 41877),)), [7712])
+        failures = [Failure(1, 0, number, Address(HOST, 1), "refused") for number in failed]
+        return Reachability(0, 0, targets, failures, {0: 0, 1: 1})
+
+    assert [create(*each).ports for each in ((), (0,), (1,), (0, 1))] == [
+        [7712],
+        [7712],
+        [],
+        [7712],
+    ]
+    mapped = create(0)
+    for port, outer, is_open in (7712, 41877, True), (40000, 40000, False):
+        mapped.listings = {0: mapped.describe_port(Address(HOST, port))}
+        assert (mapped.listings[0].outer, mapped.can_dial(1, 0)) == (("gateway", outer), is_open)
