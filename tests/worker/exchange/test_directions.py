@@ -129,6 +129,7 @@ def test_a_sender_does_not_wait_for_a_reader(run):
 
 def test_an_altered_message_on_a_callback_fails_the_job(run):
     def work(peers):
+        peers.session.barrier()
         if peers.rank == 1:
             pipe = peers.mailbox._inbox
             pipe.send = lambda head, body, route: Pipe.send(
@@ -151,7 +152,8 @@ def test_a_pair_without_a_direction_fails_only_when_it_is_needed(run):
         peers.session.barrier()
         if peers.rank == 1:
             peers.send(2, "x", None)
-        receive(peers, 1 if peers.rank != 1 else 0)
+            until(lambda: peers.failure, LIMIT)
+            peers.check("", ())
 
     with pytest.raises(Unreachable, match=r"(?s)rank 1 at .* and rank 2 at .*--no-encrypt"):
         run(work, closed=[1, 2], connect_timeout=3.0)
@@ -160,6 +162,7 @@ def test_a_pair_without_a_direction_fails_only_when_it_is_needed(run):
 
 def reset_connections(peers):
     """Let rank 1 end its accepted connections to rank 2, and wait until that has noticed."""
+    peers.session.barrier()
     if peers.rank == 1:
         for descriptor in peers.mailbox._listeners.guard._trusted[2].values():
             with borrow_socket(descriptor) as connection:
@@ -186,11 +189,25 @@ def test_a_message_on_a_lost_connection_fails_the_job(run, closed, sender):
         reset_connections(peers)
         if peers.rank == sender:
             peers.send(3 - sender, "x", None)
-        until(lambda: peers.failure, LIMIT)
-        peers.check("", ())
+            until(lambda: peers.failure, LIMIT)
+            peers.check("", ())
+        peers.session.barrier()
 
     with pytest.raises(PeerLost, match=f"rank {sender} has lost its connection"):
         run(work, closed, **HASTY)
+
+
+def test_an_exit_does_not_wait_long_for_the_answer_on_an_idle_connection(run):
+    def work(peers):
+        if peers.rank == 1:
+            peers._notify = lambda *_: None
+        until(lambda: not peers.mailbox.is_sending(1), LIMIT)
+        peers.session.barrier()
+        if peers.rank == 0:
+            peers.flush()
+        peers.session.barrier()
+
+    run(work, shutdown_timeout=0.3, stall_timeout=2 * LIMIT)
 
 
 def test_workers_fill_the_range_and_then_take_ephemeral_ports(run):

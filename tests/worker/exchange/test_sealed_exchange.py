@@ -40,8 +40,10 @@ def test_all_calls_use_one_port_and_nothing_is_readable(monkeypatch, cipher):
     sent, send = [], Pipe.send
 
     def record(pipe, head, body=None, route=b""):
+        is_queued = send(pipe, head, body, route)
+        pipe._poller.flush()  # which encrypts a large body
         sent.append(head + bytes((body or b"")[:1000]))
-        return send(pipe, head, body, route)
+        return is_queued
 
     def work(group):
         check_collectives(group)
