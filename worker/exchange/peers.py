@@ -151,19 +151,19 @@ class Peers:
         return ranks
 
     def _describe_unreachable(self, rank: int) -> Unreachable:
-        mailbox, timeout = self.mailbox, self.session.settings.connect_timeout
-        hint = (
-            "let one of the two machines admit TCP connections from the other, on a --port-range "
-            "with room for the workers or on all ports; behind NAT, pass --advertise or select a "
-            "tunnel with NCCL_SOCKET_IFNAME"
+        settings, own = self.session.settings, self.reachability.listings[self.rank].outer
+        text = (
+            f"rank {self.rank} at {own} and rank {rank} at {self.mailbox.addresses[rank]} could "
+            f"not connect within {settings.connect_timeout:g} s"
         )
-        if rank in self._separated and self.session.settings.encrypts:
-            hint += "; --no-encrypt leaves a process group's calls to Gloo or NCCL, in plain text"
+        if rank in self._separated and settings.encrypts:  # other ranks may not get the hint
+            text += ", and only --no-encrypt leaves the calls of a process group to Gloo or NCCL"
         return Unreachable(
-            f"rank {self.rank} at {self.reachability.listings[self.rank].outer} and rank {rank} at "
-            f"{mailbox.addresses[rank]} could not connect within {timeout:g} s",
+            text,
             peer=f"rank {rank}",
-            hint=hint,
+            hint="let one of the two machines admit TCP connections from the other, on all ports "
+            "or on a --port-range with room for the workers; behind NAT, pass --advertise or "
+            "select a tunnel with NCCL_SOCKET_IFNAME",
         )
 
     def _list_dialed(self) -> list[int]:
