@@ -236,7 +236,8 @@ class Mailbox:
 
     def is_sending(self, rank: int) -> bool:
         """Return whether a message has not yet reached the machine of a rank."""
-        return any(each.is_sending(rank) for each in (*self._outboxes, *self._callback_outboxes))
+        outboxes = self._callback_outboxes if rank in self._closed_ranks else self._outboxes
+        return any(each.is_sending(rank) for each in outboxes)
 
     def await_handshakes(self, ranks: Sequence[int], timeout: float) -> list[int]:
         """Exchange proofs for up to ``timeout`` seconds, and return the unconnected ranks."""
