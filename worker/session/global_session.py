@@ -95,7 +95,7 @@ class GlobalSession:
 
     def stay_for_exit_handlers(self) -> None:
         """Leave a healthy job only after all exit handlers, which may call collectives."""
-        from gradsum.worker.session.last_at_exit import run_last_at_exit
+        from gradsum.worker.compat.last_at_exit import run_last_at_exit
 
         if not self._stays_for_handlers:
             self._stays_for_handlers = True

@@ -48,7 +48,7 @@ def lab(monkeypatch):
             group = open_exchange(client).group()
             work(group)
             group.check_in("the end")
-            incoming = group._peers.mailbox._incoming
+            incoming = group._peers.mailbox._accepted
             distant = [it for other, it in incoming.items() if machines[other] != machines[rank]]
             return sum(received[lane] for lanes in distant for lane in lanes)
 
