@@ -36,7 +36,7 @@ def test_all_calls_use_one_port_and_nothing_is_readable(monkeypatch, cipher):
     monkeypatch.setattr(parcels, "PIECE_BYTES", 1 << 20)
     monkeypatch.setattr(Backends, "run", lambda *_: pytest.fail("Gloo was used"))
     # A poller that defers its work would encrypt a body only after this test has recorded it.
-    monkeypatch.setattr(mailbox, "create_poller", lambda **_: create_poller())
+    monkeypatch.setattr(mailbox, "create_poller", lambda *wake, **_: create_poller(*wake))
     sent, send = [], Pipe.send
 
     def record(pipe, head, body=None, route=b""):
