@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from gradsum.errors import PeerLost, StallTimeout
-from gradsum.worker.exchange.payload import Payload
+from gradsum.worker.exchange.payload import create_payload
 from gradsum.worker.exchange.peers import Peers
 from gradsum.worker.exchange.reductions import combine, divide
 from gradsum.worker.exchange.transfers import DEVICE_PAUSE, Terms, Transfer, Transfers
@@ -149,8 +149,8 @@ class Collectives:
         """Return a transfer. That of ``nearby`` tensors only compares their sizes."""
         if is_nearby:
             what = f"{self._what}, with {_count(tensors)} bytes"
-            return Transfer(Payload(()), self._ranks[member], what=what)
-        return Transfer(Payload(tensors), self._ranks[member], what=self._what)
+            return Transfer(create_payload(()), self._ranks[member], what=what)
+        return Transfer(create_payload(tensors), self._ranks[member], what=self._what)
 
     # -- without a reduction ------------------------------------------------------------------
 

@@ -2,74 +2,110 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from gradsum.worker.exchange.pieces import copy_piece
 from gradsum.worker.tensors.lanes import lanes_of
-from gradsum.worker.tensors.wire_bytes import borrow_memory
+
+_WRITABLE: Final = 0x200  # PyBUF_WRITE
+_view_memory: Final = ctypes.PYFUNCTYPE(
+    ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int
+)(("PyMemoryView_FromMemory", ctypes.pythonapi))
+
+
+def create_payload(tensors: Sequence[Tensor]) -> Payload:
+    """Return the payload of flat, contiguous tensors of one dtype and device."""
+    if tensors and not tensors[0].is_cpu:
+        return _DevicePayload(tensors)
+    return Payload(tensors, [_view_bytes(tensor) for tensor in tensors if tensor.numel()])
 
 
 class Payload:
-    """Flat, contiguous tensors of one dtype and device.
+    """Tensors in host memory, and ``parts``, the bytes of those that are not empty.
 
-    The program's thread creates it, and any thread may then read or write it. A device's memory is
-    copied on streams of gradsum, after the kernels that the current stream has at the creation.
+    The program's thread creates it, and any thread may then read or write it.
 
     Attributes:
         nbytes: The size of all tensors.
         remaining: The bytes that have not been read or written.
     """
 
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
-        self._parts = deque(tensor.view(torch.uint8) for tensor in tensors if tensor.numel())
+    def __init__(self, tensors: Sequence[Tensor], parts: list[Any]) -> None:
+        self._tensors = tensors  # the parts need not keep them alive
+        self._parts = deque(parts)
         self.dtype = tensors[0].dtype if tensors else torch.uint8
-        self.nbytes = sum(part.numel() for part in self._parts)
+        self.nbytes = sum(map(len, parts))
         self.remaining = self.nbytes
-        self._is_on_host = not self._parts or self._parts[0].is_cpu
-        self._lanes = None if self._is_on_host else lanes_of(self._parts[0].device)
-        self._start = None if self._lanes is None else self._lanes.record_event()
 
     def is_ready(self) -> bool:
-        """Return whether the device has finished with the memory."""
-        return self._start is None or self._start.done()
+        """Return whether the memory may be used now."""
+        return True
 
     def read(self, piece_bytes: int, batch_bytes: int) -> list[Any]:
-        """Return the next pieces as arrays, which together have at most ``batch_bytes``."""
-        parts = []
+        """Return the next pieces, which together have at most ``batch_bytes``."""
+        pieces = []
         while self._parts and batch_bytes > 0:
-            parts.append(self._take(min(piece_bytes, batch_bytes)))
-            batch_bytes -= parts[-1].numel()
-        if self._is_on_host:
-            return list(map(_view_array, parts))
-        staged = self._allocate(parts)
-        self._copy(staged, parts, is_download=True)
-        return list(map(_view_array, staged))
+            pieces.append(self._take(min(piece_bytes, batch_bytes)))
+            batch_bytes -= len(pieces[-1])
+        return pieces
 
     def write(self, pieces: Sequence[Any]) -> None:
         """Write the next pieces. None may reach beyond the end of a tensor."""
-        parts = [self._take(len(piece)) for piece in pieces]
-        staged = parts if self._is_on_host else self._allocate(parts)
-        for part, piece in zip(staged, pieces, strict=True):
-            copy_piece(_view_array(part), piece)
-        if not self._is_on_host:
-            self._copy(parts, staged, is_download=False)
+        for piece in pieces:
+            copy_piece(self._take(len(piece)), piece)
 
     def release(self) -> None:
         """Stop holding the tensors."""
         self._parts.clear()
+        self._tensors = ()
 
-    def _take(self, most: int) -> Tensor:
+    def _take(self, most: int) -> Any:
         part = self._parts.popleft()
-        if part.numel() > most:
+        if len(part) > most:
             self._parts.appendleft(part[most:])
             part = part[:most]
-        self.remaining -= part.numel()
+        self.remaining -= len(part)
         return part
+
+
+class _DevicePayload(Payload):
+    """Is copied on streams of gradsum, after the kernels that the current stream has so far."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        super().__init__(tensors, [it.view(torch.uint8) for it in tensors if it.numel()])
+        self._lanes = lanes_of(tensors[0].device) if self.nbytes else None
+        self._start = None if self._lanes is None else self._lanes.record_event()
+        self._staged: Sequence[Tensor] = ()  # the memory of the pieces that were read last
+
+    def is_ready(self) -> bool:
+        return self._start is None or self._start.done()
+
+    def read(self, piece_bytes: int, batch_bytes: int) -> list[Any]:
+        parts = super().read(piece_bytes, batch_bytes)
+        if not parts:
+            return []
+        self._staged = self._allocate(parts)
+        self._copy(self._staged, parts, is_download=True)
+        return list(map(_view_bytes, self._staged))
+
+    def write(self, pieces: Sequence[Any]) -> None:
+        if not pieces:
+            return
+        parts = [self._take(len(piece)) for piece in pieces]
+        staged = self._allocate(parts)
+        for target, piece in zip(staged, pieces, strict=True):
+            copy_piece(_view_bytes(target), piece)
+        self._copy(parts, staged, is_download=False)
+
+    def release(self) -> None:
+        super().release()
+        self._staged = ()
 
     def _allocate(self, parts: list[Tensor]) -> Sequence[Tensor]:
         sizes = [part.numel() for part in parts]
@@ -98,5 +134,6 @@ class Payload:
             lanes.run_upload(launch).wait()
 
 
-def _view_array(part: Tensor) -> Any:
-    return borrow_memory(part).numpy()
+def _view_bytes(tensor: Tensor) -> Any:
+    """Return a memoryview that is valid while a tensor lives. ``numpy()`` would forbid resizing."""
+    return _view_memory(tensor.data_ptr(), tensor.nbytes, _WRITABLE)

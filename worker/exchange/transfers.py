@@ -301,13 +301,15 @@ class Transfers:
             return False
         payload = transfer.payload
         pieces = payload.read(PIECE_BYTES, self._batch_bytes)
-        sizes = [piece.size for piece in pieces]
+        sizes = list(map(len, pieces))
         if payload.nbytes >= MIN_CONDENSED and transfer.rank in self._terms.distant:
             form = Format(dtype_name(payload.dtype), payload.dtype.itemsize, self._terms.level)
             pieces = [condense_piece(piece, form, is_shared=False) for piece in pieces]
         value = transfer.tag, transfer.what, payload.nbytes, sizes, payload.remaining
         self._post(transfer.rank, Message(value, pieces))
-        transfer.is_done = not payload.remaining
+        if not payload.remaining:
+            payload.release()
+            transfer.is_done = True
         return True
 
     def _post(self, rank: Any, message: Message) -> None:

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 import torch.distributed as dist
+from torch import Tensor
 
 from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import format_ranges
@@ -199,6 +200,9 @@ class ShardedCalls(Resource):
         self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call | None:
         """Return a method's call if the exchange is to carry it. Otherwise say why not, once."""
+        is_flat_gather = method in GATHERS and bool(args) and type(args[0]) is Tensor
+        if is_flat_gather and not args[0].is_sparse and args[0].nbytes < MIN_GATHER_BYTES:
+            return None  # reading the call would take a tenth of its time
         call = read_call(method, args, kwargs, self._rank, self._size)
         if call is None or call.device.type == "meta":
             return None

@@ -19,7 +19,7 @@ from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_e
 from gradsum.worker.data_parallel.backend.sealed.operations import flatten, write_back
 from gradsum.worker.data_parallel.backend.sealed.requests import alias, refuse_arguments
 from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, TransferWork
-from gradsum.worker.exchange.payload import Payload
+from gradsum.worker.exchange.payload import create_payload
 from gradsum.worker.exchange.peers import Peers
 from gradsum.worker.exchange.transfers import Terms, Transfer, Transfers
 from gradsum.worker.tensors.lanes import TRANSFER_THREAD, lanes_of
@@ -50,7 +50,7 @@ class Sends:
         peer = "any rank" if rank is None else f"rank {rank}"
         what = f"send to {peer}" if name == "send" else f"recv from {peer}"
         self.transfers.check(what)
-        transfer = Transfer(Payload([flat]), rank, tag)
+        transfer = Transfer(create_payload([flat]), rank, tag)
         if name == "send":
             self.transfers.start_send(transfer)
             self.transfers.advance()
