@@ -108,6 +108,17 @@ def ddp():
     train(wrapped, before_step=lambda: plant("ddp: buffers", model[1].running_mean))
 
 
+def compared():
+    """Train until ``--compare`` has timed some steps with the script's own backend."""
+    model = create_model()
+    plant("compared: initial weights", model[0].weight)
+    watch_gradients("compared: gradients", model[0])
+    wrapped = DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(wrapped.parameters(), lr=0.1)
+    for _ in range(10):
+        train(wrapped, optimizer)
+
+
 def zero():
     from torch.distributed.optim import ZeroRedundancyOptimizer
 

@@ -103,6 +103,12 @@ def test_without_encryption_every_secret_is_found(tmp_path, launcher, flags, sce
     assert secrets.readable and not secrets.hidden, "\n".join(sorted(secrets.hidden))
 
 
+def test_compare_gives_its_sums_to_the_backend_and_nothing_else(tmp_path):
+    secrets = run_scenes(tmp_path, "gradsum", "--compare --no-condense", "compared")
+    assert secrets.readable == {"compared: gradients"}
+    assert secrets.hidden == {"compared: initial weights"}
+
+
 @long
 def test_condensed_bytes_are_encrypted_too(tmp_path):
     scenes = "store noise condensed"

@@ -65,6 +65,7 @@ class OpenCall:
         self.thread = threading.get_ident()
         self.since = time.monotonic()
         self.is_bucket = False  # it completes only when its backward pass is collected
+        self.is_diverted = False  # --compare gives this sum to Gloo or NCCL, also with keys
         self.sampled: Any = None  # its SampledCall under --verify
         self.end: DeviceEvent | None = None
         self.end_time = 0.0  # when that event was recorded

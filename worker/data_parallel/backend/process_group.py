@@ -466,7 +466,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         is_nccl = False
         if work is None:
             work = self._forward_sum(call, "allreduce", tensors, request.op, args, kwargs)
-            is_nccl = not call.uses_gloo and self.parts.sealed is None
+            is_nccl = not call.uses_gloo and not self._seals_sum(call)
         self._confirm_change(change, call, work, request)
         work = self._order.add_call(call, work, is_nccl=is_nccl)
 
@@ -503,7 +503,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 )
             return self._order.add_call(call, work)
         work = self._forward_sum(call, method, tensors, request.op, (tensors, opts), {})
-        return self._order.add_call(call, work, is_nccl=self.has_nccl and not self.parts.sealed)
+        is_nccl = self.has_nccl and not self._seals_sum(call)
+        return self._order.add_call(call, work, is_nccl=is_nccl)
+
+    def _seals_sum(self, call: OpenCall) -> bool:
+        """Return whether a sum that the servers do not run takes the general path."""
+        return self._sealed is not None and not call.is_diverted
 
     def _must_dispatch_sum(self, tensors: list[torch.Tensor], op: Any) -> bool:
         if self._find_sealed(tensors) is not None:
@@ -589,6 +594,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if default.has_exited or (self.parts.sealed and self.parts.client.session.closed):
             return None
         if self.parts.route is not None and is_diverted(self.parts.route, tensors, average):
+            call.is_diverted = True
             forward = partial(self._forward, call)
             return start_adapted_sum(forward, self.size(), call.uses_gloo, tensors, average)
         start = partial(self._push_sums, sums, call, tensors, request, caller)
@@ -677,7 +683,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         kwargs: dict[str, Any],
     ) -> Any:
         """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
-        if (sealed := self._find_sealed(tensors)) is not None:
+        if self._seals_sum(call) and (sealed := self._find_sealed(tensors)) is not None:
             request = self._read_request(sealed, method, list_arguments(args, kwargs), tensors)
             return sealed.start_call(self, call, request)
         start = partial(self._forward, call, method)
