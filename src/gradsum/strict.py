@@ -18,6 +18,7 @@ import os
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -49,6 +50,7 @@ class _Process:
     has_failed: bool = False
     error: StrictError | None = None  # the first one of the last session
     has_exit_handler: bool = False  # that has not run yet
+    is_exit_deferred: bool = False  # until a session has ended, after all exit handlers
 
 
 _process = _Process()
@@ -145,8 +147,25 @@ def _add_exit_handler() -> None:
         atexit.register(_exit_if_failed)
 
 
+def defer_exit(leave: Callable[[], None]) -> Callable[[], None]:
+    """Return a function that calls ``leave``, and only then ends a process that has failed.
+
+    It is for a session that outlives the exit handlers, and must still tell its job of an error.
+    """
+    _process.is_exit_deferred = True
+
+    def end() -> None:
+        leave()
+        _process.is_exit_deferred = False
+        _exit_if_failed()
+
+    return end
+
+
 def _exit_if_failed() -> None:
     """Exit with 1 after an error, unless an uncaught exception does that already."""
+    if _process.is_exit_deferred:
+        return
     _process.has_exit_handler = False
     if _process.has_failed and getattr(sys, "last_value", None) is None:
         for stream in (sys.stdout, sys.stderr):

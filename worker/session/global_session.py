@@ -20,6 +20,7 @@ from gradsum import log
 from gradsum.errors import ConfigError, GradsumError, Refused, UsageError
 from gradsum.settings.leader_notes import LeaderNotes, Stage
 from gradsum.settings.table import Settings
+from gradsum.strict import defer_exit
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.library_versions import warn_if_torch_is_untested
 from gradsum.worker.features.ignored_settings import describe_misplaced
@@ -99,7 +100,7 @@ class GlobalSession:
 
         if not self._stays_for_handlers:
             self._stays_for_handlers = True
-            run_last_at_exit(self._leave_at_exit)
+            run_last_at_exit(defer_exit(self._leave_at_exit))
 
     def _end(self) -> None:
         """Leave the job at exit, reporting any uncaught exception that our hook missed."""
