@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import inspect
 import multiprocessing
 import os
 import signal
@@ -59,17 +60,21 @@ def _obey_parent() -> None:
 
 
 def _unblock_in_subprocesses() -> None:
-    """Keep ``terminate()`` working for a dataset's programs, which would inherit the mask."""
+    """Keep ``terminate()`` working for a dataset's programs, which would inherit the mask.
+
+    Only the child may unblock the signal, or it could end the loader while a program starts.
+    """
     popen: Any = subprocess.Popen
     start = popen.__init__
 
     @functools.wraps(start)
     def start_unblocked(*args: Any, **kwargs: Any) -> None:
-        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
-        try:
-            start(*args, **kwargs)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        given = inspect.signature(start).bind(*args, **kwargs)
+        if given.arguments.get("preexec_fn") is None:  # with one, ``resume_child`` unblocks it
+            given.arguments["preexec_fn"] = functools.partial(
+                signal.pthread_sigmask, signal.SIG_UNBLOCK, _TERM
+            )
+        start(*given.args, **given.kwargs)
 
     popen.__init__ = start_unblocked
 
