@@ -22,6 +22,7 @@ from gradsum.proto.transport.own_ports import list_worker_ports
 from gradsum.proto.transport.reach import Failure, find_failures
 from gradsum.proto.transport.sockets import resolve
 from gradsum.settings.table import Settings
+from gradsum.worker.exchange.places import identify_place
 from gradsum.worker.exchange.reachability import Reachability, list_targets, split_failures
 from gradsum.worker.interfaces import Session
 
@@ -175,15 +176,18 @@ def _agree(
     own = [(",".join(network.hosts), network.outer.host) for network in networks]
     distinct = list(dict.fromkeys(own))
     place = socket.gethostname(), machine(), session.settings.port_range
-    offer = session.rank, *place, distinct, list(map(distinct.index, own))
+    offer = session.rank, identify_place().hex(), *place, distinct, list(map(distinct.index, own))
     members = gather(f"network of {user}", offer)
     speakers: dict[str, int] = {}  # the position of one rank of each machine
     testers = {}
-    for position, (rank, *description) in enumerate(members):
+    for position, (rank, _, *description) in enumerate(members):
         testers[rank] = speakers.setdefault(repr(description), position)
     options = [[listed[order[i]] for *_, listed, order in members] for i in range(len(networks))]
     has_choice = any(option != options[_USUAL] for option in options)
-    if len(speakers) == 1 or (is_gloo and not has_choice):
+    is_needed = len(speakers) > 1 and (has_choice or not is_gloo)
+    # Several launchers on one host count as machines, whose exchange follows their choice.
+    has_launchers = len({launcher for _, launcher, *_ in members}) > 1
+    if not is_needed and not (has_launchers and has_choice and not is_gloo):
         return Agreement(_USUAL, [], testers)
     is_tester = members[testers[session.rank]][0] == session.rank
     failed: dict[int, list[Failure]] = {}
@@ -201,7 +205,7 @@ def _agree(
     is_choice_ignored = options[0] != options[_USUAL] == options[index]
     if is_choice_ignored and 0 in failed and session.rank == members[0][0]:
         ephemeral, _ = split_failures(failed[0])
-        names = [host for _, host, *_ in members]
+        names = [host for _, _, host, *_ in members]
         text = "%s does not use the chosen network, since %s; to use it, %s"
         log.warning(text, user, _describe(ephemeral[0], names), _REMEDY)
     return Agreement(index, failed.get(index, []), testers)
