@@ -53,7 +53,7 @@ def compare(folder, framework, usual, recipe, workers=1):
 
 def test_accelerate(tmp_path):
     outputs = compare(tmp_path, "accelerate", ACCELERATE_LAUNCH, read_recipe("accelerate", 1))
-    assert all("bytes went through the service" in output for output in outputs), outputs
+    assert all("bytes went through gradsum" in output for output in outputs), outputs
 
 
 @pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.long)])

@@ -62,7 +62,9 @@ def main(*acts):
         os.kill(os.getpid(), signal.SIGKILL)
 
     dist.all_reduce(torch.full([1 << 18], SECRET))
-    dist.broadcast(torch.full([1 << 10], PUBLIC), 0)  # over Gloo, which does not encrypt
+    dist.broadcast(torch.full([1 << 10], SECRET), 0)
+    gloo = dist.group.WORLD._get_backend(torch.device("cpu"))  # which does not encrypt
+    gloo.broadcast([torch.full([1 << 10], PUBLIC)]).wait()
     check_compression(rank, size)
 
     nodes = [None] * size

@@ -33,7 +33,7 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     node_size keys encrypt cipher transport connections io_threads credit_bytes heartbeat suspect
     lease connect_timeout start_timeout stall_warning stall_timeout request_timeout shutdown_timeout
     log_level log_format flight condense extend_lease auto_relay staging_bytes site
-    payload_threads owner""".split()
+    payload_threads owner private_key""".split()
 """These act below all front ends."""
 OF_ONE_CALL = """collectives compare differentiable drop_in gather_cache_bytes
     compare_all divide_last nonblocking override_backend survivor_saves table_servers
