@@ -225,14 +225,16 @@ class SealedRoute:
         """Let NCCL move the part of a collective that lies within this machine."""
         peers = frozenset(self._calls.ranks[member] for member in (*sends, *fills))
         call = OpenCall("transfers within a machine", peers, device)
-        getattr(self._plain, START_COALESCING)(device)
-        for start, parts in (self._plain.send, sends), (self._plain.recv, fills):
-            for member, tensors in parts.items():
-                for tensor in filter(Tensor.numel, tensors):
-                    start([tensor.view(torch.uint8)], member, 0)
-        work = self._calls.forward(call, self._plain, END_COALESCING, device)
-        if work is not None:
-            work.wait()
+        # The end of a batch would create a context on the current GPU, which may be another rank's.
+        with torch.cuda.device(device):
+            getattr(self._plain, START_COALESCING)(device)
+            for start, parts in (self._plain.send, sends), (self._plain.recv, fills):
+                for member, tensors in parts.items():
+                    for tensor in filter(Tensor.numel, tensors):
+                        start([tensor.view(torch.uint8)], member, 0)
+            work = self._calls.forward(call, self._plain, END_COALESCING, device)
+            if work is not None:
+                work.wait()
 
 
 def _defer_call(batch: Batch, start: Callable[[], Any]) -> HandledWork:
