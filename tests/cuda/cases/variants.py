@@ -50,8 +50,10 @@ def beside_gloo():
 
 @needs_torch("2.14")
 def subgroup_with_another_name():
+    """The subgroups lie within machines, since a job with keys refuses any other."""
     with _default_group("nccl", device=None):  # torch 2.14 cannot split one class from another
-        group, tensor = dist.new_group(backend="nccl2"), torch.ones(1, device=DEVICE) + RANK
+        group, _ = dist.new_subgroups(torch.cuda.device_count(), backend="nccl2")
+        tensor = torch.ones(1, device=DEVICE) + RANK
         dist.all_reduce(tensor, group=group)
         return [type(group).__name__, tensor.item()]
 

@@ -32,7 +32,7 @@ LAUNCHERS = {
     "relay": f"run --local relay {_TORCHRUN} -m",
     "fixed": f"run --deterministic {_TORCHRUN} -m",
     "divide": f"run --divide-last {_TORCHRUN} -m",
-    "gather": f"run --collectives gather {_TORCHRUN} -m",
+    "gather": f"run --collectives gather --no-encrypt {_TORCHRUN} -m",  # NCCL scatters
     "all": f"run --collectives all {_TORCHRUN} -m",
     "attach": f"launch --serve --no-encrypt {_TORCHRUN} -- {{python}} -m",  # with torch's NCCL
     "encrypted-attach": f"launch --serve {_TORCHRUN} -- {{python}} -m",
