@@ -20,7 +20,7 @@ from gradsum.proto.handshake import Endpoint
 from gradsum.proto.limits import MAX_SLICE
 from gradsum.proto.sealing import Cipher, KeyState, Message
 
-INLINE_BYTES: Final = 8 << 10  # of all payloads together: copying them costs less than a message
+INLINE_BYTES: Final = 32 << 10  # of all payloads together: copying them costs less than a message
 PIECE_BYTES: Final = MAX_SLICE
 
 _HEADER: Final = b"H"
