@@ -167,7 +167,7 @@ def record_wait() -> Iterator[None]:
             os.unlink(os.path.join(folder, name))
 
 
-def record_join(*, is_encrypted: bool) -> None:
+def record_join(*, is_encrypted: bool = False) -> None:
     """Tell the launcher and later child processes that this process has joined the job.
 
     Args:
