@@ -6,6 +6,7 @@ from importlib import import_module
 
 import pytest
 import torch
+from zmq.utils.garbage import gc as zmq_collector
 
 from gradsum.errors import UsageError
 from gradsum.worker.compat import patches, stack
@@ -82,7 +83,12 @@ def test_the_private_names_exist(file):
 def test_every_file_with_private_names_is_checked():
     files = {file.stem for file in (targets.ROOT / "worker" / "compat").glob("*.py")}
     others = {"huggingface", "import_hooks", "missing", "patches", "patching", "stack"}
-    assert set(filter(targets.find_private_names, files - others)) == SOURCES.keys()
+    checked = {*SOURCES, "last_at_exit"}
+    assert set(filter(targets.find_private_names, files - others)) == checked
+
+
+def test_the_private_names_of_pyzmq_exist():
+    assert targets.find_private_names("last_at_exit") <= set(dir(zmq_collector))
 
 
 def test_the_manual_is_current():
