@@ -16,7 +16,7 @@ from gradsum.huggingface.resuming import describe_entry
 from gradsum.system.buckets import probe_directory
 from gradsum.worker.session.global_session import default
 from tests.frameworks.small_trainers import build, node  # noqa: F401
-from tests.support.bucket import Bucket, GcsFuse, read_files, write_files
+from tests.support.bucket import MOUNTS, Bucket, Express, GcsFuse, read_files, write_files
 
 SHORT = {"max_steps": 4, "save_steps": 2, "save_total_limit": 1}
 
@@ -32,6 +32,11 @@ def _rename_in_safetensors(monkeypatch):
     monkeypatch.setattr(safetensors.torch, "save_file", save_file)
 
 
+@pytest.fixture(params=MOUNTS)
+def mount(request):
+    return MOUNTS[request.param]
+
+
 def train(directory, *callbacks, **options):
     trainer = build(False, *callbacks, output_dir=str(directory), **SHORT | options)
     trainer.train(True)
@@ -43,13 +48,13 @@ def list_whole(directory):
 
 
 @pytest.mark.parametrize("stride", [6, pytest.param(1, marks=pytest.mark.long)])
-def test_a_kill_at_any_change_resumes_the_last_complete_checkpoint(stride):
+def test_a_kill_at_any_change_resumes_the_last_complete_checkpoint(mount, stride):
     weight = train("disk").model.weight.item()
-    with Bucket("bucket", records=True) as bucket:
+    with mount("bucket", records=True) as bucket:
         train("bucket")
     counts = []
     for number, files in enumerate(bucket.remains[::stride]):
-        with Bucket(left := write_files(Path(f"left-{number}"), files)):
+        with mount(left := write_files(Path(f"left-{number}"), files)):
             trainer = train(left)
         assert trainer.model.weight.item() == weight and "checkpoint-4" in list_whole(left)
         counts.append(len(trainer.steps.rates))
@@ -57,23 +62,23 @@ def test_a_kill_at_any_change_resumes_the_last_complete_checkpoint(stride):
     assert list_whole("bucket") == ["checkpoint-4"]
 
 
-@pytest.mark.parametrize("overwrites", [False, True])
-def test_a_step_that_is_saved_twice_stays_whole(overwrites):
+@pytest.mark.parametrize("kind, overwrites", [(Bucket, False), (Bucket, True), (Express, False)])
+def test_a_step_that_is_saved_twice_stays_whole(kind, overwrites):
     class Again(TrainerCallback):
         def on_save(self, args, state, control, **_):
             if not bucket.remains:
                 with bucket:
                     trainer._save_checkpoint(trainer.model, None)
 
-    bucket = Bucket("run", overwrites=overwrites, records=True)
-    with Bucket("run", overwrites=overwrites):
+    bucket = kind("run", overwrites=overwrites, records=True)
+    with kind("run", overwrites=overwrites):
         (trainer := build(False, Again(), **SHORT | {"max_steps": 2})).train()
     folders = [write_files(Path(f"left-{n}"), files) for n, files in enumerate(bucket.remains)]
     found = [list_whole(folder) for folder in folders]
     assert all(found) and ["_replaced-checkpoint-2"] in found and found[-1] == ["checkpoint-2"]
 
 
-def test_a_survivor_saves_over_a_half_written_step_and_the_model_is_exported_twice():
+def test_a_survivor_saves_over_a_half_written_step_and_the_model_is_exported_twice(mount):
     class Rescue(TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
             if state.global_step == 3:
@@ -84,7 +89,7 @@ def test_a_survivor_saves_over_a_half_written_step_and_the_model_is_exported_twi
 
     weight = train("disk").model.weight.item()
     write_files(Path("run"), {"checkpoint-3/model.safetensors": b"cut"})
-    with Bucket("run"):
+    with mount("run"):
         with pytest.raises(InterruptedError):
             (trainer := build(False, Rescue(), **SHORT)).train()
         trainer.save_model()
@@ -111,7 +116,7 @@ def test_a_subclass_saves_into_the_directory_that_it_has_named():
     assert list_whole("run") == ["checkpoint-4"] and Path("run/model.safetensors").exists()
 
 
-def test_no_writer_loses_its_directory_to_a_probe():
+def test_no_writer_loses_its_directory_to_a_probe(mount):
     class Slow(Trainer):
         def _save(self, output_dir=None, state_dict=None):
             bucket.forget_directories()
@@ -119,10 +124,10 @@ def test_no_writer_loses_its_directory_to_a_probe():
             super()._save(output_dir, state_dict)
 
     usual = build(False, **SHORT)
-    with Bucket(".") as bucket:
+    with mount(".") as bucket:
         bucket.is_cached = True
         (logs := Path("logs/first")).mkdir(parents=True)
-        assert not probe_directory(logs / "missing").renames
+        assert probe_directory(logs / "missing").renames == (mount not in (Bucket, Express))
         bucket.forget_directories()
         (logs / "events").write_text("mine")
         elastic(Slow, workers=2)(
@@ -140,6 +145,10 @@ def test_sharded_checkpoints_only_warn_since_a_subclass_may_save_elsewhere(caplo
     with Bucket("run"):
         assert not check_bucket(default.get(), trainer).renames
     assert "set state_dict_type to FULL_STATE_DICT" in caplog.text
+    caplog.clear()
+    with Express("run"):  # torch renames its index to a new name
+        check_bucket(default.get(), trainer)
+    assert not caplog.text
 
 
 def test_gcsfuse_renames_no_directory():
@@ -155,12 +164,12 @@ def test_gcsfuse_renames_no_directory():
     assert read_files(kept) == before and not list_whole("run")
 
 
-def test_checkpoints_and_the_model_of_another_run_are_kept():
+def test_checkpoints_and_the_model_of_another_run_are_kept(mount):
     (trainer := train("run")).save_model()
     before = read_files("run")
     disk = TrainerDisk(default.get(), trainer)
     foreign = [each._replace(stamp=None) for each in disk.list_checkpoints()]
-    with Bucket("run", records=True) as bucket:
+    with mount("run", records=True) as bucket:
         (kept := Path("run/_kept-1")).mkdir()
         disk.move_checkpoints(foreign, kept)
     assert read_files(kept) == before and not list_whole("run")

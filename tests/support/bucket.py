@@ -2,11 +2,12 @@
 
 An audit hook refuses renames, links, locks, changes of metadata and appends. Overwriting and
 deleting need flags. A directory vanishes after its last file. The hook cannot see seeks, or the
-calls of native code. ``GcsFuse`` imitates that mount instead.
+calls of native code. ``Express`` and ``GcsFuse`` imitate mounts that rename some files.
 """
 
 import contextlib
 import errno
+import functools
 import os
 import sys
 from pathlib import Path
@@ -109,6 +110,25 @@ class Bucket:
                 self.remains.append(state)
 
 
+class Express(Bucket):
+    """Mountpoint for S3 Express One Zone: it renames files, onto others only if it overwrites."""
+
+    def check_call(self, event, arguments):
+        if event != "os.rename" or not self._contains(source := _resolve(arguments[0])):
+            super().check_call(event, arguments)
+            return
+        source.lstat()
+        target = _resolve(arguments[1])
+        if not self._contains(target):
+            _fail(errno.EXDEV)
+        if source.is_dir():
+            _fail(errno.EPERM)
+        if target.exists() and not self._overwrites:
+            _fail(errno.EEXIST)
+        self._record()
+        self._emptied.add(source.parent)
+
+
 class GcsFuse(Bucket):
     """Renames files, but no directory that has any, and has no hard links."""
 
@@ -118,6 +138,14 @@ class GcsFuse(Bucket):
                 _fail(errno.ENOSYS)
             if path.is_dir() and any(path.iterdir()):
                 _fail(errno.EMFILE)
+
+
+MOUNTS = {
+    "general": Bucket,
+    "express": Express,
+    "express with overwriting": functools.partial(Express, overwrites=True),
+}
+"""Mountpoint with the options that the manual recommends."""
 
 
 def read_files(root):

@@ -184,6 +184,10 @@ def _copy_save(directory: Path, suffix: str, target: Path, new_suffix: str) -> N
         return
     content = index.read_bytes()
     save_id = index_files.get_save_id(index) or storage.identify_save(content)
+    if target == directory and index_files.get_save_id(index) is not None:
+        # A rename is followed by deleting the numbered indexes, oldest first. If this were not the
+        # newest one, a kill in between would leave only the save that it replaces.
+        index_files.write_numbered(index_files.choose_numbered(target, save_id), content)
     index_files.write_index(index_files.choose_numbered(target, save_id), content, [])
 
 

@@ -29,12 +29,12 @@ def check_bucket(client: Client, trainer: Any) -> Abilities:
     """Return what ``output_dir`` can do, and warn of the saves that would fail there."""
     directory = Path(trainer.args.output_dir)
     abilities = probe_directory(directory)
-    if abilities.renames or trainer.args.save_strategy == "no":
+    if trainer.args.save_strategy == "no":
         return abilities
     plugin = getattr(trainer.accelerator.state, "fsdp_plugin", None)
     is_sharded = "SHARDED" in str(getattr(plugin, "state_dict_type", ""))
-    if is_sharded and not client.session.local_rank:  # a subclass may write them elsewhere
-        _LOG.warning(
+    if is_sharded and not (abilities.renames_to_new_names or client.session.local_rank):
+        _LOG.warning(  # a subclass may write them elsewhere
             "%s cannot rename files, which FSDP's sharded checkpoints need, so the Trainer's own "
             "save will fail: set state_dict_type to FULL_STATE_DICT in fsdp_config, or use "
             "another output_dir",

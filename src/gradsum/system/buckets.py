@@ -2,7 +2,8 @@
 
 Mountpoint for S3 renames nothing, and writes each file once, from its start to its end. It
 overwrites and deletes only with flags. A directory vanishes with its last file, even one that was
-made by ``mkdir``. gcsfuse renames files, but by default no directory.
+made by ``mkdir``. On S3 Express One Zone it renames files, but onto an existing one only with the
+flag for overwriting. gcsfuse renames files, but by default no directory.
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ ALLOW_DELETE: Final = "mount the bucket with the right to delete, such as mount-
 
 
 class Abilities(NamedTuple):
-    """What a file system can do to an existing file."""
+    """What a file system can do to an existing file. ``renames`` includes replacing another."""
 
     renames: bool = True
     overwrites: bool = True
     deletes: bool = True
+    renames_to_new_names: bool = True
 
 
 def probe_directory(directory: Path) -> Abilities:
@@ -52,14 +54,19 @@ def _try_operations(folder: Path) -> Abilities:
     renamed = probe.with_suffix(".renamed")
     try:
         probe.write_bytes(b"1")  # an empty file would be uploaded only after it is closed
-        if _is_supported(lambda: probe.replace(renamed)):
-            renamed.unlink()
-            return Abilities()
+        renames_to_new_names = _is_supported(lambda: probe.replace(renamed))
+        if renames_to_new_names:
+            probe.write_bytes(b"1")
+        if not _is_supported(lambda: probe.open("ab").close()):  # so this is Mountpoint
+            _keep_directory(folder)
+        if renames_to_new_names and _is_supported(lambda: probe.replace(renamed)):
+            return Abilities(deletes=try_unlink(renamed))
         overwrites = _is_supported(lambda: probe.write_bytes(b"2"))
         _keep_directory(folder)
-        return Abilities(False, overwrites, try_unlink(probe))
+        return Abilities(False, overwrites, try_unlink(probe), renames_to_new_names)
     finally:
         try_unlink(probe)
+        try_unlink(renamed)
 
 
 def _keep_directory(folder: Path) -> None:

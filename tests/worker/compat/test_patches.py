@@ -88,7 +88,8 @@ def test_every_file_with_private_names_is_checked():
 
 
 def test_the_private_names_of_pyzmq_exist():
-    assert targets.find_private_names("last_at_exit") <= set(dir(zmq_collector))
+    own = {"_function", "_pid"}
+    assert targets.find_private_names("last_at_exit") - own <= set(dir(zmq_collector))
 
 
 def test_the_manual_is_current():

@@ -13,7 +13,7 @@ from gradsum.worker.checkpoint.index_files import list_numbered
 from tests.promises.models import flatten, make_mlp
 from tests.samples.bucket import make as make_bucket
 from tests.samples.v0_6_0 import make_loop
-from tests.support.bucket import Bucket, read_files, write_files
+from tests.support.bucket import MOUNTS, Bucket, read_files, write_files
 
 UNFINISHED = "gradsum-step-8-epoch-0"
 NAMES = {8: UNFINISHED, 6: "", 3: ".metadata.previous"}
@@ -59,6 +59,22 @@ def test_a_kill_at_any_change_resumes_the_last_complete_save(tmp_path, caplog, d
             first, resumed = train(left.root, seed=1 if list_steps(left.root) else 0)
         assert resumed == weights and list_steps(left.root) == [10, 9]
         assert not deletes or len(read_files(left.root)) == 5, sorted(read_files(left.root))
+        firsts.append(first)
+    assert firsts == sorted(firsts) and set(firsts) == {0, 3, 6, 9}
+    assert "skipping" not in caplog.text and "kept in" not in caplog.text
+
+
+@pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["express", "express with overwriting"])
+def test_a_save_that_was_killed_is_repeated_on_s3_express(tmp_path, caplog, kind, stride):
+    _, weights = train(tmp_path / "disk")
+    with MOUNTS[kind](tmp_path / "bucket", records=True) as bucket:
+        train(bucket.root, 9)
+    firsts = []
+    for number, files in enumerate([*bucket.remains[::stride], bucket.remains[-1]]):
+        with MOUNTS[kind](write_files(tmp_path / str(number), files)) as left:
+            first, resumed = train(left.root, seed=1 if list_steps(left.root) else 0)
+        assert resumed == weights and list_steps(left.root) == [10, 9]
         firsts.append(first)
     assert firsts == sorted(firsts) and set(firsts) == {0, 3, 6, 9}
     assert "skipping" not in caplog.text and "kept in" not in caplog.text
@@ -112,7 +128,8 @@ def test_a_damaged_save_is_skipped_for_the_one_before(tmp_path, caplog, damaged)
 
 @pytest.mark.parametrize("is_numbered", [False, True])
 @pytest.mark.parametrize("moved", [[6], [3], [8, 6, 3]], ids=str)
-def test_a_kill_while_saves_are_set_aside_loses_nothing(tmp_path, moved, is_numbered):
+@pytest.mark.parametrize("kind", MOUNTS)
+def test_a_kill_while_saves_are_set_aside_loses_nothing(tmp_path, kind, moved, is_numbered):
     run = shutil.copytree(make_loop.FOLDER, tmp_path / "run")
     if is_numbered:
         with Bucket(other := tmp_path / "other"):
@@ -120,7 +137,7 @@ def test_a_kill_while_saves_are_set_aside_loses_nothing(tmp_path, moved, is_numb
         shutil.copytree(run / UNFINISHED, other / UNFINISHED)
         run = other
     weights = load_weights(run / UNFINISHED)
-    with Bucket(run, records=True) as bucket:
+    with MOUNTS[kind](run, records=True) as bucket:
         (run / "kept").mkdir()
         autosave_files.move_saves(run, [run / NAMES[step] for step in moved], run / "kept")
     for number, files in enumerate(bucket.remains):
@@ -133,10 +150,11 @@ def test_a_kill_while_saves_are_set_aside_loses_nothing(tmp_path, moved, is_numb
 
 
 @pytest.mark.parametrize("deletes", [True, False])
-def test_a_survivors_save_counts_only_when_whole(tmp_path, deletes):
-    with Bucket(tmp_path / "bucket", deletes=deletes):
+@pytest.mark.parametrize("kind", MOUNTS)
+def test_a_survivors_save_counts_only_when_whole(tmp_path, kind, deletes):
+    with MOUNTS[kind](tmp_path / "bucket", deletes=deletes):
         _, weights = train(scratch := tmp_path / "bucket/_saving-2-0/scratch", 2)
-    with Bucket(tmp_path / "bucket", deletes=deletes, records=True) as bucket:
+    with MOUNTS[kind](tmp_path / "bucket", deletes=deletes, records=True) as bucket:
         autosave_files.move_folder(scratch, bucket.root / "gradsum-step-2-epoch-0")
     counts = []
     for number, files in enumerate(bucket.remains):
