@@ -150,6 +150,14 @@ def _contradiction(
             hint="the journal could not be written at that time, or it is an "
             "old copy: start the job again",
         )
+    if member.is_worker and message.table > len(job.registry.table):
+        return ProtocolError(
+            f"{member.name} knows {message.table} tensors, but this coordinator's journal ends at "
+            f"{len(job.registry.table)}",
+            peer=member.name,
+            hint="the journal could not be written at that time, or it is an "
+            "old copy: start the job again",
+        )
     if job.registry.table.digest_at(message.table) not in (None, message.digest):
         return ProtocolError(
             f"the tensor table of {member.name} differs from the coordinator's in its "

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import logging
 import os
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.errors import ConfigError
-from gradsum.scheduler.journal.encoding import HEAD, frame, read
+from gradsum.scheduler.journal.encoding import HEAD, JournalContents, frame, read
 from gradsum.scheduler.journal.memory import MemoryLog
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.system.durability import create_beside, sync_directory
@@ -28,6 +29,10 @@ _LOG = logging.getLogger("gradsum.coordinator")
 RETRY: Final = 1.0  # seconds between two attempts to rewrite the file after a failure
 
 SLACK: Final = 1 << 20  # bytes that the file may exceed twice its compacted length
+
+
+class DamagedJournal(ConfigError):
+    """The content of a journal is corrupt, or has a format that this release does not know."""
 
 
 class JournalFile:
@@ -46,18 +51,17 @@ class JournalFile:
         self._size = self._limit = 0
         self._retry = float("-inf")
         try:
-            self._file = _locked(path)
-            self._memory = MemoryLog(self._file) if is_memfd(path) else None
-            data = self._memory.read() if self._memory else path.read_bytes()
-            found = read(data)
+            with contextlib.ExitStack() as on_error:
+                self._file = _locked(path)
+                on_error.callback(os.close, self._file)
+                self._memory = MemoryLog(self._file) if is_memfd(path) else None
+                data = self._memory.read() if self._memory else path.read_bytes()
+                found = _decode(path, data)
+                on_error.pop_all()
         except OSError as error:
             raise ConfigError(
                 f"cannot open journal {path}: {error.strerror}",
                 hint="--journal must name a writable file on a local disk",
-            ) from None
-        except ConfigError as error:
-            raise ConfigError(
-                f"cannot use journal {path}: {error.message}", hint=error.hint
             ) from None
         for record in found.records:
             self.durable.apply(record)
@@ -71,6 +75,11 @@ class JournalFile:
     def close(self) -> None:
         """Close and unlock the journal file, so that another coordinator can open it."""
         os.close(self._file)
+
+    def delete(self) -> None:
+        """Close and remove the journal of a job that has ended."""
+        self.close()
+        self.path.unlink(missing_ok=True)
 
     def append(self, record: Any) -> None:
         """Queue a journal record for the next ``flush``.
@@ -150,6 +159,36 @@ class JournalFile:
         sync_directory(self.path.parent)
 
 
+class JournalFiles:
+    """Opens the jobs' journals beside that of ``--journal``. An error raises ConfigError."""
+
+    def open(self, path: Path) -> JournalFile | None:
+        """Open a journal with the state that it holds."""
+        return JournalFile(path)
+
+    def create(self, path: Path) -> JournalFile | None:
+        """Open an empty journal."""
+        path.unlink(missing_ok=True)
+        return JournalFile(path)
+
+
+def peek(path: Path) -> DurableState:
+    """Return the state in a journal without locking it, or an empty one if it cannot be read."""
+    durable = DurableState()
+    with contextlib.suppress(OSError, ConfigError):
+        for record in read(path.read_bytes()).records:
+            durable.apply(record)
+    return durable
+
+
+def _decode(path: Path, data: bytes) -> JournalContents:
+    try:
+        return read(data)
+    except ConfigError as error:
+        text = f"cannot use journal {path}: {error.message}"
+        raise DamagedJournal(text, hint=error.hint) from None
+
+
 def _open(path: Path) -> int:
     append = 0 if is_memfd(path) else os.O_APPEND
     return os.open(path, os.O_RDWR | os.O_CREAT | append | os.O_CLOEXEC, 0o600)
@@ -173,7 +212,7 @@ def _locked(path: Path) -> int:
         except BlockingIOError:
             os.close(file)
             raise ConfigError(
-                f"it is in use by {_holder(path)}",
+                f"cannot use journal {path}: it is in use by {_holder(path)}",
                 hint="stop that coordinator first, or give this one its own journal",
             ) from None
         except OSError:
@@ -186,10 +225,5 @@ def _locked(path: Path) -> int:
 
 def _holder(path: Path) -> str:
     """Return the process that last wrote to a journal."""
-    durable = DurableState()
-    try:
-        for record in read(path.read_bytes()).records:
-            durable.apply(record)
-    except (OSError, ConfigError):
-        return "another process"
-    return durable.service.holder if durable.service else "another coordinator that is starting"
+    service = peek(path).service
+    return service.holder if service else "another process"

@@ -16,7 +16,7 @@ from gradsum.proto.codec import Codec
 from gradsum.proto.control import Hello, JobEnd
 from gradsum.proto.plans import Fence, PlanMessage
 from gradsum.scheduler.members.gather import MAX_RESULTS
-from gradsum.scheduler.members.member import SERVER
+from gradsum.scheduler.members.member import SERVER, WORKER
 
 
 class Service(NamedTuple):
@@ -125,6 +125,13 @@ class DurableState:
     taught: dict[str, Taught] = field(default_factory=dict)
     answers: dict[str, Answer] = field(default_factory=dict)
     receipts: dict[int, bytes] = field(default_factory=dict)  # by rank
+
+    @property
+    def job(self) -> str:
+        """The name of the job that runs or waits for its members, or "" if there is none."""
+        if self.plan is not None:
+            return self.plan.job
+        return next((seat.hello.job for seat in self.seats.values() if seat.role == WORKER), "")
 
     def apply(self, record: Any) -> None:
         """Apply one journal record to the state."""

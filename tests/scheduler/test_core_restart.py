@@ -307,7 +307,12 @@ def test_a_process_of_the_next_job_waits_until_the_last_one_is_known_to_be_over(
     driver.back(b"s0")
     driver.send(b"x0", hello("worker", 0, pid=900))
     assert not driver.got(b"x0", Refusal)
-    driver.wait(driver.config.lease + driver.config.end_grace + 1.0, beat=(b"s0",))
+    for _ in range(int(driver.config.lease) + 1):  # a worker repeats its Hello every second
+        assert not driver.over()
+        driver.wait(1.0, beat=(b"s0",))
+        driver.send(b"x0", hello("worker", 0, pid=900))
+        if driver.got(b"x0", Welcome):
+            break
     assert driver.over() == [True]
     assert driver.last(b"x0", Welcome).rank == 0
     assert isinstance(hello(), Hello)

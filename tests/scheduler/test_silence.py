@@ -5,7 +5,6 @@ import pytest
 from gradsum.proto.control import (
     Failed,
     Heartbeat,
-    MemberReport,
     Pulse,
     Refusal,
     StatusQuery,
@@ -16,55 +15,8 @@ from gradsum.proto.member_protocol import WORKER_SILENCE
 from gradsum.proto.plans import PlanAck, PlanMessage
 
 from .driver import CoreDriver, hello
-from .service_driver import ServiceDriver, pulse
-
-WORKERS, SERVER = (b"a0", b"a1"), (b"s0",)
-ALL = (*WORKERS, *SERVER)
-services = pytest.mark.parametrize("jobs", [0, 1])
-
-
-class Service(ServiceDriver):
-    """Job a runs on the operator's server, with or without ``--jobs``."""
-
-    def __init__(self, jobs, is_patient=False, serves_once=False, **config):
-        if jobs:
-            super().__init__(jobs, **config)
-        else:
-            CoreDriver.__init__(self, **config)
-        self.report = MemberReport(extends_lease=is_patient)
-        self.omits_report = False
-        self.served = self.now  # when the server last heard a worker
-        self.server(0, host="cpu", auto_relay=serves_once)
-        self.run("a")
-        self.wait(3, beat=ALL)
-        self.clear()
-
-    def beat(self, peer, step=0, epoch=1):
-        info, report = {}, MemberReport()
-        if peer.startswith(b"a"):
-            self.served, report = self.now, self.report
-        elif not self.omits_report:
-            info = {WORKER_SILENCE: self.now - self.served}
-        self.send(peer, Heartbeat(self.tokens[peer], 0, 1, 0, b"", 0.0, info, report))
-
-    def reconnect(self, peer):
-        self.tokens[peer + b"'"] = self.tokens[peer]
-        return peer + b"'"
-
-    def ask(self, seconds, beat=SERVER, each_second=lambda: None, name="b", **changes):
-        """Repeat a new worker's Hello. Return its Welcome, its Refusal, or its last Waiting."""
-        greeting = hello("worker", 0, job=name, world=2, host="new")._replace(**changes)
-        for _ in range(seconds):
-            self.send(b"new", greeting)
-            if answers := self.got(b"new", Welcome) + self.got(b"new", Refusal):
-                return answers[0]
-            self.wait(1, beat=beat)
-            each_second()
-        return self.last(b"new", Waiting)
-
-    @property
-    def lost(self):
-        return [text for text in self.logs() if " ended: " in text]
+from .service_driver import pulse
+from .silent_service import ALL, SERVER, Service, services
 
 
 @services
@@ -254,3 +206,30 @@ def test_a_job_that_dies_with_its_own_server_is_no_outage(jobs):
         service.close(peer)
     service.wait(6)
     assert "its connection closed" in service.lost[0]
+
+
+def _start_with_relay():
+    """Return a job whose workers push to a relay, and a function that lets its daemons report."""
+    driver = CoreDriver(reclaim_after=12.0, lease=600.0)
+    driver.send(b"r0", hello("relay", data="tcp://127.0.0.1:1", control="tcp://127.0.0.1:2"))
+    driver.gather_members()
+    driver.acknowledge()
+    driver.send(b"r0", PlanAck(1))
+    assert driver.last(b"w0", PlanMessage).machines
+
+    def report(relay_info):
+        for peer, info in (b"s0", {WORKER_SILENCE: 0.1}), (b"r0", relay_info):
+            driver.send(peer, Heartbeat(driver.tokens[peer], 0, 1, 0, b"", 0.0, info))
+
+    return driver, report
+
+
+@pytest.mark.parametrize("relay", ["hears nobody", "hears a worker", "of 0.9.0"])
+def test_e18_a_relay_counts_only_while_it_hears_a_worker(relay):
+    driver, report = _start_with_relay()
+    for seconds in range(15):
+        silence = float(seconds) if relay == "hears nobody" else 0.1
+        report({} if relay == "of 0.9.0" else {WORKER_SILENCE: silence})
+        driver.wait(1)
+    driver.send(b"new", hello("worker", 0, pid=7))
+    assert bool(driver.got(b"new", Welcome)) == (relay == "hears nobody")

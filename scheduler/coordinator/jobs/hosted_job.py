@@ -4,7 +4,7 @@ An exception in one core is logged and its event skipped, without affecting othe
 
 With ``--journal FILE``, each job has its own file next to FILE, named by a hash of the job's name
 and deleted when the job ends. FILE itself holds the service's ID and is locked while the
-coordinator runs.
+coordinator runs. Default journals have only the jobs' files.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from gradsum.proto.control import Dump, Hello
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.durable_state import DurableState, Service
+from gradsum.scheduler.journal.file import JournalFile, JournalFiles
+from gradsum.scheduler.members.durable_state import Service
 from gradsum.scheduler.members.events import Action, Event, Log, Received
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import SERVER, WORKER
@@ -92,6 +92,11 @@ class HostedJob:
         return not self.over and self.core.phase not in (JobPhase.IDLE, JobPhase.FAILED)
 
     @property
+    def awaits_workers(self) -> bool:
+        """Whether the job comes from a journal, and none of its workers is back (E20)."""
+        return self.core.silence.resumed.awaits_workers
+
+    @property
     def missing_servers(self) -> int:
         """How many servers the job still needs, also to replace those that are draining."""
         if not self.is_open:
@@ -130,6 +135,7 @@ class JobFactory(NamedTuple):
         configure: Returns the configuration for a world size.
         evicted: Counts lost members over all jobs, including finished ones.
         shares: Bandwidth weights by job name pattern. The first match wins.
+        files: Opens the jobs' journals, whose names begin with that of ``journal``.
     """
 
     name: str
@@ -139,6 +145,7 @@ class JobFactory(NamedTuple):
     journal: Path | None = None
     evicted: dict[str, int] | None = None
     shares: Sequence[tuple[str, float]] = ()
+    files: JournalFiles = JournalFiles()
 
     def begin(self, job: str, workers: int, now: float) -> HostedJob:
         """Create a new job.
@@ -149,8 +156,7 @@ class JobFactory(NamedTuple):
         if self.journal is None:
             return self._create(job, config, None, now)
         path = self.journal.with_name(f"{self.journal.name}.{_hash(job)}")
-        path.unlink(missing_ok=True)
-        return self._create(job, config, path, now)
+        return self._create(job, config, self.files.create(path), now)
 
     def resume(self, now: float) -> Iterator[HostedJob]:
         """Yield the jobs found in the journals, logging and skipping corrupt files."""
@@ -158,44 +164,33 @@ class JobFactory(NamedTuple):
             return
         for path in _find_job_journals(self.journal):
             try:
-                file = JournalFile(path)
+                file = self.files.open(path)
             except ConfigError as error:
                 _LOG.error("a job cannot be resumed: %s", error)
                 continue
-            job, service = _job_in(file.durable), file.durable.service
+            if file is None:
+                continue
+            job = file.durable.job
+            service = file.durable.service
             if not job or service is None:
-                file.close()
-                path.unlink()
+                file.delete()
                 continue
             config = replace(self._config(job, service.workers), servers=service.servers)
             _LOG.info("job %r is resumed", job)
-            yield self._create(job, config, path, now, file)
+            yield self._create(job, config, file, now)
 
     def _config(self, job: str, workers: int) -> Config:
         fitting = (share for pattern, share in self.shares if fnmatchcase(job, pattern))
         return replace(self.configure(workers), one_job=True, share=next(fitting, 1.0))
 
-    def _create(
-        self,
-        job: str,
-        config: Config,
-        path: Path | None,
-        now: float,
-        file: JournalFile | None = None,
-    ) -> HostedJob:
+    def _create(self, job: str, config: Config, file: JournalFile | None, now: float) -> HostedJob:
         core = CoordinatorCore(config, self.name, self.make_token)
         if self.evicted is not None:
             core.members.evicted = self.evicted
-        if path is None:
+        if file is None:
             return HostedJob(job, core, core.step)
-        journal = file or JournalFile(path)
-
-        def drop() -> None:
-            journal.close()
-            path.unlink(missing_ok=True)
-
-        step = JournaledCore(core, journal, self.holder, now).step
-        return HostedJob(job, core, step, journal.close, drop, run=core.members.run)
+        step = JournaledCore(core, file, self.holder, now).step
+        return HostedJob(job, core, step, file.close, file.delete, run=core.members.run)
 
 
 def claim_journal(file: JournalFile, servers: int, holder: str, fresh: str, now: float) -> str:
@@ -238,10 +233,3 @@ def _find_job_journals(journal: Path) -> list[Path]:
 
 def _hash(job: str) -> str:
     return hashlib.sha256(job.encode(errors="replace")).hexdigest()[:32]
-
-
-def _job_in(durable: DurableState) -> str:
-    """Return the name of the job in a journal, "" for none."""
-    if durable.plan is not None:
-        return durable.plan.job
-    return next((seat.hello.job for seat in durable.seats.values() if seat.role == WORKER), "")

@@ -451,7 +451,8 @@ class ServiceCore:
         since, obstacle = needy.short_since, ""
         holders = [] if since is None else list_server_holders(needy, self.active)
         if holders and (count_coming(needy, self.active) or find_lender(needy, self.active)):
-            holders = []
+            # A job whose workers are not back may never finish giving a server back.
+            holders = [job for job in holders if job.awaits_workers]
         if since is not None and (silence := judge_jobs(holders, since)) is not None:
             obstacle = f"the job that holds the servers is silent, and {silence.outlook}"
         needy.core.explain_wait(obstacle)
