@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import logging
 import os
+import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -40,8 +43,16 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # so would numpy's, after every import
 os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
 
+_STATE = pytest.StashKey[str]()
+_TEST_NUMBERS = itertools.count()
+
 
 def pytest_configure(config):
+    # Coordinators keep their default journals here, and not in the developer's home directory.
+    config.stash[_STATE] = state = tempfile.mkdtemp(prefix="gradsum-state-")
+    config.add_cleanup(lambda: shutil.rmtree(state, ignore_errors=True))
+    os.environ["XDG_STATE_HOME"] = state
+    os.environ.pop("STATE_DIRECTORY", None)
     # Linux may share the cores equally among sessions. Each process of a job has its own, so the
     # proxies and ranks within pytest's workers would starve if all of them shared one.
     if hasattr(config, "workerinput"):
@@ -61,6 +72,8 @@ def pytest_collection_finish():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     with freezing_imports(), pytest.MonkeyPatch.context() as patch:
+        state = Path(item.config.stash[_STATE], str(next(_TEST_NUMBERS)))
+        patch.setenv("XDG_STATE_HOME", str(state))  # no test resumes the job of another
         if item.get_closest_marker("fresh"):  # also for the fixtures that this test sets up
             patch.setenv(forks.SWITCH, "0")
         return (yield)

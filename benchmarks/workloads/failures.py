@@ -154,6 +154,7 @@ class KilledNode(Workload):
         env |= {"GRADSUM_COORDINATOR": service, "TORCHFT_LIGHTHOUSE": f"http://{service}"}
         env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # else a restart reads stale addresses
         env["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # a warning for each address without a name
+        env["STATE_DIRECTORY"] = str(self._run)  # for the journal of this round's coordinator
         process = subprocess.Popen(
             [sys.executable, *words],
             stdin=subprocess.DEVNULL,

@@ -22,6 +22,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -39,6 +40,7 @@ from gradsum.proto.control import (
     Dump,
     Ending,
     EndingReport,
+    Heartbeat,
     HeartbeatReply,
     Hello,
     Meet,
@@ -53,6 +55,7 @@ from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.proto.transport.liveness import is_greeting
+from gradsum.proto.transport.network_id import identify_network
 from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
@@ -86,7 +89,8 @@ from gradsum.scheduler.coordinator.key_rules import check_key
 from gradsum.scheduler.coordinator.meetings import Meetings
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.own_status import OwnStatus
-from gradsum.scheduler.journal.file import JournalFile
+from gradsum.scheduler.journal.default import DefaultJournals, find_folder, warn_no_journal
+from gradsum.scheduler.journal.file import JournalFile, JournalFiles
 from gradsum.scheduler.journal.health import JournalHealth
 from gradsum.scheduler.members.admission import decode
 from gradsum.scheduler.members.events import (
@@ -125,6 +129,8 @@ member is declared unresponsive.
 
 LINGER_MS: Final = 1000  # time allowed for flushing messages at exit
 
+_ADOPTED: Final = -1  # no exit code: the daemon has taken over journals, and is built anew
+
 
 def run(
     settings: Settings,
@@ -156,7 +162,8 @@ def run(
         port_file: File to write the bound address to.
         elastic: Minimum and maximum workers. A minimum of 0 means fixed membership, and a maximum
             of 0 means the initial number.
-        journal: File in which to persist state, and from which to resume.
+        journal: File in which to persist state, and from which to resume. By default, one in the
+            user's state directory.
         jobs: Maximum concurrent jobs, or 0 for a single-job coordinator.
         shares: Bandwidth weights by job name pattern.
         outlives_job: On SIGTERM, wait for the end of a running job.
@@ -186,23 +193,43 @@ def run(
     config = config_of(settings, workers or least, servers, elastic, learnt, min_servers)
     config = replace(config, runs_once=once)
     file = None if journal is None else JournalFile(journal)
-    service = None
+    create_service = None
     if jobs:
         terms = ServiceLimits(jobs, servers, workers, config.elastic, min_servers)
-        service = _create_service(settings, terms, elastic, learnt, journal, file, shares)
+        create_service = partial(_create_service, settings, terms, elastic, learnt, shares)
     elif journal is not None and file is not None:
         require_no_hosted_job(journal)
         require_same_size(file.durable, config)
+    command = None
+    # Nobody finds a coordinator again on a port that the system chooses, and a launcher passes
+    # --journal if it restarts its own.
+    if journal is None and port and not settings.launcher and not stands_by:
+        command = (PROTOCOL, host, port, workers, servers, elastic, jobs > 0)
     open_files.raise_soft_limit()
     if shortage := open_files.limit_warning(config.places):
         _LOG.warning("%s", shortage)
-    with contextlib.ExitStack() as sockets:
-        daemon = CoordinatorDaemon(
-            sockets, settings, host, port, config, once, tune_file, file, service, stands_by
-        )
-        for other in other_hosts:
-            daemon.listen_also(other, insecure=settings.insecure)
-        return uvloop.run(daemon.serve(port_file, outlives_job))
+    while True:
+        with contextlib.ExitStack() as sockets:
+            daemon = CoordinatorDaemon(
+                sockets,
+                settings,
+                host,
+                port,
+                config,
+                once,
+                tune_file,
+                file,
+                create_service,
+                stands_by,
+                command,
+            )
+            for other in other_hosts:
+                daemon.listen_also(other, insecure=settings.insecure)
+            code = uvloop.run(daemon.serve(port_file, outlives_job))
+            if code != _ADOPTED:
+                # The loop has removed its handlers, and a closing terminal sends SIGHUP twice.
+                signal.signal(signal.SIGHUP, signal.SIG_IGN)
+                return code
 
 
 def _create_service(
@@ -210,9 +237,8 @@ def _create_service(
     terms: ServiceLimits,
     elastic: tuple[int, int],
     learnt: Mapping[str, TuneRecord],
-    journal: Path | None,
-    file: JournalFile | None,
     shares: Sequence[tuple[str, float]],
+    journal: JournalFile | DefaultJournals | None,
 ) -> ServiceCore:
     """Create the core of a multi-job service and resume the jobs in its journals."""
 
@@ -221,20 +247,44 @@ def _create_service(
         bounds = min(least, workers), max(most, workers) if most else 0
         return config_of(settings, workers, terms.servers, bounds, learnt, terms.min_servers)
 
-    now, name = time.monotonic(), secrets.token_hex(8)
+    now = time.monotonic()
+    name = secrets.token_hex(8)
     holder = f"pid {os.getpid()} on {socket.gethostname()}"
-    if file is not None:
-        name = claim_journal(file, terms.servers, holder, name, now)
+    files = JournalFiles()
+    if isinstance(journal, DefaultJournals):
+        name = journal.read_coordinator_id() or name
+        files = journal
+    elif journal is not None:
+        name = claim_journal(journal, terms.servers, holder, name, now)
     maker = JobFactory(
         name,
         holder,
         configure,
         lambda: secrets.token_bytes(16),
-        journal,
+        None if journal is None else journal.path,
         dict.fromkeys(ROLES, 0),
         shares,
+        files,
     )
     return ServiceCore(terms, name, maker.begin, maker.resume(now))
+
+
+def _open_default_journals(
+    sockets: contextlib.ExitStack, command: object, address: Address, keys: Keys | None
+) -> DefaultJournals | None:
+    """Return the default journals of the coordinator that has just bound ``address``.
+
+    They are closed before the socket, so the next process that binds the address can lock them.
+    """
+    folder = find_folder(os.environ)
+    if folder is None:
+        warn_no_journal("neither HOME nor XDG_STATE_HOME names a directory")
+        return None
+    key = b"" if keys is None else keys.public
+    place = (identify_network(), str(address), key)
+    journals = DefaultJournals(folder, (command, key), place, time.time())
+    sockets.callback(journals.close)
+    return journals
 
 
 def _offer_private_key(
@@ -271,12 +321,14 @@ class CoordinatorDaemon:
         once: bool,
         tune_file: TuneFile | None,
         journal: JournalFile | None,
-        service: ServiceCore | None = None,
+        create_service: Callable[[JournalFile | DefaultJournals | None], ServiceCore] | None = None,
         stands_by: bool = False,
+        command: object = None,
     ) -> None:
         """Set up the coordinator's state machine and bind its sockets.
 
-        If ``service`` is given, that multi-job state machine is used instead of a single-job one.
+        ``create_service`` builds a multi-job state machine, to use instead of a single-job one.
+        With ``command``, which is what a restart must repeat, it keeps default journals.
         ``sockets`` closes all that was opened, also if a later step fails: terminating a ZeroMQ
         context blocks while one of its sockets is open.
         """
@@ -315,15 +367,24 @@ class CoordinatorDaemon:
         self._origin = {"launched": True} if settings.launcher else {}  # by node 0 of its job
         self._tune_file = tune_file
         self._journal = journal
-        self._limits = None if service is None else ConnectionLimits()
+        self._limits = None if create_service is None else ConnectionLimits()
         owner = (settings.launcher or "") if stands_by else ""
         self._has_roles = keys is not None and not keys.is_private
         self._owner_key = _identify_worker_key(keys) if stands_by else ""
-        self._core = service or self._one_job(config, journal, owner)
-        self._step = self._core.step
-        if journal is not None and isinstance(self._core, CoordinatorCore):
-            holder = f"pid {os.getpid()} on {socket.gethostname()}, listening on {self._address}"
-            self._step = JournaledCore(self._core, journal, holder, time.monotonic()).step
+        self._defaults = None
+        if command is not None:
+            self._defaults = _open_default_journals(sockets, command, self._address, keys)
+        self._core: CoordinatorCore | ServiceCore
+        self._step: Callable[[Event, float], list[Action]]
+        if create_service is None:
+            self._create_core(owner)
+        else:
+            self._core = create_service(journal or self._defaults)
+            self._step = self._core.step
+        if self._defaults is not None:
+            self._defaults.try_writing()
+        self._has_adopted = False
+        self._is_leftover = self._awaits_default_job()
         self._tables = table_directory.TableDirectory(settings.lease)
         self._meetings = Meetings(is_elastic=config.elastic)
         self._endings = Endings(settings.lease)
@@ -331,7 +392,9 @@ class CoordinatorDaemon:
         core = self._core
         self._view = view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
         health = None if journal is None else JournalHealth(journal)
-        self._monitoring = CoordinatorMonitoring(http, view, self._tables, health)
+        self._monitoring = CoordinatorMonitoring(
+            http, view, self._tables, health, self._has_default_journal
+        )
         self._own_status = OwnStatus(view, self._monitoring.extend, is_launched=config.is_launched)
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0
@@ -353,12 +416,21 @@ class CoordinatorDaemon:
         bind_also(self._router, address, safe=insecure or protects_network(self._authenticator))
         self._guard.addresses.add(address)
 
-    @staticmethod
-    def _one_job(
-        config: Config, journal: JournalFile | None, owner: str
-    ) -> CoordinatorCore | ServiceCore:
+    def _create_core(self, owner: str) -> None:
+        """Create the state machine of a single job, and resume the job in its journal."""
+        journal = self._journal
+        if self._defaults is not None:
+            journal = self._defaults.open(self._defaults.path)
         name = read_coordinator_id(journal) or secrets.token_hex(8)
-        return CoordinatorCore(config, name, lambda: secrets.token_bytes(16), owner)
+        core = CoordinatorCore(self._config, name, lambda: secrets.token_bytes(16), owner)
+        self._core = core
+        self._step = core.step
+        if journal is None:
+            return
+        holder = f"pid {os.getpid()} on {socket.gethostname()}, listening on {self._address}"
+        self._step = JournaledCore(core, journal, holder, time.monotonic()).step
+        if core.members.job is not None:
+            _LOG.info("job %r is resumed", core.members.job)
 
     def _announce(self, port_file: Path | None) -> None:
         """Publish the listening address on stdout and in the port file."""
@@ -380,11 +452,7 @@ class CoordinatorDaemon:
         """Serve until a signal or, with ``once``, until the job ends. Return the exit code."""
         loop = asyncio.get_running_loop()
         self._exit_code = loop.create_future()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stop, number)
-        if outlives_job:
-            loop.add_signal_handler(signal.SIGTERM, self._stop_after_job)
-        loop.add_signal_handler(signal.SIGUSR1, self._request_dumps)
+        self._handle_signals(loop, outlives_job=outlives_job)
         self._announce(port_file)
         self._monitoring.start()
         watched = (int(self._router.getsockopt(zmq.FD)), self._disconnects.descriptor)
@@ -485,6 +553,9 @@ class CoordinatorDaemon:
 
     def _admit(self, peer: bytes, message: object, key: str) -> None:
         """Take a message that has come with a key of this ID, if that key may send it."""
+        self._has_adopted = self._has_adopted or self._adopts_journals(message)
+        if self._has_adopted:
+            return  # members repeat their requests when they have reconnected
         several, refusal = self._limits is not None, None
         if self._has_roles:
             refusal = check_key(message, key, several=several, owner=self._owner_key)
@@ -540,8 +611,9 @@ class CoordinatorDaemon:
                     case JobOver(failed, outcome, owners):
                         self._monitoring.finish(outcome)
                         self._own_status.record_end(owners)
-                        if self._once:
+                        if self._once and not self._is_leftover:
                             self._exit(int(failed))
+            self._is_leftover = self._is_leftover and self._awaits_default_job()
 
     def _route(self, event: Event) -> list[Action]:
         """Pass an event to the core, the directory of table servers or both."""
@@ -625,29 +697,65 @@ class CoordinatorDaemon:
     def _dump(self, reason: str) -> None:
         self._recorder.write(reason, None, lambda: recorder.snapshot(self._core), lambda key: "")
 
-    def _stop_after_job(self) -> None:
-        if self._core.phase is JobPhase.RUNNING:
-            _LOG.info("SIGTERM: exiting when the job has ended")
+    def _handle_signals(self, loop: asyncio.AbstractEventLoop, *, outlives_job: bool) -> None:
+        terminate = self._stop_after_job if outlives_job else self._stop
+        loop.add_signal_handler(signal.SIGINT, self._stop, signal.SIGINT)
+        loop.add_signal_handler(signal.SIGTERM, terminate, signal.SIGTERM)
+        if self._config.is_launched:  # its workers need it to save, and then its launcher ends it
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        elif signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as it is under nohup
+            loop.add_signal_handler(signal.SIGHUP, terminate, signal.SIGHUP)
+        loop.add_signal_handler(signal.SIGUSR1, self._request_dumps)
+
+    def _stop_after_job(self, number: int) -> None:
+        if self._core.phase is JobPhase.RUNNING and not self._awaits_default_job():
+            _LOG.info("%s: exiting when the job has ended", signal.Signals(number).name)
             self._once = True
         else:
-            self._stop(signal.SIGTERM)
+            self._stop(number)
+
+    def _has_default_journal(self) -> bool:
+        return self._defaults is not None and not self._defaults.failure
+
+    def _awaits_default_job(self) -> bool:
+        """Return whether the only job comes from a default journal, and no worker is back.
+
+        It may have ended long ago, so it is not the job that ``--once`` or ``--outlive-job`` mean.
+        """
+        if self._defaults is None or not isinstance(self._core, CoordinatorCore):
+            return False
+        return self._core.silence.resumed.awaits_workers
+
+    def _adopts_journals(self, message: object) -> bool:
+        """Start over if a message comes from a job that has run before a reboot, and say so."""
+        if self._defaults is None or not isinstance(message, Heartbeat):
+            return False
+        if self._core.phase is not JobPhase.IDLE or not self._defaults.adopt(message.token):
+            return False
+        _LOG.info("a member of the job from before the restart is back; reading its journal")
+        if self._exit_code is not None and not self._exit_code.done():
+            self._exit_code.set_result(_ADOPTED)
+        return True
 
     def _stop(self, number: int) -> None:
-        """Handle SIGTERM and SIGINT.
+        """Handle SIGTERM, SIGHUP and SIGINT.
 
-        On SIGTERM with a journal, the job keeps running and a restarted coordinator resumes it.
-        Otherwise the job is aborted.
+        After the first two, a job with a journal keeps running and a restarted coordinator resumes
+        it. Otherwise the job is aborted.
         """
+        name = signal.Signals(number).name
         idle = self._core.phase is JobPhase.IDLE
-        if self._journal is not None and number == signal.SIGTERM and not idle:
+        has_journal = self._journal is not None or self._has_default_journal()
+        if has_journal and number != signal.SIGINT and not idle:
             _LOG.info(
-                "stopped by SIGTERM; the job continues, and a coordinator started with this "
-                "--journal will resume it"
+                "stopped by %s; the job continues, and a coordinator started with the same "
+                "command will resume it",
+                name,
             )
             self._exit(0)
             return
-        _LOG.info("stopped by %s", signal.Signals(number).name)
-        self._events.append(Stop(signal.Signals(number).name))
+        _LOG.info("stopped by %s", name)
+        self._events.append(Stop(name))
         self._process_events()
         self._exit(130 if number == signal.SIGINT else int(not idle))
 
