@@ -1,4 +1,4 @@
-"""Jobs whose members return late to a restarted coordinator, or never (E20)."""
+"""Jobs whose members return late to a restarted coordinator, or never (E18a)."""
 
 import pytest
 
@@ -76,7 +76,7 @@ def restart(tmp_path):
 @pytest.mark.parametrize(
     "config", [{}, {"lease": 600.0}, {"reclaim_after": 600.0}, {"min_workers": 1}]
 )
-def test_e20_a_job_that_does_not_return_makes_way(restart, jobs, heard, name, config):
+def test_e18a_a_job_that_does_not_return_makes_way(restart, jobs, heard, name, config):
     service = restart(jobs, **config)
     welcome = service.ask(13, beat=heard, name=name)
     assert isinstance(welcome, Welcome) and not welcome.late
@@ -86,14 +86,14 @@ def test_e20_a_job_that_does_not_return_makes_way(restart, jobs, heard, name, co
 
 
 @services
-def test_e20_a_job_that_has_long_been_away_makes_way_at_once(restart, jobs):
+def test_e18a_a_job_that_has_long_been_away_makes_way_at_once(restart, jobs):
     service = restart(jobs, lease=600.0)
     service.wait(30, beat=SERVER)
     assert isinstance(service.ask(1), Welcome)
 
 
 @services
-def test_e20_the_next_job_starts_on_a_new_server(restart, jobs):
+def test_e18a_the_next_job_starts_on_a_new_server(restart, jobs):
     service = restart(jobs, lease=600.0)
     for _ in range(13):
         service.server(1)
@@ -103,7 +103,7 @@ def test_e20_the_next_job_starts_on_a_new_server(restart, jobs):
     assert (plan.job, len(plan.servers)) == ("b", 1)
 
 
-def test_e20_a_job_that_does_not_return_gives_up_the_only_server(restart):
+def test_e18a_a_job_that_does_not_return_gives_up_the_only_server(restart):
     service = restart(2, lease=600.0)
     new = (service.worker("b", 0), service.worker("b", 1))
     service.wait(12, beat=(*SERVER, *new))
@@ -113,7 +113,7 @@ def test_e20_a_job_that_does_not_return_gives_up_the_only_server(restart):
 
 @services
 @pytest.mark.parametrize("heard", [(), SERVER])
-def test_e20_members_that_return_late_find_their_job(restart, jobs, heard):
+def test_e18a_members_that_return_late_find_their_job(restart, jobs, heard):
     service = restart(jobs)
     service.wait(300, beat=heard)
     service.wait(8, beat=(*heard, b"a0"))
@@ -122,7 +122,7 @@ def test_e20_members_that_return_late_find_their_job(restart, jobs, heard):
 
 
 @services
-def test_e20_members_that_return_in_time_keep_their_place(restart, jobs):
+def test_e18a_members_that_return_in_time_keep_their_place(restart, jobs):
     service = restart(jobs)
     service.ask(8, beat=())
     assert isinstance(service.ask(5, beat=ALL), Refusal)
@@ -130,7 +130,7 @@ def test_e20_members_that_return_in_time_keep_their_place(restart, jobs):
 
 
 @services
-def test_e20_a_job_that_its_server_hears_keeps_its_place(restart, jobs):
+def test_e18a_a_job_that_its_server_hears_keeps_its_place(restart, jobs):
     service = restart(jobs)
     for _ in range(60):
         service.served = service.now
@@ -141,14 +141,14 @@ def test_e20_a_job_that_its_server_hears_keeps_its_place(restart, jobs):
 
 @services
 @pytest.mark.parametrize("is_patient", [False, True])
-def test_e20_a_missing_rank_gets_the_time_that_the_job_allows(restart, jobs, is_patient):
+def test_e18a_a_missing_rank_gets_the_time_that_the_job_allows(restart, jobs, is_patient):
     service = restart(jobs, is_patient=is_patient)
     service.wait(60, beat=(*SERVER, b"a0"))
     assert bool(service.lost) is not is_patient
 
 
 @services
-def test_e20_nobody_is_awaited_beyond_stall_timeout(restart, jobs):
+def test_e18a_nobody_is_awaited_beyond_stall_timeout(restart, jobs):
     service = restart(jobs, stall_timeout=60.0)
     service.wait(59, beat=SERVER)
     assert not service.over()
