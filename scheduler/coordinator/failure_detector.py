@@ -169,7 +169,9 @@ class FailureDetector:
                 member.alive = min(now, member.alive + now - as_of)
         self._leases.update(as_of)
         self.cut_off.update(as_of, protects=self._is_protected())
-        deaf_since = self._checked if self.cut_off.awaits_member(as_of) else as_of
+        self.silence.resumed.update(as_of)
+        is_deaf = self.cut_off.awaits_member(as_of) or self.silence.resumed.awaits_server(as_of)
+        deaf_since = self._checked if is_deaf else as_of
         self._phases.rollout.discount_pause(now - min(deaf_since, as_of))
         self._checked = now
         recent = now - min(self._config.silence, self._config.lease)
@@ -195,7 +197,7 @@ class FailureDetector:
             return
         lease = self._leases.find_lease(member, as_of)
         closed = self._has_stayed_away(member, as_of)
-        if self.cut_off.excuses(member, as_of):
+        if self.cut_off.excuses(member, as_of) or self.silence.resumed.excuses(member, as_of):
             self._probe(member)
             self._warn_if_silent(member, silent, lease, now)
         elif member.busy and silent > config.busy and silent > self._find_busy_limit(member):

@@ -46,7 +46,9 @@ class CoordinatorMonitoring:
         view: JobView | ServiceView,
         tables: TableDirectory,
         journal: JournalHealth | None = None,
+        has_default_journal: Callable[[], bool] = bool,
     ) -> None:
+        self._has_default_journal = has_default_journal
         self._journal = journal
         self._view = view
         self._tables = tables
@@ -154,7 +156,7 @@ class CoordinatorMonitoring:
     def _describe_journal(self, jobs: list[dict[str, Any]]) -> dict[str, Any] | None:
         """Return whether all journals can be written and a new one started, or None without any."""
         if self._journal is None:
-            return None
+            return {"writable": True, "error": ""} if self._has_default_journal() else None
         error = self._journal.find_error(time.monotonic())
         if isinstance(self._view, ServiceView):
             error = next((job["unkept"] for job in jobs if job["unkept"]), error)

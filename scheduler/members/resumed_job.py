@@ -1,4 +1,4 @@
-"""Waits for the members of a job that a restarted coordinator has read from its journal (E18a).
+"""Waits for the members of a job that a restarted coordinator has read from its journal (E18b).
 
 The journal cannot tell whether they have exited meanwhile, or are only out of reach. So a job of
 which no worker is back keeps all its members, but makes way for any job that needs its place. Once

@@ -354,8 +354,7 @@ class Shard:
         if self._advice is not None and (text := self._advice.observe(info, now)):
             log.info("%s", text)
         self._protocol.record_activity(self._workers.heard)
-        if above is None:
-            info = info | self._protocol.describe_activity(now)
+        info = info | self._protocol.describe_activity(now)
         has_running_value = above is None and bool(engine.table.running)
         self._protocol.keeps_job = has_running_value and not self._stops_after_job
         self._workers.expire_probe(now)

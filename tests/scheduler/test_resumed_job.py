@@ -1,4 +1,4 @@
-"""Jobs whose members return late to a restarted coordinator, or never (E18a)."""
+"""Jobs whose members return late to a restarted coordinator, or never (E18b)."""
 
 import pytest
 

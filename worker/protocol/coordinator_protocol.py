@@ -152,7 +152,7 @@ class WorkerProtocol(MemberProtocol):
         if self.is_silent(now):
             advice = (
                 "training goes on only while all workers and servers are there. If it has exited, "
-                "restart it with the same --journal, unless its launcher does"
+                "restart it with the same command, unless its launcher does"
             )
             if self.has_failover:
                 advice = _FAILOVER_HINT
@@ -178,7 +178,10 @@ class WorkerProtocol(MemberProtocol):
         )
 
     def _accept_replacement(self, description: str) -> bool:
-        hint = "restart the job; to keep a job running, restart its coordinator with its --journal"
+        hint = (
+            "restart the job; to keep a job running, restart its coordinator with the same "
+            "command, or with its --journal"
+        )
         if self._is_drop_in:
             hint = "start gradsum run again on all machines"
         self._fail(PeerLost(description, peer=self.address, hint=hint))

@@ -93,7 +93,7 @@ class HostedJob:
 
     @property
     def awaits_workers(self) -> bool:
-        """Whether the job comes from a journal, and none of its workers is back (E18a)."""
+        """Whether the job comes from a journal, and none of its workers is back (E18b)."""
         return self.core.silence.resumed.awaits_workers
 
     @property

@@ -46,7 +46,7 @@ def test_a_silent_coordinator_is_logged_without_an_error() -> None:
     pass_time(found, 0.0, 500.0)
     (text,) = texts(found)
     assert "h:9 has been silent for 2.5 s; training goes on" in text
-    assert "--journal" in text
+    assert "the same command" in text
     assert not found.ended
     found.receive(control.HeartbeatReply(1, 0, 0, ()), 0, 0, 500.5)
     assert "answers again, after 500.5 s" in texts(found)[-1]
