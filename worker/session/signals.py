@@ -18,24 +18,30 @@ from types import FrameType
 
 from gradsum.tracing.trace import Trace
 from gradsum.worker.session.drain import Handler
+from gradsum.worker.session.save_report import save_report
 from gradsum.worker.session.session import Session
 
 
 class _SigtermHandler(Handler):
     """Runs ``act`` on SIGTERM, then terminates the process unless it returned True.
 
-    A second signal terminates it, unless ``is_echo`` returns True.
+    The first signal waits for a save that is running. A second one terminates the process, unless
+    ``is_echo`` returns True.
     """
 
     def __init__(self, act: Callable[[], bool], is_echo: Callable[[], bool] | None = None) -> None:
         self._act, self._is_echo = act, is_echo
         self._pid = os.getpid()
+        self._has_run = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         goes_on = os.getpid() == self._pid and self._act()
         in_force: object = signal.getsignal(number)
         if in_force is not self:
             return
+        if not goes_on and not self._has_run and save_report.hold_signal():
+            return
+        self._has_run = True
         if goes_on and self._is_echo is not None:
             self._act = self._is_echo
             return
@@ -58,6 +64,7 @@ def leave_on_sigterm(session: Session, is_echo: Callable[[], bool] | None = None
         return True
 
     _handle(_SigtermHandler(leave, is_echo))
+    save_report.record_draining()
 
 
 def write_on_sigterm(trace: Trace) -> None:
