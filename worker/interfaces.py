@@ -42,10 +42,12 @@ class Drain(Protocol):
     Attributes:
         is_last: Whether all ranks have stopped at the last fence point. They can still save.
         saves: Whether the loop saves in that case.
+        is_accumulating: Whether a checkpoint at this fence point would lack some gradients.
     """
 
     is_last: bool
     saves: bool
+    is_accumulating: bool
 
     @property
     def is_short(self) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Final
 
 from gradsum.deploy.launch.child_processes import Child
 from gradsum.proto.shm import memfd
+from gradsum.settings import exit_record
 from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import (
     CREATED,
@@ -25,6 +27,7 @@ from gradsum.settings.node_files import (
     UNVERIFIED,
     WRONG_RESULT,
 )
+from gradsum.settings.save_notes import SaveNotes
 from gradsum.system.private_directory import has_room, restore
 from gradsum.system.progress_file import count_all_steps, write_earlier_steps
 from gradsum.system.run_notes import RunNotes
@@ -55,10 +58,18 @@ class NodeDirectory:
     @cached_property
     def run_notes(self) -> RunNotes:
         """The notes that outlast each start of the workers."""
-        paths = [str(self._parent / "run-notes")]
+        return RunNotes.create(self._list_copies("run-notes"))
+
+    @cached_property
+    def save_notes(self) -> SaveNotes:
+        """The notes on the drains and saves of all workers so far."""
+        return SaveNotes.create(self._list_copies("save-notes"))
+
+    def _list_copies(self, name: str) -> list[str]:
+        paths = [str(self._parent / name)]
         with suppress(OSError):
             paths.append(memfd.create_path())
-        return RunNotes.create(paths)
+        return paths
 
     def open_leader_notes(self, worker: Child | None = None) -> LeaderNotes:
         """Return the notes on the leader that ``worker`` has left, or only those of the run."""
@@ -66,11 +77,12 @@ class NodeDirectory:
 
     def open_notes(self) -> dict[str, str]:
         """Return the variables by which the workers' notes arrive without the directory."""
+        variables = self.run_notes.variables | self.save_notes.variables
         try:
             self._notes = self._notes or Path(memfd.create_path())
         except OSError:
-            return self.run_notes.variables
-        return self.run_notes.variables | {NOTES_VARIABLE: str(self._notes)}
+            return variables
+        return variables | {NOTES_VARIABLE: str(self._notes)}
 
     def renew(self) -> str:
         """Create and return the directory for the next start of all workers."""
@@ -135,6 +147,11 @@ class NodeDirectory:
     def is_unverified(self) -> bool:
         """Whether ``verify`` has done so because it could not finish."""
         return self._has_marker(UNVERIFIED)
+
+    def is_saving(self, workers: Sequence[Child]) -> bool:
+        """Return whether one of these workers is writing a checkpoint."""
+        keys = {worker.env[exit_record.VARIABLE] for worker in workers}
+        return any(note.is_saving and note.worker in keys for note in self.save_notes.read())
 
     def is_stuck(self) -> bool:
         """Return whether the job has evicted the node, and its workers have had time to exit."""

@@ -190,9 +190,12 @@ class Service:
                 words += ["--shards", str(plan.relays), "--shard", str(i)]
             self._start(label, name, *words, **key, GRADSUM_LAUNCHER=launcher)  # so it may stand by
 
-    def kill_members(self) -> list[Child]:
+    def kill_members(self, note: Callable[[str], None]) -> list[Child]:
         """Kill and return all daemons but the coordinator, since their job is gone."""
         members = [c for c in self._monitor.running(daemons=True) if c.label != COORDINATOR]
+        if members:
+            names = ", ".join(child.name for child in members)
+            note(f"killing {names}: the job has a new coordinator, for which they start again")
         for child in members:
             os.kill(child.process.pid, signal.SIGKILL)
         self._finished_relays.clear()

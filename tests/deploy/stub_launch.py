@@ -10,6 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
+from gradsum.deploy.launch import kill_rules
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.run import Launch, run
 from gradsum.deploy.launch.worker_environment import Layout
@@ -32,13 +33,15 @@ if __name__ == "__main__":
     workers, servers, grace, *command = sys.argv[1:]
     if "STUB_AGAIN" in os.environ:
         interrupt_after_the_note()
+    if "STUB_DEFAULT_GRACE" in os.environ:
+        kill_rules.DEFAULT_GRACE = float(os.environ["STUB_DEFAULT_GRACE"])  # type: ignore[misc]
     launch = Launch(
         command=tuple(command),
         layout=Layout(int(workers)),
         env=os.environ,
         servers=int(servers),
         coordinator=None if int(servers) else "127.0.0.1:1234",
-        grace=float(grace),
+        grace=None if grace == "None" else float(grace),
         min_workers=int(os.environ.get("STUB_LEAST", "0")),
         max_restarts=int(os.environ.get("STUB_RESTARTS", "0")),
         table_servers=int(os.environ.get("STUB_TABLES", "0")),

@@ -19,13 +19,18 @@ class StubLaunchers(Processes):
         super().__init__(folder, **forks.WITHOUT_TORCH, **forks.WITHOUT_STAND_INS, **env)
 
     def words(
-        self, *command: str, workers: int = 1, servers: int = 0, grace: float = 5.0
+        self, *command: str, workers: int = 1, servers: int = 0, grace: float | None = 5.0
     ) -> list[str]:
         numbers = (str(workers), str(servers), str(grace))
         return [sys.executable, str(DRIVER), *numbers, *command]
 
     def start(
-        self, *command: str, workers: int = 1, servers: int = 0, grace: float = 5.0, **env: str
+        self,
+        *command: str,
+        workers: int = 1,
+        servers: int = 0,
+        grace: float | None = 5.0,
+        **env: str,
     ) -> Process:
         words = self.words(*command, workers=workers, servers=servers, grace=grace)
         return self.spawn(words, STUB_FOLDER=str(self.folder), **env)

@@ -38,9 +38,9 @@ class SaveReport:
             worker = os.environ.get(exit_record.VARIABLE, "")
             SaveNotes.find(os.environ).write(note._replace(worker=worker))
 
-    def record_draining(self) -> None:
-        """Note that SIGTERM makes this worker drain, after which its script may save."""
-        self._write(self._note._replace(drains=True))
+    def record_draining(self, *, drains: bool = True) -> None:
+        """Note whether SIGTERM makes this worker drain, after which its script may save."""
+        self._write(self._note._replace(drains=drains))
 
     def record_autosave(self, directory: Path, *, rescues: bool) -> None:
         """Note where ``autosave`` saves, and whether it also does when the job fails."""
@@ -58,6 +58,11 @@ class SaveReport:
         """Note why a save has failed."""
         text = shorten(f"{type(error).__name__}: {error}").splitlines()[0]
         self._write(self._note._replace(failure=text))
+
+    def record_interruption(self, error: BaseException) -> None:
+        """Note that the job has failed before the save for which a signal was waiting."""
+        if self._note.has_unsaved_steps:
+            self.record_failure(error)
 
     def hold_signal(self) -> bool:
         """Return whether a save is running. If so, SIGTERM is raised again when that is over."""

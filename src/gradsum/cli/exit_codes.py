@@ -9,8 +9,8 @@ from typing import Final
 
 from gradsum.errors import ConfigError, GradsumError, NotBuilt, PeerLost, Unreachable, UsageError
 from gradsum.proto.address import AddressUnavailable
+from gradsum.settings.save_notes import UNSAVED as UNSAVED
 
-UNSAVED: Final = 6
 BROKEN_PIPE: Final = 128 + signal.SIGPIPE
 INTERRUPTED: Final = 128 + signal.SIGINT
 

@@ -14,6 +14,9 @@ from gradsum.system.run_notes import RunNotes
 
 VARIABLE: Final = "_GRADSUM_SAVE_NOTES"
 
+UNSAVED: Final = 6
+"""The exit code of a launcher whose job was ended before it could save its last steps."""
+
 
 class SaveNote(NamedTuple):
     """What ending one process would cost.
@@ -82,7 +85,7 @@ def describe_loss(notes: Iterable[SaveNote]) -> str:
     unsaved = [note for note in notes if note.has_unsaved_steps or note.is_saving or note.failure]
     if not unsaved:
         return ""
-    text = "the job was ended before it could save its last steps"
+    text = "the job here was ended before it could save its last steps"
     if failure := next((note.failure for note in unsaved if note.failure), ""):
         text += f" ({failure})"
     newest = max(notes, key=lambda note: (note.step, note.directory))
