@@ -97,6 +97,7 @@ def describe(
     training_ranks, fence = members.training_ranks, fences.current
     snapshot |= {
         "epoch": plan.epoch,
+        "draining": any(members.workers[rank].is_interrupted for rank in training_ranks),
         "slice_bytes": plan.slice_bytes,
         "pack_bytes": plan.pack_bytes,
         "deterministic": plan.deterministic,

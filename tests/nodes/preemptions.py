@@ -76,7 +76,7 @@ class PreemptedJob(NodeJob):
         return self.launchers[number].wait(LIMIT)
 
     def require_drain(self, number):
-        assert self.wait_for_exit(number) in (0, 128 + signal.SIGTERM), self.describe()
+        assert self.wait_for_exit(number) == 128 + signal.SIGTERM, self.describe()
         log = self.launchers[number].err
         assert "leaving the job as asked" in log and "Traceback" not in log, self.describe()
 

@@ -177,8 +177,7 @@ class Faults:
         pid = self._victims.choice([launcher.pid, *self._job.list_pids(life)])
         self._job.retired.add(life[0])
         os.kill(pid, signal.SIGTERM)
-        expected = 128 + signal.SIGTERM if pid == launcher.pid else 0
-        assert launcher.wait(LIMIT) == expected, launcher.tail
+        assert launcher.wait(LIMIT) == 128 + signal.SIGTERM, launcher.tail
 
     def _lose_machine(self, spared):
         """Kill a launcher, and with it its workers and its relay."""

@@ -65,7 +65,8 @@ def test_three_two_one_and_three_nodes_train_like_one_process(tmp_path, mode, si
             job.launch("--nnodes", "3", "--node-rank", node)
         train_an_epoch(job, 3 * size)
         (tmp_path / "stop").touch()
-        assert [launcher.wait(LIMIT) for launcher in job.launchers] == [0] * 5, job.describe()
+        codes = [launcher.wait(LIMIT) for launcher in job.launchers]
+        assert codes == [143, 143, 0, 0, 0], job.describe()
     require_one_process(job.read(event="step"), shuffle="stream" not in mode)
     assert all(record["length"] == 8 // size for record in job.read(event="plan"))
     assert [record["leads"] for record in job.read(event="left")] == [False] * 2 * size

@@ -94,5 +94,5 @@ def test_the_loaders_get_their_batches_and_other_processes_still_end(method, tmp
 @METHODS
 def test_a_worker_drains_when_its_loaders_get_the_signal_too(method, tmp_path):
     ran = launch(tmp_path, "drain", method)
-    assert (ran.returncode, ran.stdout.split()[-3:]) == (0, ["drained", "with", "0"]), ran.stderr
+    assert (ran.returncode, ran.stdout.split()[-3:]) == (143, ["drained", "with", "0"]), ran.stderr
     assert "DataLoader" not in ran.stderr

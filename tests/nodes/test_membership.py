@@ -54,7 +54,7 @@ def test_nodes_are_killed_restarted_refused_added_and_drained_whole(tmp_path):
         added = job.launch("--join")
         rank = job.wait_for(lambda record: record["rank"] > 3, size=6)["rank"]
         job.signal_rank(rank, signal.SIGTERM)  # one rank's request drains its node
-        assert added.wait(LIMIT) == 0, job.describe()
+        assert added.wait(LIMIT) == 143, job.describe()
 
         (tmp_path / "stop").touch()
         assert [launcher.wait(LIMIT) for launcher in job.launchers[:2]] == [0, 0], job.describe()
@@ -68,7 +68,7 @@ def test_a_rank_that_leaves_without_a_fence_still_drains_its_node(tmp_path):
     with run_nodes(tmp_path, WORKER) as job:
         (tmp_path / f"hurry-{find_pids(job, 3)[3]}").touch()
         until(lambda: not job.launchers[1].running or "again" in job.launchers[1].err, LIMIT)
-        assert "again" not in job.launchers[1].err and job.launchers[1].wait(LIMIT) == 0
+        assert "again" not in job.launchers[1].err and job.launchers[1].wait(LIMIT) == 143
         job.wait_for(rank=0, size=2)
         (tmp_path / "stop").touch()
         assert job.launchers[0].wait(LIMIT) == 0, job.describe()

@@ -96,7 +96,7 @@ def test_nodes_that_leave_and_join_train_like_one_process(kind, preload, tmp_pat
         job.doomed.add((0, 0))
         job.retired.add(1)
         admit(shared.RETURNS_AT, launcher=0, life=1)
-        assert job.launchers[1].wait(LIMIT) == 0
+        assert job.launchers[1].wait(LIMIT) == 143
         (tmp_path / "left").touch()
         job.wait_until((tmp_path / f"reached-{shared.JOINS_AT}").exists)
         job.add_node("--join")

@@ -55,7 +55,7 @@ def test_a_script_without_state_starts_equal_and_survives_a_loss(tmp_path, local
 @pytest.mark.parametrize("way", ["plain", "fsdp"])
 def test_a_node_without_state_leaves_from_inside_a_backward_pass(tmp_path, way):
     with run_nodes(tmp_path, [WORKER, "drain", way], restarts=0, GRADSUM_LOCAL="off") as job:
-        assert [launcher.wait(LIMIT) for launcher in job.launchers] == [0, 0], job.describe()
+        assert [launcher.wait(LIMIT) for launcher in job.launchers] == [143, 0], job.describe()
     require_equal_and_right(job)
     assert job.read(rank=3)[-1]["ranks"] == [2, 3]
     assert "Traceback" not in job.launchers[0].err

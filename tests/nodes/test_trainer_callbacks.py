@@ -1,7 +1,6 @@
 """The elastic Trainer's callbacks on nodes of several ranks, while the leader changes."""
 
 import os
-import signal
 
 import pytest
 
@@ -71,7 +70,7 @@ def test_jit_checkpoints_leave_sigterm_to_the_job(tmp_path, reentrant):
     arguments["gradient_checkpointing_kwargs"] = {"use_reentrant": reentrant}
     with run_trainers(tmp_path, "", 2, **arguments) as run:
         run.job.wait_for(event="ready", rank=1)
-        run.job.signal_rank(1, signal.SIGTERM)  # before the first step
+        run.drain(1)  # before the first step
         run.train_until(1)
         ends = run.finish()
     assert [end["step"] for end in ends] == [12]

@@ -34,7 +34,7 @@ def test_a_hung_node_is_restarted_and_a_drained_one_exits_cleanly(tmp_path, kind
             job.wait_for(rank=0, life=life + 1)
         assert "it makes no progress" in job.coordinator.err
         job.signal_rank(size, signal.SIGTERM)
-        assert job.launchers[1].wait(LIMIT) == 0, job.describe()
+        assert job.launchers[1].wait(LIMIT) == 143, job.describe()
         (tmp_path / "stop").touch()
         assert job.launchers[0].wait(LIMIT) == 0, job.describe()
         assert {record["life"] for record in job.read(rank=size)} == {0}

@@ -23,6 +23,7 @@ EXACT = "step loss eval_loss train_loss grad_norm learning_rate num_tokens num_i
 class Trainers:
     def __init__(self, job, folder, env):
         self.job, self.folder, self._env, self.step = job, folder, env, 0
+        self._drained = 0
         for gate in folder.glob("go*"):
             gate.unlink()
 
@@ -45,6 +46,7 @@ class Trainers:
         self.train_while(lambda record: record["size"] != nodes * self.job.size)
 
     def drain(self, node):
+        self._drained += 1
         self.job.signal_rank(node * self.job.size, signal.SIGTERM)
 
     def join(self, nodes=1, **env):
@@ -66,7 +68,8 @@ class Trainers:
             codes = [launcher.wait(LIMIT) for launcher in self.job.launchers]
         except subprocess.TimeoutExpired:
             pytest.fail(self.job.describe())
-        assert len(codes) - codes.count(0) == failures, self.job.describe()
+        assert codes.count(128 + signal.SIGTERM) == self._drained, self.job.describe()
+        assert len(codes) - codes.count(0) == failures + self._drained, self.job.describe()
         ends = self.job.read(event="end")
         assert all(end["weights"] == ends[0]["weights"] for end in ends)
         return ends
