@@ -117,7 +117,7 @@ class FailoverLauncher(Launcher):
                 self._start_in_seat()
             case Action.KILL_WORKERS:
                 self._retired += self._monitor.running(daemons=False)
-                self._kill_workers()
+                self._kill_workers("their job is gone, and --failover looks for the next one")
                 self._node_killed_at = None
             case Action.COUNT_FREE_RESTART:
                 self._free_restarts += 1
@@ -130,14 +130,17 @@ class FailoverLauncher(Launcher):
 
     def _describe_machine(self) -> Machine:
         is_closing = self._monitor.signals and self._state != LauncherState.FINISHED
+        workers = self._monitor.running(daemons=False)
+        is_exiting = self._core.phase is Phase.EXITING
         return Machine(
             state=LauncherState.CLOSING if is_closing else self._state,
-            has_workers=bool(self._monitor.running(daemons=False)),
+            has_workers=bool(workers),
             is_node=self._node.is_elastic,
             has_joined=self._node.has_joined,
             failures=self._restarts,
             may_restart=self._restarts < self._launch.max_restarts,
             leads=self._final_save.leads,
+            is_saving=is_exiting and self._node.is_saving(workers),
         )
 
     def _poll(self) -> None:
@@ -196,7 +199,7 @@ class FailoverLauncher(Launcher):
             return
         self._stop_watching_names()
         if self._core.needs_new_daemons(seat):
-            self._retired += self._service.kill_members()
+            self._retired += self._service.kill_members(self._console.note)
             self._wait(lambda: not any(child.running for child in self._retired))
             self._service.start_members(seat.address, self._id)
         self._launch, self._done = self._place_workers(seat.rank, host), False
@@ -272,11 +275,3 @@ class FailoverLauncher(Launcher):
         if self._state == LauncherState.ACTIVE:  # an error of the launcher itself
             self._state = LauncherState.LEFT
         super()._terminate_all()
-
-    def _serve_other_machines(self, grace_deadline: float) -> None:
-        """Serve the job to its end if it runs here, and let the others learn how this one ends."""
-        if self._is_host():
-            super()._serve_other_machines(grace_deadline)
-        deadline = time.monotonic() + min(2 * self._settings.heartbeat + 0.2, self._settings.lease)
-        while time.monotonic() < deadline and len(self._monitor.signals) <= max(self._answered, 1):
-            self._monitor.tick(0.05)

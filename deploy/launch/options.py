@@ -37,7 +37,7 @@ class Launch:
     run: str = ""  # the run ID, if all launchers of the job can agree on one
     master_addr: str | None = None
     master_port: int | None = None
-    grace: float = 10.0  # between SIGTERM and SIGKILL
+    grace: float | None = None  # between SIGTERM and SIGKILL; None: see kill_rules
     start_timeout: float = 30.0  # until the coordinator must be ready
     unknown: tuple[str, ...] = ()  # misspelled variables that the launcher has warned about already
     local: str = "auto"  # how the workers of this machine are summed first
@@ -48,7 +48,7 @@ class Launch:
     table_servers: int = 0  # to start in a standalone job
     override_backend: bool = False
     preload: tuple[str, ...] = ()  # modules that a restarted worker need not import again
-    leave_exit_code: int = 0  # if the workers have left the job on request
+    leave_exit_code: int = 143  # if the workers have left the job on request
     finished_file: Path | None = None  # created if they have finished instead
     saved_file: Path | None = None  # and if the leader was among them
     unsaved_exit_code: int | None = None  # if the leader has failed after the last step

@@ -50,6 +50,7 @@ from gradsum.worker.exchange import open_exchange
 from gradsum.worker.exchange.exchange import Exchange
 from gradsum.worker.exchange.group import Group
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.session.save_report import save_report
 from gradsum.worker.steps.parts import Parts
 from gradsum.worker.steps.saved_replicas import require_equal_replicas
 from gradsum.worker.steps.state_entry import announce_load
@@ -65,6 +66,7 @@ _SAME_MODEL: Final = "build the model with the configuration of the run that sav
 _Run = Callable[[Callable[[], Any]], dict[int, Any]]
 
 
+@save_report.enclose_save()
 def save_checkpoint(
     client: Client | None,
     directory: Path,

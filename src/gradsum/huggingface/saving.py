@@ -291,7 +291,8 @@ class Saver:
             raise OSError(f"rank {self._node.ranks[0]} cannot save the model: {failure[1]}")
 
     def save(self) -> None:
-        if self._client.session.elastic:
+        session = self._client.session
+        if session.elastic or (session.drain is not None and session.drain.is_last):
             self.save_step()
 
     def save_step(self) -> None:

@@ -33,6 +33,7 @@ from gradsum.worker.data_parallel.elastic.rescue import (
 from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.session.save_report import save_report
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -80,6 +81,8 @@ class Autosave(Resource):
         self._directory, self._every, self._checkpoints = checkpoints.directory, every, checkpoints
         self._client.features.add(self)
         LeaderNotes(os.environ).write_checkpoint(f"{self._directory.absolute()}, if one was saved")
+        rescues = checkpoints.siblings is not None and self._session.settings.survivor_saves
+        save_report.record_autosave(self._directory, rescues=rescues)
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
@@ -91,6 +94,7 @@ class Autosave(Resource):
     def note_saved(self, position: Position) -> None:
         """Note a checkpoint that the front end has saved on its own schedule."""
         self._saved = position
+        save_report.record_step(position[0], position[0])
 
     def record_boundary(self) -> None:
         """Note that this is a step boundary, if this node could save it alone."""
@@ -144,6 +148,7 @@ class Autosave(Resource):
         if self._checkpoints is None or self._drain is None:
             self._session.pass_fence_point()
             return
+        self._drain.is_accumulating = self.is_accumulating
         if self._drain.is_short:  # it may wait here for more workers, in vain
             self._save(position)
         try:
@@ -193,6 +198,7 @@ class Autosave(Resource):
             is_starting = self._agree(position, is_new=before is None)
         if is_new_fence and not is_starting:
             self._look_for_last_save(self._checkpoints, has_lost)
+        save_report.record_step(position[0], self._saved[0])
         is_due = self._every and position[0] // self._every != self._saved[0] // self._every
         is_due = (is_due or self._is_save_lost) and not self.is_accumulating
         if is_due or (is_new_fence and self._drain and self._drain.is_short):
@@ -326,7 +332,9 @@ class Autosave(Resource):
                 return
             try:
                 self.is_saving = True
-                self._checkpoints.save()
+                with save_report.enclose_save():
+                    self._checkpoints.save()
+                    save_report.record_step(int(position[0]), int(position[0]))
                 break
             except PeerLost:  # all remaining ranks get this error
                 self._session.check()

@@ -28,6 +28,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.data_parallel.elastic.lineage import Position as Position
 from gradsum.worker.polling import poll
+from gradsum.worker.session.save_report import save_report
 from gradsum.worker.steps.summed import Replicas
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -97,16 +98,21 @@ def rescue_state(
         limit = settings.request_timeout + settings.lease if saved is None else None
         if any(siblings.gather("the save of a failed job", has_copy, limit).values()):
             return False
-        with ExitStack() as stack:
+        with save_report.enclose_save(), ExitStack() as stack:
             shown = run_on_all(
                 siblings, "rescue", lambda: stack.enter_context(checkpoints.show_boundary())
             )
             position = _require_same_step(shown)
             has_written = _write_once(siblings, checkpoints, position, settings.lease)
+            save_report.record_step(position[0], position[0])
             if has_written and not node.local_rank and may_delete():
                 remove_claims(checkpoints.directory, position[0])
             return has_written
     except Exception as error:
+        if saved is None:
+            save_report.record_failure(error)
+        else:  # only this node's copy is missing
+            save_report.record_safe_state()
         if not node.local_rank:
             text = "node %d cannot save its state in %s: %s"
             _LOG.warning(text, node.number, checkpoints.directory, error)
