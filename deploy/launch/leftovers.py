@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import resource
 import shlex
@@ -41,6 +42,19 @@ def describe(action: str, processes: Iterable[psutil.Process]) -> list[str]:
     if len(lines) > MAX_NAMED:
         lines[MAX_NAMED:] = [f"{action} {len(lines) - MAX_NAMED} more processes of the script"]
     return lines
+
+
+def is_running(process: psutil.Process) -> bool:
+    """Return whether a process has not exited. It need not have been reaped."""
+    try:
+        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
+    except psutil.Error:
+        return False
+
+
+def find_marked(name: str) -> list[psutil.Process]:
+    """Return the other processes that descend from one that has called ``mark_descendants``."""
+    return [it for it in psutil.process_iter() if it.pid != os.getpid() and is_marked(it, name)]
 
 
 def mark_descendants(name: str) -> None:

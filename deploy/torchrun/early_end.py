@@ -72,8 +72,9 @@ class EndWatch:
         error: Why this watch has terminated the launcher, if it has.
     """
 
-    def __init__(self, store: Any, rank: int) -> None:
+    def __init__(self, store: Any, rank: int, note: Callable[[str], None]) -> None:
         self.error: GradsumError | None = None
+        self._note = note
         self._rank = rank
         self._found: GradsumError | None = None  # names the first machine that has ended
         self._machines: Sequence[Machine] = ()
@@ -166,7 +167,12 @@ class EndWatch:
                 self.error = error
                 os.kill(os.getpid(), signal.SIGTERM)  # torchrun stops the workers
                 if not self._closed.wait(KILL_AFTER):
-                    send(self._find_processes(self._list_waiting()), signal.SIGKILL)
+                    waiting = self._find_processes(self._list_waiting())
+                    for process in waiting:
+                        self._note(
+                            f"killing process {process.pid}: it waits for a job that has ended"
+                        )
+                    send(waiting, signal.SIGKILL)
                 return
 
     def _list_waiting(self) -> list[str]:

@@ -1,7 +1,8 @@
 """The process that keeps a machine's daemons running beside torchrun.
 
-It has its own session, so it survives any signal to ``gradsum run``. When that process asks it to
-stop or dies, it kills what is left of the workers, and then stops the daemons.
+It has its own session, so it survives any signal to ``gradsum run``. The daemons end when that
+process asks for it or dies. The script's processes are left alone, as under torchrun, unless the
+launcher is killed while its workers run: they cannot go on without the daemons.
 
 The two exchange lines of JSON over the keeper's standard input, a socket, and need no file.
 """
@@ -16,7 +17,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -82,9 +83,19 @@ class Keeper:
             )
 
     @property
+    def pid(self) -> int:
+        """The ID of the process."""
+        return self._process.pid
+
+    @property
     def is_running(self) -> bool:
         """Whether the process has not exited."""
         return self._process.poll() is None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a daemon could not be replaced, for which the keeper sends SIGTERM."""
+        return bool(self._channel.read("failure"))
 
     def check(self) -> None:
         """Raise the error of a daemon that could not be started or replaced."""
@@ -108,6 +119,10 @@ class Keeper:
         """Say what to tell the other machines if this process is killed."""
         self._channel.send("will", will)
 
+    def name_workers(self, pids: Sequence[int] | None) -> None:
+        """Say which processes are the workers, or None while they are being started."""
+        self._channel.send("workers", pids)
+
     def close(self) -> None:
         """Stop the daemons, and wait until they have exited."""
         self._channel.send("stop", True)
@@ -119,30 +134,41 @@ class Keeper:
         self._channel.close()
 
 
-def _kill_workers(launcher: int, folder: Path, note: Callable[[str], None]) -> None:
-    """Kill the processes that have inherited the workers' variables, and their descendants.
+def _has_workers(channel: _Channel) -> bool:
+    """Return whether workers may be running."""
+    if channel.read("stop"):
+        return False
+    pids = channel.read("workers")
+    if pids is None:
+        return True
+    for pid in pids:
+        with suppress(psutil.Error):
+            if leftovers.is_running(psutil.Process(pid)):
+                return True
+    return False
 
-    Name them, and the script's other processes, which are left running.
-    """
+
+def _kill_workers(folder: Path, note: Callable[[str], None]) -> None:
+    """Kill and name the processes that have the workers' variables, and their descendants."""
     doomed: list[psutil.Process] = []  # parents first, or a shell would run its next command
-    marked = set()
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.pid != launcher and leftovers.is_marked(process, str(folder)):
-                marked.add(process)
             if Path(process.environ().get("GRADSUM_NODE", "")).parent == folder:
                 doomed += [process, *process.children(recursive=True)]
-    own = {psutil.Process(), *psutil.Process().children(recursive=True)}
     lines = leftovers.describe("killing", doomed)
     send(doomed, signal.SIGKILL)
-    for line in lines + leftovers.describe("leaving", marked - set(doomed) - own):
+    if lines:
+        note("the launcher was killed, so its workers lose their service")
+    for line in lines:
         note(line)
 
 
 def _serve(
     parent: int, channel: _Channel, service: Service, monitor: ChildMonitor, console: Console
 ) -> None:
-    launcher, has_members = uuid.uuid4().hex, False
+    launcher = uuid.uuid4().hex
+    has_members = False
+    has_failed = False
     monitor.ending = True  # the launcher reports a coordinator that cannot start
     service.start_coordinator(launcher)
     while os.getppid() == parent and not channel.read("stop"):
@@ -151,12 +177,15 @@ def _serve(
             service.start_members(address, launcher)
             has_members, monitor.ending = True, False
         for child in monitor.tick() if has_members else monitor.tick(0.01):
-            if not service.replace(child, console.note):
-                hint = "\n".join(child.tail).partition("hint: ")[2] or "add --verbose"
-                channel.send("failure", (child.code, child.describe_failure(), hint))
-                if has_members:
-                    os.kill(parent, signal.SIGTERM)
+            if has_failed or service.replace(child, console.note):
+                continue
+            hint = "\n".join(child.tail).partition("hint: ")[2] or "add --verbose"
+            channel.send("failure", (child.code, child.describe_failure(), hint))
+            if not has_members:
                 return
+            has_failed = True
+            monitor.ending = True
+            os.kill(parent, signal.SIGTERM)  # the other daemons stay while the workers save
         service.tick()
 
 
@@ -175,11 +204,15 @@ def main(order: str) -> None:
             _serve(parent, channel, service, monitor, console)
         finally:
             monitor.ending = True
-            _kill_workers(parent, folder, console.note)
+            if os.getppid() != parent and _has_workers(channel):
+                _kill_workers(folder, console.note)
         deadline = time.monotonic() + (STOP_TIMEOUT if os.getppid() == parent else 0)
         while monitor.running(daemons=True) and time.monotonic() < deadline:
             service.stop()
             monitor.tick(0.05)
+        if os.getppid() == parent:
+            for child in monitor.running(daemons=True):
+                console.note(f"killing {child.name}: it has not exited within {STOP_TIMEOUT:g} s")
     if os.getppid() != parent and (will := channel.read("will")):
         for child in monitor.running(daemons=True):
             os.kill(child.process.pid, signal.SIGKILL)

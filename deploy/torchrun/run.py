@@ -25,6 +25,7 @@ from gradsum.deploy.commands.local_jobs import PREFIX
 from gradsum.deploy.launch import (
     addresses,
     idle_relays,
+    leftovers,
     network,
     outer_address,
     planning,
@@ -33,6 +34,7 @@ from gradsum.deploy.launch import (
     worker_environment,
 )
 from gradsum.deploy.launch.addresses import LOOPBACK
+from gradsum.deploy.launch.kill_rules import Cause, Countdown
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.own_job import add_owner, fetch_own_status
@@ -44,6 +46,7 @@ from gradsum.deploy.torchrun import agent, job_name, routes, sites
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
+from gradsum.deploy.torchrun.termination import Termination, read_limit
 from gradsum.deploy.torchrun.waiting import choose_waiting
 from gradsum.errors import GradsumError
 from gradsum.proto.address import (
@@ -85,21 +88,31 @@ def run(
         os.environ["GRADSUM_STALL_WARNING"] = str(STALL_WARNING)
     os.environ.update(choose_waiting(words, settings))
     with scratch(PREFIX) as folder:
-        machine = _LocalMachine(settings, workers, folder, verbose)
+        machine = _LocalMachine(settings, workers, folder, verbose, read_limit(words))
         os.environ.update(unmodified_scripts.prepare_workers(os.environ, override=True))
         os.environ["GRADSUM_DROP_IN"] = "1"
-        has_finished = False
         try:
-            agent.run_torchrun(words, machine, _note)
-            machine.require_no_wrong_result()
-            has_finished = True
-            if unused := unmodified_scripts.describe_unused_service([os.environ], True, "it"):
-                _note(unused)
-                if settings.verify:
-                    _note("verify: no call was checked, since no worker has used the service")
-        finally:
-            machine.close(has_finished)
-    return 0
+            _run_job(words, machine, settings)
+        except Exception as error:
+            code = machine.termination.judge(error)
+            if code is None:
+                raise
+            return code
+        return machine.termination.judge(None) or 0
+
+
+def _run_job(words: Sequence[str], machine: _LocalMachine, settings: Settings) -> None:
+    has_finished = False
+    try:
+        agent.run_torchrun(words, machine, _note)
+        machine.require_no_wrong_result()
+        has_finished = not machine.termination.have_all_left
+        if unused := unmodified_scripts.describe_unused_service([os.environ], True, "it"):
+            _note(unused)
+            if settings.verify:
+                _note("verify: no call was checked, since no worker has used the service")
+    finally:
+        machine.close(has_finished)
 
 
 def _note(*lines: str) -> None:
@@ -117,7 +130,9 @@ def _find_live_ranks(status: Mapping[str, Any], lease: float) -> set[int]:
 class _LocalMachine:
     """This machine's daemons, and the variables that lead its workers to them."""
 
-    def __init__(self, settings: Settings, workers: int, folder: Path, verbose: bool) -> None:
+    def __init__(
+        self, settings: Settings, workers: int, folder: Path, verbose: bool, limit: float | None
+    ) -> None:
         self._settings, self._workers = settings, workers
         self._folder, self._verbose = folder, verbose
         excluded = {*settings.unknown, VARIABLE}
@@ -125,6 +140,7 @@ class _LocalMachine:
         self._env = {name: value for name, value in clean.items() if name not in excluded}
         self._key = private_key.create_variables(settings)  # if it runs the coordinator
         self._node = NodeDirectory(folder)
+        self.termination = Termination(self._node, limit, settings.stall_timeout, _note)
         self._keeper: Keeper | None = None
         self._coordinator = ""
         self._separate: str | None = None  # a separate coordinator on one of the job's machines
@@ -261,6 +277,7 @@ class _LocalMachine:
             **self._node.run_notes.variables,
             **planning.declare_listeners(plan, settings.port_range),
         )
+        os.environ.update(self.termination.begin_round())
         if relays and not site:
             os.environ.update(planning.make_relay_variables(settings.local))
         elif settings.local == "auto":
@@ -434,34 +451,60 @@ class _LocalMachine:
         torchrun's exit barrier gives up after 300 s, and lets the other machines go on. So if this
         one ``has_finished``, LINGER starts only when their workers have left the job.
         """
-        settings, start, has_said = self._settings, time.monotonic(), False
+        settings = self._settings
+        start = time.monotonic()
         deadline = start + LINGER
+        countdown: Countdown | None = None
+        has_said = False
         while True:
             status = fetch_own_status(settings, self._coordinator, plan)
             now = time.monotonic()
             if status is None or status.get("state") != "running":
                 return status
-            live_ranks = _find_live_ranks(status, settings.lease)
-            if has_finished and self._other_ranks & live_ranks:
+            has_others = bool(self._other_ranks & _find_live_ranks(status, settings.lease))
+            if self.termination.signals:
+                countdown = countdown or self.termination.start_countdown()
+                if not self._may_stay(countdown, status, has_others):
+                    return status
+            elif has_finished and has_others:
                 deadline = now + LINGER
-                if not has_said and now - start > settings.stall_warning:
-                    _note("the workers here have exited; serving the rest of the job")
-                    has_said = True
             elif now > deadline:
                 return status
+            if has_others and not has_said and now - start > settings.stall_warning:
+                _note("the workers here have exited; serving the rest of the job")
+                has_said = True
             time.sleep(1.0 if has_said else 0.1)
+
+    def _may_stay(self, countdown: Countdown, status: Mapping[str, Any], has_others: bool) -> bool:
+        """Return whether the daemons stay after a signal, for a job that is still running."""
+        termination = self.termination
+        is_elastic = bool(status.get("min_workers"))  # it goes on without this machine
+        is_protected = has_others and termination.has_autosave and not is_elastic
+        cause = countdown.decide(
+            time.monotonic(), is_protected=is_protected, is_repeated=termination.is_repeated
+        )
+        if cause is not None and has_others and not is_elastic:
+            reason = termination.explain(countdown, cause)
+            if cause is Cause.DEFAULT_GRACE:
+                reason = f"they have no autosave, and have not exited within {LINGER:g} s"
+            _note(f"stopping the daemons, although other machines' workers use them: {reason}")
+        return cause is None
 
     def close(self, has_finished: bool) -> None:
         """Wait for the other machines' workers, stop the daemons and print the summary."""
         if self._keeper is None or not self._coordinator:
             return
+        self._keeper.name_workers([])
         try:
-            status = self._wait_for_others(self._keeper.plan, has_finished)
+            with self.termination.defer_signals():
+                status = self._wait_for_others(self._keeper.plan, has_finished)
             if has_finished and status is not None and self._readers:
                 fetch = partial(fetch_status, self._settings, self._coordinator)
                 wait_for_readers(fetch, self._readers)
         finally:
             self._keeper.close()
+        for line in leftovers.describe("leaving", leftovers.find_marked(str(self._folder))):
+            _note(line)
         self._keeper.check()
         summary = describe_run(self._node.path, status)
         if self._obstacle and not has_finished:

@@ -45,14 +45,15 @@ def run_script(processes, words):
 
 
 @pytest.mark.fresh
-def test_run_kills_what_has_its_variables_and_leaves_the_rest(processes: Processes):
-    (killed, spared), lines = run_script(processes, "run --standalone --no-python")
-    assert lines == [
-        f"gradsum run: killing process {killed} of the script: sleep 601",
-        f"gradsum run: leaving process {spared} of the script: sleep 602",
-    ]
-    until(lambda: processes.find_pids() == [spared], LIMIT)
-    psutil.Process(spared).kill()
+def test_run_leaves_the_scripts_processes_and_ends_its_own(processes: Processes):
+    pids, lines = run_script(processes, "run --standalone --no-python")
+    assert lines == sorted(
+        f"gradsum run: leaving process {pid} of the script: sleep {seconds}"
+        for pid, seconds in zip(pids, (601, 602), strict=True)
+    )
+    until(lambda: sorted(processes.find_pids()) == sorted(pids), LIMIT)
+    for pid in pids:
+        psutil.Process(pid).kill()
     until(lambda: not processes.find_pids(), LIMIT)
 
 

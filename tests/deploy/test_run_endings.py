@@ -1,7 +1,8 @@
-"""``gradsum run`` ends and restarts as torchrun does, and leaves no process behind."""
+"""``gradsum run`` ends and restarts as torchrun does, and leaves no process of its own behind."""
 
 import os
 import signal
+import sys
 from contextlib import closing, suppress
 
 import pytest
@@ -38,13 +39,40 @@ def read_results(shell):
     return [file.read_text() for file in shell.folder.glob("result.*")]
 
 
-def test_a_script_saves_on_sigterm_and_its_background_process_ends(shell):
-    script = "setsid sleep 1000 & trap 'echo saved > result.0; exit' TERM; touch ready; wait"
-    run = shell.gradsum("run", "--standalone", "--no-python", "sh", "-c", script)
-    until((shell.folder / "ready").exists, START, lambda: f"the script runs: {run.tail}")
-    assert run.stop(START) == 1
+UPLOAD = "until [ -e go ]; do sleep 0.1; done; echo $0 >> uploaded"
+long = pytest.mark.long
+
+
+@pytest.mark.parametrize(
+    ("launcher", "ending"),
+    [
+        ("gradsum run", "signal"),
+        pytest.param("gradsum run", "failure", marks=long),
+        pytest.param("gradsum run", "restart", marks=long),
+        pytest.param("torch.distributed.run", "signal", marks=long),
+        pytest.param("torch.distributed.run", "failure", marks=long),
+        pytest.param("torch.distributed.run", "restart", marks=long),
+    ],
+)
+def test_background_processes_end_as_under_torchrun(shell, launcher, ending):
+    last, code, uploads = {
+        "signal": ("trap 'echo saved > result.0; exit' TERM; touch ready; wait", 1, ["detached"]),
+        "failure": ("exit 7", 1, ["attached", "detached"]),
+        "restart": ("mkdir failed && exit 7; exit 0", 0, ["attached", "detached"] * 2),
+    }[ending]
+    script = f"sh -c '{UPLOAD}' attached & setsid sh -c '{UPLOAD}' detached & "
+    script += f'until [ "$(cut -d" " -f6 /proc/$!/stat)" = $! ]; do sleep 0.1; done; {last}'
+    options = ["--standalone", f"--max-restarts={int(ending == 'restart')}", "--no-python"]
+    run = shell.spawn([sys.executable, "-m", *launcher.split(), *options, "sh", "-c", script])
+    if ending == "signal":
+        until((shell.folder / "ready").exists, START, lambda: f"the script runs: {run.tail}")
+        os.kill(run.pid, signal.SIGTERM)
+    assert run.wait() == code
+    assert not shell.find_pids("gradsum coordinator") and not shell.find_pids("gradsum server")
+    (shell.folder / "go").touch()
     until(lambda: not shell.find_pids(), START, "no process is left")
-    assert read_results(shell) == ["saved\n"]
+    assert sorted((shell.folder / "uploaded").read_text().split()) == sorted(uploads)
+    assert read_results(shell) == (["saved\n"] if ending == "signal" else [])
 
 
 @pytest.mark.long
