@@ -334,6 +334,8 @@ class _Daemon:
         try:
             self._process.wait(GRACE)
         except subprocess.TimeoutExpired:
+            text = f"killing its daemon (pid {self._process.pid}), {GRACE:g} s after SIGTERM"
+            print(f"gradsum.ray_service: {text}", file=sys.stderr, flush=True)
             self._process.kill()
         self._key_directory.cleanup()  # Ray ends the actor without its exit handlers
 

@@ -33,6 +33,17 @@ def test_a_folder_is_copied_once(
     assert "container, grafana, kubernetes, slurm, systemd" in said
 
 
+def test_no_pod_is_killed_before_its_workers_have_saved() -> None:
+    files = (ROOT / "deploy/files/kubernetes").glob("*.yaml")
+    texts = [text for file in files if "restartPolicy: Never" in (text := file.read_text())]
+    assert len(texts) == 5
+    for text in texts:
+        (seconds,) = re.findall(
+            r"restartPolicy: Never\s+terminationGracePeriodSeconds: (\d+)", text
+        )
+        assert int(seconds) > Settings().stall_timeout and "--grace" not in text
+
+
 def test_the_wheel_has_every_file() -> None:
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     packed = {

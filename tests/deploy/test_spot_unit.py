@@ -66,9 +66,10 @@ def test_the_units_job_survives_a_machine_and_cannot_split() -> None:
     nodes, gpus = int(variables["NODES"]), int(variables["GPUS"])
     assert len(args.failover.split(",")) == nodes
     assert nodes * gpus / 2 < args.min_workers <= (nodes - 1) * gpus
-    assert int(unit["TimeoutStopSec"]) > 2 * args.grace
+    assert unit["TimeoutStopSec"] == "infinity" and args.grace is None
     assert unit["ConditionPathExists"] == f"!{args.finished_file}"
     excused = unit["RestartForceExitStatus"].split() + unit["SuccessExitStatus"].split()
+    assert "6" not in excused
     assert args.unsaved_exit_code and str(args.unsaved_exit_code) not in excused
     assert f"!= {args.unsaved_exit_code} ]" in unit["ExecStopPost"]
 

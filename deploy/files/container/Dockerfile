@@ -36,5 +36,7 @@ USER 1000:1000
 ENTRYPOINT ["gradsum"]
 
 FROM base AS server
+# The user has no home. The coordinator's journal here outlasts a restart of its container.
+ENV XDG_STATE_HOME=/var/tmp/state
 USER 1000:1000
 ENTRYPOINT ["gradsum"]

@@ -25,6 +25,8 @@ services:
 
   worker:
     build: {<<: *build, target: worker}
+    depends_on: [coordinator, server1, server2]  # so they stop after the workers
+    stop_grace_period: 1900s  # to finish a step and save: above stall_timeout
     shm_size: 2gb  # for data loaders; the default is 64 MB
     environment: {GRADSUM_COORDINATOR: "coordinator:7700"}
     command: [launch, --nproc-per-node, "2", --, python, -m, gradsum.examples.digits, --compare]

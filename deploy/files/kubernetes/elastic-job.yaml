@@ -33,14 +33,14 @@ spec:
       onExitCodes: {containerName: worker, operator: In, values: [73]}
     - action: Ignore  # preemptions and drains do not count as failures
       onPodConditions: [{type: DisruptionTarget, status: "True"}]
-    - action: Ignore  # nor does a pod that has left the job after SIGTERM
+    - action: Ignore  # nor does a pod that has left the job after SIGTERM; 6 (unsaved) counts
       onExitCodes: {containerName: worker, operator: In, values: [143]}
   successPolicy:
     rules: [{succeededCount: 1}]  # a pod exits with 0 only after the leader has finished
   template:
     spec:
       restartPolicy: Never
-      terminationGracePeriodSeconds: 120  # to finish the step, and a checkpoint
+      terminationGracePeriodSeconds: 1900  # to finish a step and save: above stall_timeout
       securityContext: {fsGroup: 1000}
       containers:
       - name: worker
@@ -52,9 +52,6 @@ spec:
         - --nproc-per-node=2
         - --min-workers=2
         - --max-restarts=10
-        - --grace=110
-        - --leave-exit-code=143
-        - --wait-for-leader
         - --unsaved-exit-code=73
         - --
         - python

@@ -25,6 +25,7 @@ spec:
     spec:
       subdomain: train
       restartPolicy: Never
+      terminationGracePeriodSeconds: 1900  # to finish a step and save: above stall_timeout
       securityContext: {fsGroup: 1000}
       containers:
       - name: worker

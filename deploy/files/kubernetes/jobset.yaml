@@ -103,6 +103,7 @@ spec:
         template:
           spec:
             restartPolicy: Never
+            terminationGracePeriodSeconds: 1900  # to finish a step and save: above stall_timeout
             securityContext: {fsGroup: 1000}
             containers:
             - name: worker

@@ -106,6 +106,7 @@ spec:
             template:
               spec:
                 restartPolicy: Never
+                terminationGracePeriodSeconds: 1900  # to finish a step and save: above stall_timeout
                 securityContext: {fsGroup: 1000}
                 containers:
                 - name: node

@@ -20,7 +20,8 @@
 # Optional variables:
 #   MIN_NODES           makes the job elastic: it goes on while this many nodes of workers are left
 #   MAX_RESTARTS        how often each node of an elastic job restarts its workers; default: 10
-#   GRACE               seconds that workers have after SIGTERM; default: 25, within Slurm's KillWait
+#   GRACE               seconds that workers have after SIGTERM; default: as long as they drain or save,
+#                       within Slurm's KillWait or GraceTime
 #   WORKERS_PER_NODE    default: the GPUs of a node, or 1 without GPUs
 #   SERVERS_PER_NODE    default: by the rule above, as far as the CPU nodes have the cores
 #   NETWORK_INTERFACE   such as ib0; default: the network by which Slurm reaches the nodes
@@ -135,11 +136,12 @@ if [ -n "${MIN_NODES:-}" ]; then   # srun reports its worst task, but only the l
     srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
         bash -c 'find_address; exec gradsum launch "$@"' - --finished-file "$folder/finished" \
         --nproc-per-node "$workers_per_node" "${elastic[@]}" --max-restarts "${MAX_RESTARTS:-10}" \
-        --wait-for-leader --saved-file "$folder/saved" --grace "${GRACE:-25}" -- "$@" || true
+        --saved-file "$folder/saved" ${GRACE:+--grace "$GRACE"} -- "$@" || code=$?
+    [ -e "$folder/saved" ] || [ "${code:-0}" != 6 ] || exit 6   # the last steps are not saved
     [ -e "$folder/finished" ] || fail "no node has finished; see above"
     [ -e "$folder/saved" ] || fail "the node that saves the final model has not finished; see above"
     exit
 fi
 srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
     bash -c 'find_address; exec gradsum launch "$@"' - --nproc-per-node "$workers_per_node" \
-    --master-addr "$master_addr" --master-port "$master_port" --grace "${GRACE:-25}" -- "$@"
+    --master-addr "$master_addr" --master-port "$master_port" ${GRACE:+--grace "$GRACE"} -- "$@"
