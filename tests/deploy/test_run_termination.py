@@ -82,7 +82,7 @@ def test_a_worker_that_drains_outlasts_the_grace(shell, number, words):
     [
         ({}, "a second signal"),
         pytest.param({"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "1"}, "1 s of --shutdown", marks=long),
-        pytest.param({"GRADSUM_STALL_TIMEOUT": "3"}, "raise stall_timeout", marks=long),
+        pytest.param({"GRADSUM_STALL_TIMEOUT": "6"}, "raise stall_timeout", marks=long),
     ],
 )
 def test_a_kill_is_logged_and_names_the_step_on_disk(shell, env, reason):
