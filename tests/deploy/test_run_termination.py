@@ -112,6 +112,29 @@ def test_workers_that_have_left_are_no_success(shell):
     assert run.wait() == 143 and "the script is unfinished" in run.tail
 
 
+SAVER = """
+import os, sys, time
+from pathlib import Path
+from gradsum.settings.save_notes import SaveNote, SaveNotes
+if os.environ["RANK"] == "1":
+    while not Path("ready").exists():
+        time.sleep(0.02)
+    sys.exit(7)
+SaveNotes.find(os.environ).write(SaveNote(os.getpid(), is_saving=True))
+time.sleep(1)
+Path("ready").touch()
+time.sleep(3)
+Path("saved").touch()
+"""
+
+
+@long
+def test_a_save_outlasts_the_failure_of_another_worker(shell):
+    (shell.folder / "saver.py").write_text(SAVER)
+    run = start(shell, "--nproc-per-node=2", "saver.py")
+    assert run.wait() == 1 and (shell.folder / "saved").exists()
+
+
 TRAIN = """
 import os, time, torch, gradsum, gradsum.torch
 from pathlib import Path
