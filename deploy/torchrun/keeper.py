@@ -1,8 +1,8 @@
 """The process that keeps a machine's daemons running beside torchrun.
 
 It has its own session, so it survives any signal to ``gradsum run``. The daemons end when that
-process asks for it or dies. The script's processes are left alone, as under torchrun, unless the
-launcher is killed while its workers run: they cannot go on without the daemons.
+process asks for it or dies. What is left of the script is killed first, since it may hold devices,
+unless the script has succeeded.
 
 The two exchange lines of JSON over the keeper's standard input, a socket, and need no file.
 """
@@ -17,7 +17,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -119,9 +119,9 @@ class Keeper:
         """Say what to tell the other machines if this process is killed."""
         self._channel.send("will", will)
 
-    def name_workers(self, pids: Sequence[int] | None) -> None:
-        """Say which processes are the workers, or None while they are being started."""
-        self._channel.send("workers", pids)
+    def report_success(self) -> None:
+        """Say that the script has succeeded, so that its background processes are left alone."""
+        self._channel.send("success", True)
 
     def close(self) -> None:
         """Stop the daemons, and wait until they have exited."""
@@ -134,20 +134,6 @@ class Keeper:
         self._channel.close()
 
 
-def _has_workers(channel: _Channel) -> bool:
-    """Return whether workers may be running."""
-    if channel.read("stop"):
-        return False
-    pids = channel.read("workers")
-    if pids is None:
-        return True
-    for pid in pids:
-        with suppress(psutil.Error):
-            if leftovers.is_running(psutil.Process(pid)):
-                return True
-    return False
-
-
 def _kill_workers(folder: Path, note: Callable[[str], None]) -> None:
     """Kill and name the processes that have the workers' variables, and their descendants."""
     doomed: list[psutil.Process] = []  # parents first, or a shell would run its next command
@@ -157,8 +143,6 @@ def _kill_workers(folder: Path, note: Callable[[str], None]) -> None:
                 doomed += [process, *process.children(recursive=True)]
     lines = leftovers.describe("killing", doomed)
     send(doomed, signal.SIGKILL)
-    if lines:
-        note("the launcher was killed, so its workers lose their service")
     for line in lines:
         note(line)
 
@@ -204,7 +188,7 @@ def main(order: str) -> None:
             _serve(parent, channel, service, monitor, console)
         finally:
             monitor.ending = True
-            if os.getppid() != parent and _has_workers(channel):
+            if not channel.read("success"):
                 _kill_workers(folder, console.note)
         deadline = time.monotonic() + (STOP_TIMEOUT if os.getppid() == parent else 0)
         while monitor.running(daemons=True) and time.monotonic() < deadline:

@@ -494,7 +494,8 @@ class _LocalMachine:
         """Wait for the other machines' workers, stop the daemons and print the summary."""
         if self._keeper is None or not self._coordinator:
             return
-        self._keeper.name_workers([])
+        if has_finished:
+            self._keeper.report_success()
         try:
             with self.termination.defer_signals():
                 status = self._wait_for_others(self._keeper.plan, has_finished)

@@ -39,40 +39,28 @@ def read_results(shell):
     return [file.read_text() for file in shell.folder.glob("result.*")]
 
 
-UPLOAD = "until [ -e go ]; do sleep 0.1; done; echo $0 >> uploaded"
-long = pytest.mark.long
+def test_a_script_saves_on_sigterm_and_its_background_process_ends(shell):
+    script = "setsid sleep 1000 & trap 'echo saved > result.0; exit' TERM; touch ready; wait"
+    run = shell.gradsum("run", "--standalone", "--no-python", "sh", "-c", script)
+    until((shell.folder / "ready").exists, START, lambda: f"the script runs: {run.tail}")
+    assert run.stop(START) == 1
+    until(lambda: not shell.find_pids(), START, "no process is left")
+    assert read_results(shell) == ["saved\n"]
 
 
 @pytest.mark.parametrize(
-    ("launcher", "ending"),
-    [
-        ("gradsum run", "signal"),
-        pytest.param("gradsum run", "failure", marks=long),
-        pytest.param("gradsum run", "restart", marks=long),
-        pytest.param("torch.distributed.run", "signal", marks=long),
-        pytest.param("torch.distributed.run", "failure", marks=long),
-        pytest.param("torch.distributed.run", "restart", marks=long),
-    ],
+    "launcher", ["gradsum run", pytest.param("torch.distributed.run", marks=pytest.mark.long)]
 )
-def test_background_processes_end_as_under_torchrun(shell, launcher, ending):
-    last, code, uploads = {
-        "signal": ("trap 'echo saved > result.0; exit' TERM; touch ready; wait", 1, ["detached"]),
-        "failure": ("exit 7", 1, ["attached", "detached"]),
-        "restart": ("mkdir failed && exit 7; exit 0", 0, ["attached", "detached"] * 2),
-    }[ending]
-    script = f"sh -c '{UPLOAD}' attached & setsid sh -c '{UPLOAD}' detached & "
-    script += f'until [ "$(cut -d" " -f6 /proc/$!/stat)" = $! ]; do sleep 0.1; done; {last}'
-    options = ["--standalone", f"--max-restarts={int(ending == 'restart')}", "--no-python"]
+def test_the_uploads_of_a_successful_script_finish(shell, launcher):
+    upload = "until [ -e go ]; do sleep 0.1; done; echo $0 >> uploaded"
+    script = f"sh -c '{upload}' attached & setsid sh -c '{upload}' detached &"
+    options = ["--standalone", "--no-python"]
     run = shell.spawn([sys.executable, "-m", *launcher.split(), *options, "sh", "-c", script])
-    if ending == "signal":
-        until((shell.folder / "ready").exists, START, lambda: f"the script runs: {run.tail}")
-        os.kill(run.pid, signal.SIGTERM)
-    assert run.wait() == code
+    assert run.wait() == 0
     assert not shell.find_pids("gradsum coordinator") and not shell.find_pids("gradsum server")
     (shell.folder / "go").touch()
     until(lambda: not shell.find_pids(), START, "no process is left")
-    assert sorted((shell.folder / "uploaded").read_text().split()) == sorted(uploads)
-    assert read_results(shell) == (["saved\n"] if ending == "signal" else [])
+    assert sorted((shell.folder / "uploaded").read_text().split()) == ["attached", "detached"]
 
 
 @pytest.mark.long

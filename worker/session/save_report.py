@@ -42,6 +42,10 @@ class SaveReport:
         """Note whether SIGTERM makes this worker drain, after which its script may save."""
         self._write(self._note._replace(drains=drains))
 
+    def record_leaving(self) -> None:
+        """Note that this worker leaves its job on request, although it may exit with code 0."""
+        self._write(self._note._replace(has_left=True))
+
     def record_autosave(self, directory: Path, *, rescues: bool) -> None:
         """Note where ``autosave`` saves, and whether it also does when the job fails."""
         self._write(self._note._replace(directory=str(directory.absolute()), rescues=rescues))

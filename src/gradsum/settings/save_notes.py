@@ -31,6 +31,7 @@ class SaveNote(NamedTuple):
         directory: That of ``autosave``, or "".
         step: The step of the job's last save there, or 0.
         failure: Why the last save has failed, or "".
+        has_left: Whether it has left its job on request, before the end of the script.
     """
 
     pid: int
@@ -42,6 +43,7 @@ class SaveNote(NamedTuple):
     directory: str = ""
     step: int = 0
     failure: str = ""
+    has_left: bool = False
 
     @property
     def is_protected(self) -> bool:
