@@ -1,7 +1,8 @@
-"""``gradsum run`` ends and restarts as torchrun does, and leaves no process behind."""
+"""``gradsum run`` ends and restarts as torchrun does, and leaves no process of its own behind."""
 
 import os
 import signal
+import sys
 from contextlib import closing, suppress
 
 import pytest
@@ -45,6 +46,21 @@ def test_a_script_saves_on_sigterm_and_its_background_process_ends(shell):
     assert run.stop(START) == 1
     until(lambda: not shell.find_pids(), START, "no process is left")
     assert read_results(shell) == ["saved\n"]
+
+
+@pytest.mark.parametrize(
+    "launcher", ["gradsum run", pytest.param("torch.distributed.run", marks=pytest.mark.long)]
+)
+def test_the_uploads_of_a_successful_script_finish(shell, launcher):
+    upload = "until [ -e go ]; do sleep 0.1; done; echo $0 >> uploaded"
+    script = f"sh -c '{upload}' attached & setsid sh -c '{upload}' detached &"
+    options = ["--standalone", "--no-python"]
+    run = shell.spawn([sys.executable, "-m", *launcher.split(), *options, "sh", "-c", script])
+    assert run.wait() == 0
+    assert not shell.find_pids("gradsum coordinator") and not shell.find_pids("gradsum server")
+    (shell.folder / "go").touch()
+    until(lambda: not shell.find_pids(), START, "no process is left")
+    assert sorted((shell.folder / "uploaded").read_text().split()) == ["attached", "detached"]
 
 
 @pytest.mark.long
