@@ -37,11 +37,24 @@ print(subprocess.Popen(["sleep", "602"], env=own, start_new_session=True, **quie
 """
 
 
-def run_script(processes, words):
-    code, out, err = processes.gradsum(*words.split(), sys.executable, "-c", SCRIPT).finish()
-    assert code == 0, err
+def run_script(processes, words, expected=0):
+    script = f"{SCRIPT}\nraise SystemExit({expected})"
+    code, out, err = processes.gradsum(*words.split(), sys.executable, "-c", script).finish()
+    assert code == expected, err
     pids = [int(line.split()[-1]) for line in out.splitlines()]
     return pids, sorted(line for line in err.splitlines() if "of the script" in line)
+
+
+@pytest.mark.fresh
+def test_after_a_failure_run_kills_what_has_its_variables(processes: Processes):
+    (killed, spared), lines = run_script(processes, "run --standalone --no-python", 1)
+    assert lines == [
+        f"gradsum run: killing process {killed} of the script: sleep 601",
+        f"gradsum run: leaving process {spared} of the script: sleep 602",
+    ]
+    until(lambda: processes.find_pids() == [spared], LIMIT)
+    psutil.Process(spared).kill()
+    until(lambda: not processes.find_pids(), LIMIT)
 
 
 @pytest.mark.fresh
