@@ -51,6 +51,7 @@ class MemberProtocol(ABC):
         self.notes: list[str] = []
         self.lookup_error = ""  # why the coordinator's host name cannot be resolved
         self.key_error: tuple[str, str] | None = None  # why its keys are refused, and the remedy
+        self.last_key_error: tuple[str, str] | None = None  # since the last heartbeat's reply
         self.last_heard = 0.0  # infinite while waiting for a new coordinator, without a timeout
         self.patience = 0.0  # seconds for which the job outlasts an outage (E9c)
         self.has_exited = False  # the silent coordinator's machine refuses connections
@@ -90,6 +91,19 @@ class MemberProtocol(ABC):
         interval = 0.0 if self.welcome is None else self.welcome.heartbeat
         timeout = max(self._suspect, heartbeats * interval)
         return now - self.last_heard > timeout or self.last_heard == math.inf
+
+    @property
+    def is_patient(self) -> bool:
+        """Whether this process waits longer for a silent coordinator than for one that exited."""
+        return self.patience > 0
+
+    def record_key_error(self, error: tuple[str, str] | None) -> bool:
+        """Record why the coordinator refuses this process's keys. Return whether that is news."""
+        self.key_error = error
+        if error is None or error == self.last_key_error:
+            return False
+        self.last_key_error = error
+        return True
 
     def extend_timeout(self, seconds: float) -> float:
         """Return how long to wait for a silent coordinator, given the usual time."""
@@ -156,6 +170,7 @@ class MemberProtocol(ABC):
         self.last_heard, self.has_exited, self._hello_due = now, False, now
         if isinstance(message, control.HeartbeatReply):
             self.patience = message.patience
+            self.last_key_error = None
         elif isinstance(message, (control.Welcome, plans.PlanMessage, control.TableMessage)):
             self._fetch_retry.reset()
         return True
@@ -175,7 +190,7 @@ class MemberProtocol(ABC):
         state = f"does not answer ({seconds:.0f} s)"
         if self.welcome is not None:
             state = f"has been silent for {seconds:.1f} s"
-        if self.key_error is not None and self.welcome is None:
+        if self.key_error is not None and not self.has_exited:
             return f"the coordinator at {self.address} {state}: {self.key_error[0]}"
         cause = self.lookup_error and f": {self.lookup_error}"
         if self.has_exited:
@@ -184,7 +199,7 @@ class MemberProtocol(ABC):
 
     def _timeout_error(self, now: float) -> Unreachable:
         hint = self._explain_silence()
-        if self.key_error is not None and self.welcome is None:
+        if self.key_error is not None and not self.has_exited:
             _, remedy = self.key_error
             hint = f"{remedy}. If it uses keys, this process needs them too (the setting keys)"
         elif self.welcome is None and not (self.lookup_error or self.has_exited):

@@ -60,7 +60,10 @@ class KeyCheck:
     def watch(self, socket: Socket) -> None:
         """Start monitoring a socket that has not connected yet."""
         name = f"inproc://key-check-{uuid.uuid4().hex}"
-        self.monitors[socket] = socket.get_monitor_socket(sum(_OUTCOMES), name)
+        monitor = socket.get_monitor_socket(sum(_OUTCOMES), name)
+        # A full queue would block ZeroMQ's thread, and a busy process may not read for minutes.
+        monitor.setsockopt(zmq.RCVHWM, 0)
+        self.monitors[socket] = monitor
 
     def update(self, *, probe: bool = True) -> None:
         """Read the outcomes of new handshakes, and disconnect from the endpoints that refused.

@@ -124,6 +124,16 @@ class FailureDetector:
             return False
         return self._phases.phase is JobPhase.RUNNING and not self._phases.has_failover
 
+    def _find_outage_limit(self) -> float:
+        """Return for how long members should wait for this coordinator if it falls silent.
+
+        Before the start it evicts them, but they can register again.
+        """
+        is_starting = self._phases.phase in (JobPhase.WAITING, JobPhase.PLANNING)
+        if self._is_protected() or (is_starting and not self._phases.has_failover):
+            return max(self._members.patience, self.cut_off.find_limit())
+        return self._members.patience
+
     def _is_anyone_connected(self) -> bool:
         connected, members = self._connected, self._members
         while connected:
@@ -169,6 +179,7 @@ class FailureDetector:
                 member.alive = min(now, member.alive + now - as_of)
         self._leases.update(as_of)
         self.cut_off.update(as_of, protects=self._is_protected())
+        self._members.outage_limit = self._find_outage_limit()
         deaf_since = self._checked if self.cut_off.awaits_member(as_of) else as_of
         self._phases.rollout.discount_pause(now - min(deaf_since, as_of))
         self._checked = now

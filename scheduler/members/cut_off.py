@@ -76,6 +76,18 @@ class CutOffWatch:
         if self._gap_began is not None and now - self._gap_began > self._config.lease:
             self._warn(limit)
 
+    def find_limit(self) -> float:
+        """Return for how long this coordinator would wait for the job if its machine were cut off.
+
+        It would still hear a member on that machine, and so evict the others as usual.
+        """
+        config, members = self._config, self._members
+        if not config.machine or config.is_launched:
+            return 0.0
+        if any(member.machine == config.machine for member in members.everyone()):
+            return 0.0
+        return extend_timeout(config.busy, members.workers.values())
+
     def _warn(self, limit: float) -> None:
         if not self._has_warned:
             self._has_warned = True

@@ -67,6 +67,7 @@ class Membership:
         self.stopped = False  # an administrator has ended the job
         self.expects_server = False  # the service may soon assign another one
         self.patience = 0.0  # seconds to wait for a member that the job needs; 0: the usual lease
+        self.outage_limit = 0.0  # seconds for which members wait for a silent coordinator (E17a)
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}

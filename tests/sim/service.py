@@ -267,6 +267,7 @@ class IOPort(Port):
         now, servers = self.clock.now, self.server_io.servers
         self.server_io.turn((), now)
         self._handler.tick(now)
+        self._handler.check_stall(now)
         self._link.send(self._protocol.outbox)
         for condition, future in self._watches:
             if not future.done() and self.core is not None and condition(self.core):

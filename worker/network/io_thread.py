@@ -332,8 +332,7 @@ class IOThread:
         self._stall_check_due = now + STALL_CHECK_INTERVAL
         self.completions.check_stall(self._settings.stall_timeout, now)
         if core is not None and servers is not None:
-            self._coordinator_protocol.check_stall(self._watchdog.last_progress(core, now), now)
-            self._coordinator.handle_events(now)
+            self._coordinator.check_stall(now)
             self._watchdog.check_stalls(core, now)
             servers.follow_addresses(now)
 

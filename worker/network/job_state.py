@@ -57,7 +57,6 @@ class JobState:
         self.called = time.monotonic()  # when a training thread last called gradsum
         self.declared_node = 0  # the ranks of this rank's node, once it has called init_node_group
         self.script_timeout = 0.0  # the longest one that the script has given to a process group
-        self.extends_lease = False  # it asks the job to wait that long for a silent member
         self.is_newcomer: bool | None = None  # in its first step after joining; None if it began
         self.is_signaled = False  # the script's own handler has received SIGTERM
         self.quiet = self.still = 0.0  # seconds without progress; see session/activity.py

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from gradsum.errors import GradsumError, ProtocolError, Unreachable
@@ -172,10 +172,14 @@ class Connections:
 
 
 class TableNetwork:
-    """Finds table servers and opens connections to them, for all tables of a job."""
+    """Finds table servers and opens connections to them, for all tables of a job.
 
-    def __init__(self, settings: Settings) -> None:
+    ``is_cut_off`` tells whether the session has given up on a silent coordinator.
+    """
+
+    def __init__(self, settings: Settings, is_cut_off: Callable[[], bool] = lambda: True) -> None:
         self._settings = settings
+        self._is_cut_off = is_cut_off
         self._context = new_context(settings.io_threads)
         self._latest: Sequence[TableServerReport] = ()
         self._lookup: threading.Thread | None = None
@@ -185,13 +189,14 @@ class TableNetwork:
         return Connections(self._context, self._settings)
 
     def list_servers(self) -> Sequence[TableServerReport]:
-        """Ask the coordinator for the table servers, waiting for it if it is restarting."""
-        deadline = time.monotonic() + self._settings.request_timeout
+        """Ask the coordinator for the table servers, waiting for it as long as the job does."""
+        settings, started = self._settings, time.monotonic()
         while True:
             try:
                 return self._request_servers()
             except Unreachable:
-                if time.monotonic() > deadline:
+                limit = settings.request_timeout if self._is_cut_off() else settings.stall_timeout
+                if time.monotonic() - started > limit:
                     raise
                 time.sleep(_POLL_SECONDS)  # refused keys fail at once
 

@@ -7,6 +7,7 @@ retried until answered and heartbeat replies reveal missed updates, so any messa
 
 from __future__ import annotations
 
+import math
 from typing import Any, Final
 
 from gradsum.errors import Evicted, GradsumError, PeerLost, Refused
@@ -32,10 +33,13 @@ _HOST_OUTPUT: Final = "the output of gradsum run on that machine, or that of a s
 class WorkerProtocol(MemberProtocol):
     """The worker's side of the coordinator protocol: requests, plan changes, joining, leaving.
 
-    Calls that need the coordinator fail once it has been silent for ``request_timeout`` seconds.
-    Training itself continues without it. With ``outlasts_outages`` they wait as long as the job
-    waits for a member, unless the coordinator has exited. ``is_drop_in`` selects the advice for
-    users of ``gradsum run``, and ``has_failover`` that for ``--failover``.
+    Training continues without the coordinator. A rank that stands still, as for a plan change,
+    waits for a silent coordinator as long as that would wait for it (E17a), and at least for
+    ``request_timeout`` seconds. Requests wait that long only with ``outlasts_outages``. Before its
+    first plan, a worker waits until the session gives up, and registers again if it was dropped.
+
+    ``is_drop_in`` selects the advice for users of ``gradsum run``, and ``has_failover`` that for
+    ``--failover``.
     """
 
     FETCH_INTERVAL = RETRY_INTERVAL
@@ -62,6 +66,10 @@ class WorkerProtocol(MemberProtocol):
         self.notices: tuple[control.Gather, ...] = ()  # precede each Leave
         self.unreachable = False
         self.ended = False  # the job has failed on this worker
+        self.extends_lease = False  # it asks the job to wait for silent members (E9c)
+        self.misses_server = False  # a server has fallen silent too
+        self._first_rank = hello.rank
+        self._was_answered = False
         self._request_timeout = request_timeout
         self._outlasts_outages = outlasts_outages
         self._is_drop_in = is_drop_in
@@ -69,6 +77,21 @@ class WorkerProtocol(MemberProtocol):
         self._leaving = False
         self._entering = False
         self._awaiting_plan = False
+
+    @property
+    def awaits_start(self) -> bool:
+        """Whether this worker has met the coordinator, and can still register again at no cost."""
+        if not self._was_answered or self.epoch or self.has_failover or self._leaving:
+            return False
+        return self.welcome is None or not self.welcome.late
+
+    @property
+    def is_patient(self) -> bool:
+        return super().is_patient or self.awaits_start
+
+    def has_timed_out(self, now: float) -> bool:
+        """Return whether the coordinator has been silent for so long that requests fail."""
+        return now - self.last_heard > self._find_request_timeout()
 
     def ask(self, message: Any, future: Future, now: float) -> None:
         """Queue a request to the coordinator. Its reply resolves ``future``."""
@@ -144,7 +167,10 @@ class WorkerProtocol(MemberProtocol):
             self.outbox.append(control.Enter(welcome.rank))
 
     def _handle_connect_timeout(self, now: float) -> None:
-        self._fail_unreachable(now)
+        if self.awaits_start and not self.has_exited:
+            self.resend_hello()
+        else:
+            self._fail_unreachable(now)
 
     def _check_silence(self, welcome: control.Welcome, delay: float, now: float) -> None:
         if delay >= welcome.heartbeat:
@@ -156,16 +182,32 @@ class WorkerProtocol(MemberProtocol):
             )
             if self.has_failover:
                 advice = _FAILOVER_HINT
+            elif self.awaits_start and not self._is_drop_in:
+                advice = "this worker waits for it within start_timeout"
             elif self._is_drop_in:
                 advice = f"check the network, and {_HOST_OUTPUT}"
             self._log_silence(advice, now)
-        self.unreachable = now - self.last_heard > self._find_request_timeout()
+        self.unreachable = self.has_timed_out(now)
         if self.unreachable and not self.epoch:  # training cannot start without a plan
             self._fail_unreachable(now)
 
     def _find_request_timeout(self) -> float:
-        usual = self._request_timeout
-        return self.extend_timeout(usual) if self._outlasts_outages else usual
+        if self.awaits_start and not self.has_exited:
+            return math.inf
+        return self._find_stall_timeout() if self._outlasts_outages else self._request_timeout
+
+    def _find_stall_timeout(self) -> float:
+        """Return the seconds for which a rank that stands still waits for a silent coordinator.
+
+        If a server is silent too, this worker is probably the one that is cut off. The coordinator
+        then hears the others, and waits for it only as long as its lease lasts.
+        """
+        longest, welcome = self.extend_timeout(self._request_timeout), self.welcome
+        if welcome is None or not self.misses_server:
+            return longest
+        if self.extends_lease and not welcome.least:
+            return longest
+        return min(longest, max(self._request_timeout, welcome.lease))
 
     def _explain_silence(self) -> str:
         if self.has_failover:
@@ -178,20 +220,33 @@ class WorkerProtocol(MemberProtocol):
         )
 
     def _accept_replacement(self, description: str) -> bool:
+        if self.awaits_start:
+            self._register_again(description)
+            return True
         hint = "restart the job; to keep a job running, restart its coordinator with its --journal"
         if self._is_drop_in:
             hint = "start gradsum run again on all machines"
         self._fail(PeerLost(description, peer=self.address, hint=hint))
         return False
 
+    def _register_again(self, cause: str) -> None:
+        self.notes.append(f"{cause}; registering again, since the job has not started")
+        self.welcome = None
+        self.hello = self.hello._replace(token=b"", rank=self._first_rank)
+        self.resend_hello()
+
     def check_stall(self, since: float, now: float) -> None:
-        """Fail the job if training and the coordinator both stall for the request timeout.
+        """Fail the job if training and the coordinator both stall for too long.
 
         ``since`` is the time of the last progress. A lost rank causes such a stall, and only the
         coordinator can report or replace it.
         """
-        if now - max(self.last_heard, since) > self._find_request_timeout():
+        if now - max(self.last_heard, since) > self._find_stall_timeout():
             self._fail_unreachable(now)
+
+    def describe_timeout(self, now: float) -> GradsumError:
+        """Return the error for a wait that has ended while the coordinator was silent."""
+        return self._timeout_error(now)
 
     def _fail_unreachable(self, now: float) -> None:
         self.unreachable = True
@@ -217,6 +272,7 @@ class WorkerProtocol(MemberProtocol):
         if not self._accept_message(message, now):
             return
         self.unreachable = False
+        self._was_answered = True
         if self.welcome is None and not isinstance(message, ALLOWED_BEFORE_WELCOME):
             return  # Welcome was lost: the reply to the next Hello resends both
         match message:
@@ -226,12 +282,16 @@ class WorkerProtocol(MemberProtocol):
                 self.gone = True  # Leave was processed, but its reply was lost
             case control.Refusal() if self.gone:
                 pass  # the job has ended, or continues without this rank
+            case control.Refusal() if message.coordinator and self.awaits_start:
+                if self.welcome is not None:  # else it answers a heartbeat from before the Hello
+                    self._register_again(f"the coordinator at {self.address} has lost this worker")
             case control.Refusal() if self._is_eviction(message):
                 text = "this worker was evicted from the job: it was unresponsive or unreachable"
                 hint = "see the coordinator's log for the cause; gradsum.run rejoins automatically"
-                self._fail(Evicted(text, peer=self.address, hint=hint))
+                self._fail(self._blame_key(Evicted(text, peer=self.address, hint=hint)))
             case control.Refusal():
-                self._fail(Refused(message.message, peer=self.address, hint=message.hint))
+                error = Refused(message.message, peer=self.address, hint=message.hint)
+                self._fail(self._blame_key(error))
             case plans.PlanMessage() | plans.Go():
                 self._handle_plan(message)
             case plans.Fence() if message.epoch > self.epoch:
@@ -252,11 +312,19 @@ class WorkerProtocol(MemberProtocol):
                 self.has_successor |= message.has_successor
                 self._record_departures(frozenset({message.rank}))
             case control.Failed() if message.req == 0:
-                self._fail(error_of(message), message.tensor)
+                self._fail(self._blame_key(error_of(message)), message.tensor)
             case control.Gathered(req=0):
                 self.events.append(Receipts(message.values))
             case control.Failed() | control.Registered() | control.Gathered():
                 self._requests.resolve(message)
+
+    def _blame_key(self, error: GradsumError) -> GradsumError:
+        """Add the cause to a member's error if the coordinator has just been refusing its key."""
+        if self.last_key_error is None or not self.epoch:
+            return error
+        cause, remedy = self.last_key_error
+        text = f"{error.message}; this worker could not reach the coordinator before: {cause}"
+        return type(error)(text, peer=error.peer, tensor=error.tensor, hint=remedy)
 
     def _is_eviction(self, message: control.Refusal) -> bool:
         """Return whether a refusal means that this worker was evicted from an elastic job."""

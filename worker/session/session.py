@@ -135,7 +135,7 @@ class Session:
             has_failover=FAILOVER_VARIABLE in os.environ,
         )
         self.job = JobState(self.protocol)
-        self.job.extends_lease = settings.extend_lease
+        self.protocol.extends_lease = settings.extend_lease
         self.io_thread = IOThread(
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
         )
@@ -174,6 +174,9 @@ class Session:
             limit, grace = asked, 2.0  # the service starts at the same time
         if not self.job.ready.wait(limit + grace):
             self.io_thread.stop()
+            now = time.monotonic()
+            if now - self.protocol.last_heard > self.settings.lease:
+                raise self.protocol.describe_timeout(now)
             if self.job.wait_reason.endswith(AWAITS_LEASE):
                 raise Refused(
                     self.job.wait_reason.removesuffix(AWAITS_LEASE),
@@ -205,9 +208,9 @@ class Session:
 
     @property
     def is_cut_off(self) -> bool:
-        silence = time.monotonic() - self.protocol.last_heard  # the flag follows a little later
-        has_timed_out = not self.job.closed and silence > self.settings.request_timeout
-        return self.protocol.unreachable or has_timed_out
+        if self.protocol.unreachable:
+            return True
+        return not self.job.closed and self.protocol.has_timed_out(time.monotonic())
 
     @property
     def has_overslept(self) -> bool:

@@ -79,6 +79,7 @@ def test_stalled_training_fails_only_if_the_coordinator_is_silent_too(
 
 def test_without_a_plan_nothing_can_go_on() -> None:
     found = member(plan=False)
+    found.has_exited = True
     pass_time(found, 0.0, 59.0)
     assert not found.ended
     pass_time(found, 59.0, 61.0)
@@ -174,6 +175,7 @@ def test_a_plan_request_is_retried_until_the_plan_arrives():
 def test_e9_a_second_coordinator_is_ignored_for_suspect_and_four_heartbeats(suspect, timeout):
     found = WorkerProtocol(HELLO, "h:9", 30.0, suspect)
     found.receive(WELCOME, 0, 0, 0.0)
+    found.receive(PLAN, 0, 0, 0.0)
     for now in (timeout, timeout + 0.1):
         assert not found.ended
         found.receive(control.Refusal("say hello", "", "c2"), 0, 0, now)
@@ -181,12 +183,20 @@ def test_e9_a_second_coordinator_is_ignored_for_suspect_and_four_heartbeats(susp
 
 
 @pytest.mark.parametrize(
-    ("outlasts", "has_exited", "limit"), [(True, False, 900), (True, True, 60), (False, False, 60)]
+    ("misses_server", "extends_lease", "has_exited", "limit"),
+    [
+        (False, False, False, 900),
+        (False, False, True, 60),
+        (True, False, False, 60),
+        (True, True, False, 900),
+    ],
 )
 def test_a_stalled_worker_waits_for_the_coordinator_as_long_as_the_job_waits_for_it(
-    outlasts, has_exited, limit
+    misses_server, extends_lease, has_exited, limit
 ):
-    found = WorkerProtocol(HELLO, "h:9", 30.0, outlasts_outages=outlasts, is_drop_in=True)
+    found = WorkerProtocol(HELLO, "h:9", 30.0, is_drop_in=True)
+    found.misses_server = misses_server
+    found.extends_lease = extends_lease
     for message in WELCOME, PLAN, control.HeartbeatReply(1, 0, 0, (), 900.0):
         found.receive(message, 0, 0, 0.0)
     found.has_exited = has_exited
@@ -196,6 +206,45 @@ def test_a_stalled_worker_waits_for_the_coordinator_as_long_as_the_job_waits_for
     error = found.events[-1]
     assert isinstance(error, Unreachable) and ("it has exited" in error.message) == has_exited
     assert "gradsum run" in error.hint and "gradsum coordinator" not in error.hint
+
+
+@pytest.mark.parametrize(("outlasts", "limit"), [(True, 900), (False, 60)])
+def test_a_request_outlasts_an_outage_unless_its_timeout_was_set(outlasts, limit):
+    found = WorkerProtocol(HELLO, "h:9", 30.0, outlasts_outages=outlasts)
+    for message in WELCOME, PLAN, control.HeartbeatReply(1, 0, 0, (), 900.0):
+        found.receive(message, 0, 0, 0.0)
+    future = Future("barrier")
+    found.ask(control.Gather(0, "barrier", 1, b""), future, 0.0)
+    pass_time(found, 0.0, limit)
+    assert not future.done()
+    pass_time(found, limit, limit + 1)
+    assert future.done()
+
+
+@pytest.mark.parametrize("coordinator", ["c1", "c2"])
+def test_a_worker_without_a_plan_registers_again(coordinator):
+    found = member(plan=False)
+    pass_time(found, 0.0, 200.0)
+    found.outbox.clear()
+    for _ in range(3):  # one for each queued heartbeat
+        found.receive(control.Refusal("say hello", "", coordinator), 0, 0, 200.0)
+    assert found.outbox == [HELLO]
+    assert HELLO in pass_time(found, 200.0, 250.0)
+    welcome = WELCOME._replace(coordinator=coordinator, incarnation=8, token=b"new")
+    found.receive(welcome, 0, 0, 250.0)
+    assert found.welcome == welcome
+    assert not found.ended
+
+
+def test_the_errors_of_a_worker_whose_key_is_refused_name_the_key():
+    found, refusal = member(), ("it does not accept the key k", "allow it")
+    assert [found.record_key_error(refusal) for _ in range(2)] == [True, False]
+    timeout = found.describe_timeout(70.0)
+    found.record_key_error(None)
+    found.receive(control.Refusal("say hello", "", "c1"), 0, 0, 70.0)
+    for error in timeout, found.events[-1]:
+        assert refusal[0] in error.message
+        assert refusal[1] in error.hint
 
 
 def list_times(found: WorkerProtocol, kind: type, start: int, end: int) -> list[int]:
