@@ -48,6 +48,7 @@ from gradsum.proto.control import (
 from gradsum.proto.http.server import open_for
 from gradsum.proto.key_ids import make_key_id
 from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport import private_key
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
@@ -184,7 +185,7 @@ def run(
     learnt = tune_file.records if tune_file else {}
     least = max(1, *elastic) if jobs else 0  # for a service, this only checks the options
     config = config_of(settings, workers or least, servers, elastic, learnt, min_servers)
-    config = replace(config, runs_once=once)
+    config = replace(config, runs_once=once, machine=machine())
     file = None if journal is None else JournalFile(journal)
     service = None
     if jobs:
@@ -219,7 +220,8 @@ def _create_service(
     def configure(workers: int) -> Config:
         least, most = elastic
         bounds = min(least, workers), max(most, workers) if most else 0
-        return config_of(settings, workers, terms.servers, bounds, learnt, terms.min_servers)
+        config = config_of(settings, workers, terms.servers, bounds, learnt, terms.min_servers)
+        return replace(config, machine=machine())
 
     now, name = time.monotonic(), secrets.token_hex(8)
     holder = f"pid {os.getpid()} on {socket.gethostname()}"

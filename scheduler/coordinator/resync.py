@@ -80,7 +80,7 @@ class Resync:
             self.refuse(member.peer)
             return
         member.beat(message)
-        phases, job, patience = self._phases, self._phases.job, self._members.patience
+        phases, job, patience = self._phases, self._phases.job, self._members.outage_limit
         if phases.failure is not None and member.is_worker:
             self._outbox.peer(member.peer, phases.failure)
         if job is None or member.state is MemberState.JOINING:

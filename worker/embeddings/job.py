@@ -128,7 +128,10 @@ def get_job_tables(client: Client, name: str) -> JobTables:
         )
     require_compatible(TABLES, client.features, caller=f"the hosted table {name!r}")
     features = client.features
-    tables = features.find(JobTables) or features.keep(JobTables(TableNetwork(session.settings)))
+    tables = features.find(JobTables)
+    if tables is None:
+        network = TableNetwork(session.settings, lambda: session.is_cut_off)
+        tables = features.keep(JobTables(network))
     features.get(LateFindings)
     tables.claim_name(client, name)
     return tables
