@@ -96,7 +96,7 @@ class FailoverLauncher(Launcher):
 
     def _follow_core(self) -> None:
         while not (self._failed or self._monitor.signals or self._core.phase is Phase.ENDED):
-            if self._is_overtaken():
+            if self._ending.is_overtaken():
                 return
             if self._names is not None and self._names.is_listed:
                 self._console.note("a name of --failover now leads to this machine; starting again")
@@ -133,11 +133,12 @@ class FailoverLauncher(Launcher):
         return Machine(
             state=LauncherState.CLOSING if is_closing else self._state,
             has_workers=bool(self._monitor.running(daemons=False)),
+            is_in_ending=self._ending.final_save.is_in_ending,
             is_node=self._node.is_elastic,
             has_joined=self._node.has_joined,
             failures=self._restarts,
             may_restart=self._restarts < self._launch.max_restarts,
-            leads=self._final_save.leads,
+            leads=self._ending.final_save.leads,
         )
 
     def _poll(self) -> None:
@@ -149,8 +150,7 @@ class FailoverLauncher(Launcher):
         if now >= self._notes_due:
             self._notes_due = now + self._settings.heartbeat
             self._read_notes()
-        is_waiting = self._core.phase not in (Phase.TRAINING, Phase.SAVING)
-        is_waiting &= self._ending is None or self._core.phase is not Phase.ENDED
+        is_waiting = self._core.phase not in (Phase.TRAINING, Phase.SAVING, Phase.ENDED)
         if run == self._core.identity.run:  # else workers with the old name have to go first
             self._standby.send_report(now, is_waiting=is_waiting)
         super()._poll()
@@ -251,22 +251,13 @@ class FailoverLauncher(Launcher):
     # shutdown
 
     def _report_outcome(self) -> int:
-        if self._node.has_wrong_result or any(child.stopped for child in self._failed):
+        if self._is_stopped():
             self._state = LauncherState.STOPPED
-        elif self._done and not (self._failed or self._monitor.signals or self._is_node_leaving()):
+        elif self._has_finished() and not (self._failed or self._monitor.signals):
             self._state = LauncherState.FINISHED
         else:
             self._state = LauncherState.LEFT
         return super()._report_outcome()
-
-    def _find_failed_save(self) -> Child | None:
-        if self._core.has_other_leader:
-            return None
-        failure = self._final_save.find_failure()
-        is_own_fault = failure is not None and not failure.record.reasons
-        if self._core.is_job_finished and is_own_fault:  # its code 4 looks like a lost job
-            return failure
-        return super()._find_failed_save()
 
     def _terminate_all(self) -> None:
         if self._state == LauncherState.ACTIVE:  # an error of the launcher itself

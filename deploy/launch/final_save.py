@@ -1,7 +1,7 @@
 """Tells whether this machine has to save the final model, and has failed to.
 
-The leader of an elastic job has that duty. If it fails after the last step, the others finish, and
-its restart finds no job. Its failure then stands, unless another worker has taken over.
+The leader of an elastic job has that duty. If it fails after the last step, its restart finds no
+job to join. Its failure then stands, unless another worker has taken over.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import shutil
 from gradsum.deploy.launch.child_processes import Child
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.node import NodeDirectory
+from gradsum.settings.leader_notes import Stage
 
 
 class FinalSave:
@@ -49,6 +50,19 @@ class FinalSave:
         return leader is not None and not leader.code
 
     @property
+    def has_led(self) -> bool:
+        """Whether the last leader that this machine knows of has run here."""
+        return self._find_leader() is not None
+
+    @property
+    def is_in_ending(self) -> bool:
+        """Whether the leader runs here, and has left its training loop."""
+        leader = self._find_leader()
+        if leader is None or not leader.running:
+            return False
+        return self._node.open_leader_notes(leader).stage in (Stage.LEFT_LOOP, Stage.TRAINED)
+
+    @property
     def is_done_here(self) -> bool:
         """Whether the leader has finished here, or any worker of a job without one."""
         if self._node.open_leader_notes().has_leader:
@@ -62,15 +76,12 @@ class FinalSave:
             return None
         return self._causes.get(leader.env["GRADSUM_NODE"], leader)
 
-    def may_be_repeated(self) -> bool:
-        """Return whether a wrapper may have failed after the script, and has since succeeded."""
+    def find_failed_ending(self) -> Child | None:
+        """Return the same, but only if that leader had completed its training loop."""
         leader = self._find_leader()
-        if leader is None or not self._node.open_leader_notes(leader).has_exited_within(
-            leader.process.pid
-        ):
-            return False
-        last = self._find_last_start(leader)
-        return not (last.running or last.code or last.left)
+        if leader is None or self._node.open_leader_notes(leader).stage != Stage.TRAINED:
+            return None
+        return self.find_failure()
 
     def remove_leftovers(self) -> None:
         """Delete the checkpoints that were kept only so that the ending could be repeated."""

@@ -1,11 +1,14 @@
-"""Decides how a job with ``--wait-for-leader`` ends (E14). No I/O.
+"""Decides how a job ends whose launchers wait for its leader (E14). No I/O.
 
 - The launcher on which the leader's command exits with 0 announces that the job has finished.
 - Any other launcher whose workers have exited waits, while some launcher's workers still work.
 - If none works and none has finished, all start their workers again, which resume the checkpoint.
 - The first one that cannot do so announces that the model is unsaved.
+- A leader that something else has started has nobody to report on it, and a launcher that comes
+  after the end finds nobody. Unless the user insists, the launcher then has its workers' result.
 
-A launcher that misses a report may restart or fail in vain, but never succeeds without the leader.
+Saving or uploading a model may take any time. So the deadline of the wait is the lease within which
+a working launcher has to report again, and it does not limit the leader's command.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from gradsum.errors import StallTimeout, Unreachable
+from gradsum.errors import Unreachable
 from gradsum.proto.control import OUTCOMES, Ending, EndingReply, EndingReport
+from gradsum.repeated_warning import Reminder
 from gradsum.settings.table import Settings
 
 QUIET_HEARTBEATS: Final = 2  # in which a launcher that has just finished says so
@@ -29,6 +33,7 @@ class Verdict(enum.Enum):
     WAIT = enum.auto()
     REPEAT = enum.auto()  # start the workers again
     END = enum.auto()  # with ``outcome``
+    GO_ALONE = enum.auto()  # no launcher reports on the leader
 
 
 class Workers(NamedTuple):
@@ -60,6 +65,7 @@ class LeaderWait:
 
     Args:
         patience: The seconds for which a waiting launcher does without a coordinator.
+        is_standalone: Whether the coordinator is its own, and so has heard all reports.
 
     Attributes:
         report: What is sent to the job's coordinator.
@@ -67,13 +73,23 @@ class LeaderWait:
     """
 
     def __init__(
-        self, report: EndingReport, settings: Settings, note: Callable[[str], None], patience: float
+        self,
+        report: EndingReport,
+        settings: Settings,
+        note: Callable[[str], None],
+        patience: float,
+        *,
+        is_standalone: bool = False,
     ) -> None:
         self.report = report
         self.has_repeated = False
         self._settings = settings
         self._note = note
         self._patience = patience
+        self._is_standalone = is_standalone
+        self._has_company = False  # it has heard of another launcher that has no outcome
+        self._is_unwatched = False
+        self._reminder = Reminder()
         self._reply: EndingReply | None = None
         self._heard = -math.inf
         self._since = 0.0  # when it began to wait
@@ -126,8 +142,14 @@ class LeaderWait:
 
     def receive(self, reply: EndingReply, now: float) -> None:
         """Take note of the coordinator's reply, unless it answers a report of an earlier stage."""
+        if reply.working or reply.untold:
+            self._has_company = True
         if reply.stage != self.report.stage:
             return
+        # This is no outcome, but the coordinator's word that no launcher reports on the leader.
+        self._is_unwatched = reply.outcome is not None and reply.outcome.stage == Ending.GONE
+        if self._is_unwatched:
+            reply = reply._replace(outcome=None)
         is_quiet = reply.stage == Ending.WAITING and not reply.working
         self._quiet_since = min(self._quiet_since, now) if is_quiet else math.inf
         if self._reply is not None and self._reply.outcome is not None:
@@ -141,7 +163,7 @@ class LeaderWait:
         self._quiet_since = math.inf
         self._set_idle(Ending.WAITING)
         if self.outcome is None:
-            self._note("waiting for the leader's command to finish (--wait-for-leader)")
+            self._note("waiting for the leader's command to finish")
 
     def announce(self, outcome: Ending) -> None:
         """Tell the other launchers how the job has ended, unless this one has done so."""
@@ -157,35 +179,39 @@ class LeaderWait:
         if self.report.stage not in OUTCOMES:
             self.report = self.report._replace(stage=stage.value)
 
-    def decide(self, now: float, *, may_restart: bool) -> Verdict:
+    def decide(self, now: float, *, may_restart: bool, may_go_alone: bool = False) -> Verdict:
         """Return what a launcher that waits has to do next.
+
+        With ``may_go_alone``, it does not insist on a leader that no launcher reports on.
 
         Raises:
             Unreachable: If no coordinator answers.
-            StallTimeout: If other commands run for longer than ``stall_timeout``.
         """
         settings = self._settings
         reply = self._reply
         if self.outcome is not None:
             return Verdict.END
-        if now - max(self._heard, self._since) > self._patience:
+        silence = now - max(self._heard, self._since)
+        has_come_late = not (self.report.has_joined or self._has_company)
+        if may_go_alone and has_come_late and silence > settings.lease:
+            return Verdict.GO_ALONE
+        if silence > self._patience:
             raise Unreachable(
                 f"no coordinator has answered for {self._patience:g} s, so it is unknown whether "
                 f"the leader of job {self.report.job!r} has finished",
                 hint="look for the final model on the leader's machine, or run all commands "
                 "again; the coordinator needs the same release of gradsum as the launchers",
             )
-        if reply is not None and reply.working and now - self._since > settings.stall_timeout:
-            hosts = ", ".join(reply.working)
-            raise StallTimeout(
-                f"the leader has not finished after {settings.stall_timeout:g} s; the command "
-                f"still runs on {hosts}",
-                peer=hosts,
-                hint="see the output there; if the script's ending is slow, raise stall_timeout",
-            )
-        is_quiet = self._heard - self._quiet_since >= QUIET_HEARTBEATS * settings.heartbeat
-        if reply is None or not is_quiet or reply.age < settings.lease:
+        if reply is None:
+            return Verdict.WAIT
+        self._remind(reply, now)
+        if self._heard - self._quiet_since < QUIET_HEARTBEATS * settings.heartbeat:
+            return Verdict.WAIT
+        if reply.age < settings.lease and not self._is_standalone:
             return Verdict.WAIT  # a new coordinator has yet to hear from some launchers
+        is_unwatched = self._is_unwatched or not self._has_company
+        if may_go_alone and is_unwatched and not reply.code:
+            return Verdict.GO_ALONE
         if may_restart and reply.has_checkpoint:
             self._note(
                 f"the leader {describe_loss(reply.code)} before its command has finished; starting "
@@ -198,6 +224,15 @@ class LeaderWait:
         self.announce(Ending.UNSAVED)
         return Verdict.END
 
+    def _remind(self, reply: EndingReply, now: float) -> None:
+        waited = now - self._since
+        is_long = waited > self._settings.stall_timeout
+        if reply.working and is_long and self._reminder.due(self._since, now):
+            self._note(
+                f"still waiting after {waited:.0f} s for the command on {', '.join(reply.working)}"
+                "; if it hangs, end it there"
+            )
+
     def _find_recent_reply(self, now: float) -> EndingReply | None:
         return self._reply if now - self._heard <= self._settings.lease else None
 
@@ -209,8 +244,9 @@ class LeaderWait:
     def has_followers(self, now: float, since: float) -> bool:
         """Return whether others still await the outcome of a job that has ended at ``since``."""
         reply = self._find_recent_reply(now)
-        is_due = now - since <= self._settings.stall_timeout
-        return is_due and reply is not None and reply.untold > 0
+        if reply is None or not reply.untold:
+            return False
+        return bool(reply.working) or now - since <= self._settings.stall_timeout
 
     def has_spread_outcome(self, now: float, since: float, *, is_host: bool) -> bool:
         """Return whether this launcher may exit, which has wanted to from the time ``since`` on.
@@ -227,7 +263,8 @@ class LeaderWait:
             return True
         if reply is None or reply.stage != self.report.stage:
             return False
-        has_heard_all = reply.age >= 2 * QUIET_HEARTBEATS * settings.heartbeat
+        age = reply.age + now - self._heard  # a coordinator with --once may have exited since
+        has_heard_all = self._is_standalone or age >= 2 * QUIET_HEARTBEATS * settings.heartbeat
         return has_heard_all and not (is_host and reply.untold)
 
 

@@ -52,7 +52,7 @@ class Launch:
     finished_file: Path | None = None  # created if they have finished instead
     saved_file: Path | None = None  # and if the leader was among them
     unsaved_exit_code: int | None = None  # if the leader has failed after the last step
-    waits_for_leader: bool = False
+    waits_for_leader: bool = False  # also if the job is not elastic
     serve: Settings | None = (
         None  # with --serve, the settings of this machine's part of the service
     )
@@ -127,6 +127,12 @@ def validate_options(args: argparse.Namespace) -> None:
         if file and not os.access(file.parent, os.W_OK):
             hint = "choose a file in a directory that exists and is writable"
             raise ConfigError(f"{flag} {file} cannot be created", hint=hint)
+    if args.unsaved_exit_code == 0:
+        raise ConfigError(
+            "--unsaved-exit-code 0 would report a failed save as a success",
+            hint="remove the option, or choose a code from 1 to 255; if the leader's later work "
+            "may fail, such as an upload, catch that error in the script",
+        )
     if args.failover is not None:
         _validate_failover(args)
     elif args.preload and not args.max_restarts:

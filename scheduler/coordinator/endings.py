@@ -1,17 +1,21 @@
-"""Tells the launchers of ``--wait-for-leader`` how each other's commands end (E14). No I/O.
+"""Tells launchers that wait for a leader how each other's commands end (E14). No I/O.
 
 Launchers repeat their reports, so nothing is journaled, and a silent one counts as lost. An outcome
 is kept for each launcher that it concerns, and not for the job's name. So the next run of the same
 command, whose launchers are new, never finds one.
+
+If the leader has no launcher that reports, the reply has a report of stage GONE as its outcome.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from gradsum.proto.control import OUTCOMES, Ending, EndingReply, EndingReport
+from gradsum.proto.control import OUTCOMES, Ending, EndingReply, EndingReport, Hello
 from gradsum.proto.key_ids import may_join
+from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 
 MAX_LAUNCHERS: Final = 4096
 LIFETIME: Final = 3600.0  # seconds for which a silent launcher may return for its outcome
@@ -26,6 +30,7 @@ class _Entry:
     key: str  # the ID of its key, or "" if its job admits any
     outcome: EndingReport | None = None
     is_told: bool = False
+    leader: Hello | None = None  # of its job, when that last ran
 
     @property
     def takes_part(self) -> bool:
@@ -40,10 +45,13 @@ class Endings:
         self._lease = lease
         self._entries: dict[str, _Entry] = {}  # the one that was heard last comes last
 
-    def answer(self, report: EndingReport, now: float, key: str = "") -> EndingReply:
+    def answer(
+        self, report: EndingReport, now: float, key: str = "", leader: Hello | None = None
+    ) -> EndingReply:
         """Record a launcher's report, and return what the others of its job have reported.
 
         Launchers with the ``key`` of another user are not among those, whatever job they name.
+        ``leader`` is the worker that leads the job, if that is running.
         """
         entry = self._entries.pop(report.launcher, None)
         if entry is not None and not entry.key:  # its job, which may have ended, admits any key
@@ -55,6 +63,8 @@ class Endings:
         entry.report = report
         entry.heard = now
         entry.key = key
+        if leader is not None and report.stage == Ending.WORKING:
+            entry.leader = leader
         self._forget_oldest(now)
         others = [each for each in self._entries.values() if _is_same_job(each.report, report)]
         others = [each for each in others if not key or may_join(each.key, key)]
@@ -64,6 +74,9 @@ class Endings:
             for each in entry, *others:
                 if each.outcome is None and (is_news or each.takes_part):
                     each.outcome = report
+        elif entry.outcome is None:  # the announcer may have exited before this one's first report
+            announced = (each.report for each in others if each.report.stage in OUTCOMES)
+            entry.outcome = next((each for each in announced if _share_plan(each, report)), None)
         entry.is_told = entry.outcome is not None
 
         alive = [each for each in others if now - each.heard <= self._lease]
@@ -78,8 +91,22 @@ class Endings:
             any(each.has_checkpoint for each in (report, *undecided)),
             max([report.code, *codes]),
             sum(each.takes_part and not each.is_told for each in present),
-            entry.outcome,
+            entry.outcome or self._describe_unwatched_leader(entry),
         )
+
+    def _describe_unwatched_leader(self, entry: _Entry) -> EndingReport | None:
+        leader = entry.leader
+        if leader is None or leader.launcher in self._entries:
+            return None
+        if entry.report.stage != Ending.WAITING:
+            return None
+        return EndingReport("", leader.host, entry.report.job, "", Ending.GONE.value)
+
+    def has_followers(self, now: float) -> bool:
+        """Return whether a launcher that is alive has yet to learn how its job has ended."""
+        alive = (each for each in self._entries.values() if now - each.heard <= self._lease)
+        present = (each for each in alive if each.report.stage != Ending.GONE)
+        return any(each.takes_part and not each.is_told for each in present)
 
     def _forget_oldest(self, now: float) -> None:
         while self._entries:
@@ -87,6 +114,21 @@ class Endings:
             if len(self._entries) < MAX_LAUNCHERS and now - entry.heard <= LIFETIME:
                 return
             del self._entries[launcher]
+
+
+def find_leader(report: EndingReport, workers: Iterable[Member]) -> Hello | None:
+    """Return the lowest of a job's workers that trains or has finished, if that job is the one of
+    the report, and not a later one of the same name."""
+    workers = list(workers)
+    if not any(worker.hello.launcher == report.launcher for worker in workers):
+        return None
+    leader = min(filter(_may_lead, workers), key=lambda worker: worker.rank, default=None)
+    return None if leader is None else leader.hello
+
+
+def _may_lead(worker: Member) -> bool:
+    has_finished = worker.state is MemberState.LEFT and not worker.is_drained
+    return has_finished or worker.state in PARTICIPATING
 
 
 def _is_same_job(one: EndingReport, other: EndingReport) -> bool:
@@ -99,4 +141,11 @@ def _is_same_job(one: EndingReport, other: EndingReport) -> bool:
         return False
     if not one.coordinator or one.coordinator != other.coordinator:
         return True
+    return _share_plan(one, other)
+
+
+def _share_plan(one: EndingReport, other: EndingReport) -> bool:
+    """Return whether the workers of two launchers are known to have been in one job."""
+    if not one.coordinator or one.coordinator != other.coordinator:
+        return False
     return one.members[0] <= other.members[1] and other.members[0] <= one.members[1]

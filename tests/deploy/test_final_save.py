@@ -10,9 +10,9 @@ from tests.support.daemons import Daemons
 
 WORKER = "--", sys.executable, str(Path(__file__).with_name("export_worker.py"))
 LIMIT = 180
+SETTINGS = {"GRADSUM_HEARTBEAT": "0.2", "GRADSUM_SUSPECT": "2", "GRADSUM_LEASE": "6"}
 CASES = [
     ("--failover", "raise", 1),
-    ("--failover", "4", 4),
     ("--failover", "takeover", 0),
     ("--failover", "early", 0),
     ("--coordinator", "kill", 137),
@@ -26,7 +26,7 @@ CASES = [
 
 @pytest.fixture
 def job(tmp_path):
-    job = Daemons(tmp_path, PYTHONPATH=str(Path(__file__).parents[2]))
+    job = Daemons(tmp_path, PYTHONPATH=str(Path(__file__).parents[2]), **SETTINGS)
     yield job
     job.kill()
 
@@ -40,12 +40,11 @@ def list_files(job):
 def test_the_leaders_failure_stands_unless_another_machine_takes_over(job, flag, how, code):
     listed = [f"127.0.0.1:{find_lasting_port()}" for _ in range(2 if flag == "--failover" else 1)]
     words = f"launch --serve --job=j {flag} {','.join(listed)} --nnodes=2 --min-workers=1"
-    words += (
-        " --max-restarts=2 --node-rank=N --finished-file=finishedN.mark --saved-file=savedN.mark"
-    )
+    words += " --node-rank=N --finished-file=finishedN.mark --saved-file=savedN.mark"
+    words += f" --max-restarts={0 if code else 2}"
     first, second = (job.gradsum(*words.replace("N", n).split(), *WORKER, how) for n in "01")
-    assert (first.wait(LIMIT), second.wait(LIMIT)) == (code, 0), first.tail + second.tail
-    assert list_files(job) == (["finished1"] if code else ["finished0", "finished1", "saved1"])
+    assert (first.wait(LIMIT), second.wait(LIMIT)) == (code, code), first.tail + second.tail
+    assert list_files(job) == ([] if code else ["finished0", "finished1", "saved1"])
     assert (f"checkpoint is in {job.folder}/checkpoint (step 20)" in first.err) == bool(code)
 
 
@@ -55,21 +54,6 @@ def test_another_worker_of_the_machine_does_not_hide_the_leaders_failure(job):
     launcher = job.gradsum(*words.split(), *WORKER, "skipped", "single")
     assert launcher.wait(LIMIT) == 73 and not list_files(job), launcher.tail
     assert f"checkpoint is in {job.folder}/checkpoint (step 20)" in launcher.err
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("how", "code"), [("0", 0), ("raise", 1)])
-def test_a_wrapper_repeats_its_own_export_but_not_the_scripts(job, how, code):
-    Path(job.folder / "both.sh").write_text(
-        '"$@" || exit\n'
-        'if [ "$RANK" = 0 ]; then [ -n "$GRADSUM_RESTART_COUNT" ] && touch exported.mark; fi'
-    )
-    words = f"launch --serve --job=j --coordinator=127.0.0.1:{find_lasting_port()} --nnodes=2"
-    words += " --min-workers=1 --max-restarts=2 --node-rank=N -- sh both.sh"
-    script = *WORKER[1:], how, "outlasts"
-    first, second = (job.gradsum(*words.replace("N", n).split(), *script) for n in "01")
-    assert (first.wait(LIMIT), second.wait(LIMIT)) == (code, 0), first.tail + second.tail
-    assert list_files(job) == ["exported"] and ("check the final model" in first.err) == (not code)
 
 
 BREAK = """
@@ -151,10 +135,16 @@ def lose_leader(job, loop, *flags):
 
 
 @pytest.mark.parametrize("loop", [EARLY_STOP, LIMITED_BATCHES], ids=["steps", "batches"])
-def test_a_successor_leads_after_a_break_and_the_user_may_accept_its_save(job, loop):
-    launcher = lose_leader(job, loop, "--unsaved-exit-code=0")
-    assert (launcher.wait(LIMIT), list_files(job)) == (0, ["finished", "task"]), launcher.tail
-    assert "check the final model" in launcher.err
+def test_a_successor_leads_after_a_break_but_its_save_proves_nothing(job, loop):
+    launcher = lose_leader(job, loop)
+    assert (launcher.wait(LIMIT), list_files(job)) == (7, ["task"]), launcher.tail
+    assert "the final model may be missing" in launcher.err
+
+
+def test_no_option_reports_a_failed_save_as_a_success(job):
+    launcher = lose_leader(job, EARLY_STOP, "--unsaved-exit-code=0")
+    assert (launcher.wait(LIMIT), list_files(job)) == (2, []), launcher.tail
+    assert "remove the option" in launcher.err
 
 
 def test_a_barrier_does_not_show_that_the_leader_has_saved(job):

@@ -1,4 +1,4 @@
-"""With ``--wait-for-leader``, all launchers end as the leader's command does."""
+"""All launchers of an elastic job end as the leader's command does."""
 
 import shlex
 import signal
@@ -30,7 +30,7 @@ class Job(Cluster):
         (folder / "events").touch()
 
     def start(self, flags, *options, command=None):
-        flags += f" {self.keys} --wait-for-leader --finished-file finished --saved-file saved"
+        flags += f" {self.keys} --finished-file finished --saved-file saved"
         for node, disk in enumerate(self.disks):
             disk.mkdir(exist_ok=True)
             words = f"gradsum launch {flags.format(node=node)} --".split()
@@ -61,7 +61,9 @@ class Job(Cluster):
 def run_service(folder, kind="separate", workers=1):
     """Yield a job of two machines without ``--failover``, and the flags that reach its service."""
     address = f"127.0.0.1:{find_lasting_port()}"
-    flags = f"--coordinator {address} --nnodes 2 --node-rank {{node}} --min-workers {workers}"
+    flags = f"--coordinator {address} --nnodes 2 --node-rank {{node}}"
+    if kind != "once":  # whose launchers learn from their workers that the job is elastic
+        flags += f" --min-workers {workers}"
     flags += f" --nproc-per-node {workers}"
     with Job(folder, 2) as job:
         daemons = []
@@ -70,6 +72,7 @@ def run_service(folder, kind="separate", workers=1):
         else:
             sizes = "--jobs 2" if kind == "jobs" else f"--workers {2 * workers}"
             sizes += f" --servers 1 --min-workers {workers}"
+            sizes += " --once" if kind == "once" else ""
             for words in f"coordinator --bind {address} {sizes}", f"server --coordinator {address}":
                 command = [sys.executable, "-m", "gradsum", *f"{words} {job.keys}".split()]
                 daemons.append(job.processes.spawn(command, name=words.split()[0]))
@@ -159,10 +162,41 @@ def test_a_launcher_that_waits_obeys_sigterm_and_the_leader_finishes_alone(tmp_p
     ending = f'[ "$RANK" = 0 ] || exit 0; echo export 0 >> {tmp_path}/events'
     ending += f"; while [ -e {tmp_path}/slow ]; do sleep 0.05; done; printf 6.000 > model"
     with run_service(tmp_path, "serve") as (job, flags):
-        job.start(flags, command=["sh", "-c", ending])
+        job.start(f"{flags} --wait-for-leader", command=["sh", "-c", ending])
         job.wait_for_waiting(1)
         job.launchers[1].send_signal(signal.SIGTERM)
         assert job.launchers[1].wait(LIMIT) == 128 + signal.SIGTERM
         (tmp_path / "slow").unlink()
         assert job.launchers[0].wait(LIMIT) == 0, job.tail
         job.check_model(0, finished=[0])
+
+
+def test_a_coordinator_with_once_stays_for_a_leader_that_outlasts_every_deadline(tmp_path):
+    (tmp_path / "slow").touch()
+    with run_service(tmp_path, "once") as (job, flags):
+        job.start(f"{flags} --stall-timeout 10", "shutdown")
+        job.wait_for_waiting(1)
+        until(lambda: "still waiting" in job.logs[1], LIMIT, lambda: f"a reminder{job.tail}")
+        (tmp_path / "slow").unlink()
+        assert job.wait() == [0, 0], job.tail
+        job.check_model(0, finished=[0, 1])
+
+
+@long
+def test_a_leader_that_was_started_by_hand_fails_no_launcher(tmp_path):
+    with run_service(tmp_path) as (job, flags):
+        words = flags.format(node=1).split()
+        by_hand = f"env RANK=0 WORLD_SIZE=2 GRADSUM_JOB=ending GRADSUM_COORDINATOR={words[1]}"
+        by_hand += f" GRADSUM_KEYS={tmp_path / 'keys'}"
+        script = [sys.executable, "-c", "import gradsum; gradsum.init(); gradsum.barrier()"]
+        job.launch(0, [*by_hand.split(), *script], tmp_path)
+        job.launch(1, ["gradsum", "launch", *words, *job.keys.split(), "--", *script], tmp_path)
+        assert job.wait() == [0, 0], job.tail
+        assert "no launcher reports on this job's leader" in job.logs[1]
+
+
+def test_a_command_that_never_calls_init_waits_for_nobody(tmp_path):
+    with Job(tmp_path, 1) as job:
+        job.start(f"--coordinator 127.0.0.1:{find_lasting_port()} --join", command=["true"])
+        assert job.wait() == [0], job.tail
+        assert WAITS not in job.logs[0]

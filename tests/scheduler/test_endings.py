@@ -1,4 +1,6 @@
-"""What a coordinator tells the launchers of ``--wait-for-leader`` about each other."""
+"""What a coordinator tells launchers that wait for a leader about each other."""
+
+from types import SimpleNamespace
 
 import pytest
 
@@ -73,3 +75,28 @@ def test_memory_is_bounded(board, monkeypatch):
     for wrong in report("a" * 2000, "working"), report("a", "working", code=256):
         with pytest.raises(ProtocolError, match="out of range"):
             CONTROL.decode(CONTROL.encode(wrong))
+
+
+def test_a_launcher_of_the_same_plan_gets_an_outcome_that_precedes_its_first_report(board):
+    plan = {"coordinator": "c", "members": (3, 4)}
+    board.answer(report("a", "finished", **plan), 0.0)
+    assert board.answer(report("b", "working", **plan), 1.0).outcome.launcher == "a"
+    later = report("next", "waiting", coordinator="c", members=(5, 6))
+    assert board.answer(later, 2.0).outcome is None
+
+
+@pytest.mark.parametrize("has_reported", [False, True])
+def test_a_leader_without_a_launcher_is_told_from_one_that_was_lost(board, has_reported):
+    if has_reported:
+        board.answer(report("a", "working"), 0.0)
+    board.answer(report("b", "working"), 0.0, leader=SimpleNamespace(launcher="a", host="h"))
+    outcome = board.answer(report("b", "waiting"), 99.0).outcome
+    assert (outcome and outcome.stage) == (None if has_reported else "gone")
+
+
+def test_the_coordinator_is_needed_until_all_launchers_have_the_outcome(board):
+    board.answer(report("b", "waiting"), 0.0)
+    board.answer(report("a", "finished"), 1.0)
+    assert board.has_followers(2.0) and not board.has_followers(11.0)
+    board.answer(report("b", "waiting"), 3.0)
+    assert not board.has_followers(3.0)

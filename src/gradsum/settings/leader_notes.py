@@ -21,16 +21,20 @@ _CHECKPOINT: Final = "last checkpoint"
 _JOB: Final = "job"
 _RESUMABLE: Final = "resumable"
 _LEFTOVER: Final = "leftover "
+_ELASTIC: Final = "elastic"
 
 WAIT_VARIABLE: Final = "_GRADSUM_WAIT_FOR_LEADER"
-"""Set for the workers of a launcher with --wait-for-leader."""
+"""Set for the workers of ``gradsum launch``: to IF_ELASTIC, or to "1" if it is sure to wait."""
+
+IF_ELASTIC: Final = "if elastic"
 
 
 class Stage(StrEnum):
-    """How far a worker is. Only those of a launcher with ``--wait-for-leader`` note it."""
+    """How far a worker is. Only those of ``gradsum launch`` note it."""
 
     OUTSIDE = "outside"  # it has called ``init``, and is not in a running job
     INSIDE = "inside"
+    LEFT_LOOP = "left loop"  # before its end, as with ``break``
     TRAINED = "trained"  # it has completed a loop
 
 
@@ -49,12 +53,28 @@ class LeaderNotes:
     def __init__(self, env: Mapping[str, str], notes: RunNotes | None = None) -> None:
         self._notes = notes or RunNotes.find(env)
         self._worker = env.get(exit_record.VARIABLE, "")
-        self.is_awaited = WAIT_VARIABLE in env
-        """Whether the worker's launcher has ``--wait-for-leader``."""
+        self._waits = env.get(WAIT_VARIABLE)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the worker's launcher waits for the leader."""
+        if self._waits == IF_ELASTIC:
+            return self.is_elastic
+        return self._waits is not None
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether a coordinator has told a worker of this machine that its job is elastic."""
+        return _ELASTIC in self._notes.read_values()
+
+    def write_elastic(self) -> None:
+        """Note that the job is elastic, which the launcher's options may not say."""
+        if self._waits is not None and not self.is_elastic:
+            self._notes.write_value(_ELASTIC, True)
 
     def write_stage(self, stage: Stage) -> None:
         """Note how far this worker is, if its launcher asks for that."""
-        if self.is_awaited and stage != self.stage:
+        if self._waits is not None and stage != self.stage:
             self._notes.write_value(f"stage {self._worker}", stage.value)
 
     def write_entry(self, entry: Entry) -> None:
@@ -108,15 +128,6 @@ class LeaderNotes:
         self._notes.write_value(f"late {self._worker}", True)
         if has_successor:
             self.write_leader(_REMOTE_RANK, is_own=False)
-
-    def write_exit(self, pid: int) -> None:
-        """Note that a leader's script exits without an exception."""
-        if self.leads:
-            self._notes.write_value(f"exit {self._worker}", pid)
-
-    def has_exited_within(self, pid: int) -> bool:
-        """Return whether it has done so, and the worker's process ``pid`` is a wrapper of it."""
-        return bool(self._notes.read_values().get(f"exit {self._worker}", pid) != pid)
 
     def write_checkpoint(self, place: str) -> None:
         """Note where the last checkpoint is."""

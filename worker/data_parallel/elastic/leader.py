@@ -3,8 +3,8 @@
 - It is the lowest rank of the plan. Within a step, a rank keeps its first answer.
 - A plan does not say whether a missing rank was lost or has finished the script. So a leader that
   finishes registers an empty tensor, and stays the leader for ranks that take no further step.
-- The leader at the loop's last fence has to save the final model, and its launcher fails if it does
-  not finish. Another rank takes over if it finds itself leading before it has skipped any work.
+- The leader at the loop's last fence has to save the final model, and all launchers wait for it.
+  Another rank takes over if it finds itself leading before it has skipped any work.
 """
 
 from __future__ import annotations
@@ -128,6 +128,8 @@ class Leader(Component):
 
         A leader that was lost later may have left the loop first, and failed in its save.
         """
+        if self._notes.stage == Stage.INSIDE:
+            self._notes.write_stage(Stage.LEFT_LOOP)
         job = self._session.job
         if self._session.rank in (min(job.summed, default=None), min(job.gathered, default=None)):
             self._follow_plan(self._session.rank)
@@ -268,9 +270,11 @@ def follow_leader(client: Client) -> Leader | None:
 
 
 def note_first_leader(client: Client) -> None:
-    """Tell a launcher with ``--wait-for-leader`` who leads, since the script may have no State."""
+    """Tell a launcher that waits for the leader who that is, since the script may have no State."""
     session = client.session
     notes = LeaderNotes(os.environ)
+    if session.elastic and session.has_coordinator:
+        notes.write_elastic()
     if not notes.is_awaited or session.alone or notes.stage != Stage.OUTSIDE:
         return
     if session.outside or not session.roster.ranks:  # it joins later, or has come too late
