@@ -9,7 +9,7 @@ from gradsum.cli import entry_point
 from gradsum.config import load
 from gradsum.deploy.launch.contacts import MAX_LEARNED, Contacts
 from gradsum.deploy.launch.election import Election
-from gradsum.deploy.launch.failover_core import FailoverCore, Machine
+from gradsum.deploy.launch.failover_core import Action, FailoverCore, Machine
 from gradsum.deploy.launch.listed_machines import choose_own, parse_list
 from gradsum.deploy.launch.reporter import Reporter
 from gradsum.errors import Unreachable
@@ -260,3 +260,26 @@ def test_only_a_replacement_that_never_reaches_its_job_gives_up_early(
         for second in range(1000):
             core.observe(idle, second)
             core.decide(idle)
+
+
+@pytest.mark.parametrize("is_in_ending", [False, True])
+def test_the_next_host_waits_for_a_leader_that_saves_but_not_for_other_workers(is_in_ending):
+    listed = ("10.0.0.1:7700", "10.0.0.2:7700")
+    settings = load({"stall_timeout": 100}, {})
+    own = LauncherReport("second", "b", "j", "command", listed, (2, 1, 0), 1, 1)
+    host = own._replace(launcher="first", rank=0, place=0, hosts=True)
+    reporter = Reporter(own, listed, settings, print, 0.0)
+    core = FailoverCore(reporter, settings, print, 0.0, joins=False)
+    machine = Machine(LauncherState.ACTIVE, True, True, True, 0, False, is_in_ending=is_in_ending)
+    reply = LauncherReply(host, "running", 1, 0, 0, False, False, None, "")
+    reporter.receive(0, reply, 0.0)
+    core.observe(machine._replace(has_joined=False), 0.0)
+    core.begin_start(core.find_seat(), reporter.election.host, 0)
+    core.observe(machine, 0.0)
+    reply = reply._replace(owner=host._replace(launcher="next"), stage="waiting")
+    actions = set()
+    for second in range(1, 150):
+        reporter.receive(0, reply, second)
+        core.observe(machine, second)
+        actions.add(core.decide(machine))
+    assert (Action.KILL_WORKERS in actions) == (not is_in_ending)
