@@ -186,11 +186,12 @@ def test_a_coordinator_with_once_stays_for_a_leader_that_outlasts_every_deadline
 def test_a_leader_that_was_started_by_hand_fails_no_launcher(tmp_path):
     with run_service(tmp_path) as (job, flags):
         words = flags.format(node=1).split()
-        by_hand = f"env RANK=0 WORLD_SIZE=2 GRADSUM_JOB=ending GRADSUM_COORDINATOR={words[1]}"
-        by_hand += f" GRADSUM_KEYS={tmp_path / 'keys'}"
-        script = [sys.executable, "-c", "import gradsum; gradsum.init(); gradsum.barrier()"]
-        job.launch(0, [*by_hand.split(), *script], tmp_path)
-        job.launch(1, ["gradsum", "launch", *words, *job.keys.split(), "--", *script], tmp_path)
+        by_hand = {"RANK": "0", "WORLD_SIZE": "2", "GRADSUM_KEYS": str(tmp_path / "keys")}
+        by_hand |= {"GRADSUM_JOB": "ending", "GRADSUM_COORDINATOR": words[1]}
+        (tmp_path / "train.py").write_text("import gradsum; gradsum.init(); gradsum.barrier()")
+        job.launch(0, ["train"], tmp_path, **by_hand)
+        words += [*job.keys.split(), "--", sys.executable, "train.py"]
+        job.launch(1, ["gradsum", "launch", *words], tmp_path)
         assert job.wait() == [0, 0], job.tail
         assert "no launcher reports on this job's leader" in job.logs[1]
 
