@@ -1,6 +1,6 @@
 """Hugging Face's Trainer with three changed lines, so that the job outlives its machines.
 
-gradsum launch --failover 10.0.0.1,10.0.0.2,10.0.0.3 --wait-for-leader --keys keys -- \
+gradsum launch --failover 10.0.0.1,10.0.0.2,10.0.0.3 --keys keys -- \
     python -m gradsum.examples.elastic_trainer
 
 It trains a tiny GPT-2, on GPUs if there are any. Requires transformers 5.6 and accelerate.

@@ -632,7 +632,7 @@ _MAX_ENDING_TEXT: Final = 1024
 
 
 class EndingReport(NamedTuple):
-    """Tells the coordinator how far the workers of a launcher with ``--wait-for-leader`` are."""
+    """Tells the coordinator how far the workers of a launcher that waits for a leader are."""
 
     launcher: str  # its ID
     host: str

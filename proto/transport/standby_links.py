@@ -1,4 +1,4 @@
-"""A launcher's connections to coordinators, for ``--failover`` and ``--wait-for-leader``."""
+"""A launcher's connections to coordinators, for ``--failover`` and the wait for the leader."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ from gradsum.proto.transport.sockets import (
 from gradsum.scheduler.coordinator import recorder, table_directory
 from gradsum.scheduler.coordinator.connections import Connections
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.endings import Endings
+from gradsum.scheduler.coordinator.endings import Endings, find_leader
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import (
     JobFactory,
@@ -112,6 +112,7 @@ from gradsum.system import open_files, textfile
 from gradsum.system.service_notify import StatusLine, notify
 from gradsum.tracing.recorder import FlightRecorder
 
+_ENDING_POLL = 0.2  # seconds
 _LOG = logging.getLogger("gradsum.coordinator")
 
 BATCH_SIZE: Final = 256  # messages handled between two checks of clock and signals
@@ -499,10 +500,11 @@ class CoordinatorDaemon:
             self._events += self._connections.receive(peer, message)
 
     def _answer_ending(self, peer: bytes, report: EndingReport, key: str) -> None:
-        jobs = (core.members for core in self._view.cores)
-        if any(members.job == report.job and not members.key for members in jobs):
+        jobs = [core.members for core in self._view.cores if core.members.job == report.job]
+        if any(not members.key for members in jobs):
             key = ""  # a job from an older journal may have launchers with any keys
-        reply = self._endings.answer(report, time.monotonic(), key)
+        leader = find_leader(report, (each for job in jobs for each in job.workers.values()))
+        reply = self._endings.answer(report, time.monotonic(), key, leader)
         if report.stage == Ending.REPEATING and reply.outcome is None:
             self._core.reopen_job(report.job, report.launcher)
         self._send(peer, CONTROL.encode(reply))
@@ -541,7 +543,7 @@ class CoordinatorDaemon:
                         self._monitoring.finish(outcome)
                         self._own_status.record_end(owners)
                         if self._once:
-                            self._exit(int(failed))
+                            self._exit_after_launchers(int(failed))
 
     def _route(self, event: Event) -> list[Action]:
         """Pass an event to the core, the directory of table servers or both."""
@@ -624,6 +626,15 @@ class CoordinatorDaemon:
 
     def _dump(self, reason: str) -> None:
         self._recorder.write(reason, None, lambda: recorder.snapshot(self._core), lambda key: "")
+
+    def _exit_after_launchers(self, code: int) -> None:
+        """Exit once the launchers of the job that has ended know its leader's fate (E14)."""
+        if self._core.phase is JobPhase.RUNNING:  # they repeat its ending
+            return
+        if not code and self._endings.has_followers(time.monotonic()):
+            asyncio.get_running_loop().call_later(_ENDING_POLL, self._exit_after_launchers, code)
+        else:
+            self._exit(code)
 
     def _stop_after_job(self) -> None:
         if self._core.phase is JobPhase.RUNNING:

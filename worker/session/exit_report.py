@@ -24,7 +24,6 @@ from gradsum.errors import ConfigError, Evicted, GradsumError, PeerLost, StallTi
 from gradsum.long_text import shorten
 from gradsum.settings import exit_record
 from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, RecordWriter
-from gradsum.settings.leader_notes import LeaderNotes
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.interfaces import IO_THREAD
 
@@ -146,8 +145,7 @@ class ExitReport:
         if self._uncaught is None and error is not None:  # the script has replaced the hook
             self._uncaught = self._describe_uncaught(error)
         self._written = None  # a child process may have written since
-        if self._write() and self._uncaught is None:
-            LeaderNotes(os.environ).write_exit(os.getpid())
+        self._write()
 
     def _write(self) -> bool:
         """Bring the launcher's record up to date, and return whether it is."""

@@ -236,7 +236,7 @@ class Autosave(Resource):
             self._drain.end_loop(is_complete=True)
 
     def note_ending(self, *, is_complete: bool) -> None:
-        """Tell a launcher with ``--wait-for-leader`` whether a restart would find a checkpoint.
+        """Tell a launcher that waits for the leader whether a restart would find a checkpoint.
 
         A loop that is not ``is_complete`` was left by a ``break``, or by an error in training.
         """
