@@ -41,10 +41,12 @@ class Role(NamedTuple):
         is_host: Tells whether the job's coordinator runs here.
         has_followers: Tells whether launchers have yet to learn the job's outcome from that
             coordinator, given the time now and that of the job's end.
+        is_elastic: Whether the job can go on without this machine.
     """
 
     is_host: Callable[[], bool]
     has_followers: Callable[[float, float], bool]
+    is_elastic: bool
 
 
 def _runs_job(status: Mapping[str, Any] | None, name: str) -> bool:
@@ -250,7 +252,7 @@ class Termination:
     def _serve_other_machines(self, role: Role, start: float) -> None:
         """Serve the job to its end, unless it is elastic and needs nothing of this machine."""
         launch = self._launch
-        is_elastic = launch.min_workers or launch.join or launch.failover or self._node.is_elastic
+        is_elastic = role.is_elastic or launch.failover
         settings = launch.serve or launch.site_settings
         address = self._service.read_address()
         if settings is not None and address is not None and (role.is_host() or not is_elastic):
