@@ -33,7 +33,7 @@ SETTINGS = {
 }
 
 _LAUNCH = "gradsum launch --coordinator {address}"
-_RUN = "gradsum run --master-addr 127.0.0.1 --master-port {port}"
+_RUN = "gradsum run --coordinator {address} --master-addr 127.0.0.1 --master-port {port}"
 _COORDINATOR = "coordinator --bind {address} --workers 2"
 _SERVER = "server --coordinator {address}"
 _TABLE_SERVER = "table-server --coordinator {address}"
@@ -105,6 +105,15 @@ def _has_exited(pid):
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return True
+
+
+def _signal_all(processes, number, *, with_groups=False):
+    for process in processes:
+        with suppress(psutil.NoSuchProcess, ProcessLookupError):
+            if not with_groups:
+                process.send_signal(number)
+            elif process.is_running():
+                os.killpg(process.pid, number)
 
 
 class SignaledJob(Cluster):
@@ -185,14 +194,14 @@ class SignaledJob(Cluster):
     def _has_registered(self, rank):
         return any(member["rank"] == rank for member in self._fetch_status()["members"])
 
-    def _find_pids(self, target):
+    def _find_processes(self, target):
         found = []
         for pid in self.processes.find_pids():
             with suppress(psutil.NoSuchProcess):
                 process = psutil.Process(pid)
                 machine = int(process.environ().get("SWEEP_MACHINE", -1))
                 if machine in target.machines and _find_role(process.cmdline()) in target.roles:
-                    found.append(pid)
+                    found.append(process)
         return found
 
     def send(self, name, number):
@@ -202,35 +211,31 @@ class SignaledJob(Cluster):
             The separate daemon that has got the signal, if any.
         """
         target = TARGETS[name]
-        self._wait_until(lambda: self._find_pids(target), f"there is a {name}")
-        pids = self._find_pids(target)
-        daemon = next((each for each in self.daemons if each.pid in pids), None)
-        if len(target.roles) == len(target.machines) == 1:
-            pids = [daemon.pid] if daemon else pids[:1]
-        kill = os.killpg if name == "terminals" else os.kill
-        self._kill(kill, pids, number)
-        if "launcher" in target.roles or "worker" in target.roles:
-            self._wait_until(lambda: self._has_reached_workers(target), "the workers are signaled")
-        else:  # a launcher's daemon holds SIGTERM for a moment
-            self._wait_until(lambda: not has_signal(pids[0], "ShdPnd", number), "it is delivered")
-        if name == "terminals" and number == signal.SIGHUP:
-            self._kill(kill, pids, number)  # the shell sends one, and the kernel when that exits
-        if name == "everything" and number == signal.SIGTERM:
-            self._kill(kill, pids, signal.SIGHUP)  # as systemd ends a login session
+        self._wait_until(lambda: self._find_processes(target), f"there is a {name}")
+        found = self._find_processes(target)
+        if len(target.machines) == 1:
+            del found[1:]
+        daemon = next((each for each in self.daemons if each.pid == found[0].pid), None)
+        _signal_all(found, number, with_groups=name == "terminals")
+        self._wait_until(lambda: self._has_arrived(target, found[0], number), "the signal arrives")
+        if name == "terminals" and number == signal.SIGHUP:  # from the shell, then from the kernel
+            _signal_all(found, number, with_groups=True)
+        if name == "everything" and number == signal.SIGTERM:  # as systemd ends a login session
+            _signal_all(found, signal.SIGHUP)
         if daemon is not None and name == "coordinator":
             daemon.wait(LIMIT)
             self._start_daemon(self.setup.daemons[0])
         (self.folder / "go").touch()
         return daemon
 
-    @staticmethod
-    def _kill(kill, pids, number):
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                kill(pid, number)
+    def _has_arrived(self, target, process, number):
+        """Return whether a daemon has taken its signal, or a worker of each machine has got one."""
+        if "launcher" not in target.roles and "worker" not in target.roles:
+            return not has_signal(process.pid, "ShdPnd", number)  # a launcher delays SIGTERM
 
-    def _has_reached_workers(self, target):
         def has_reached(pid):
+            if "launcher" not in target.roles and has_signal(pid, "SigIgn", number):
+                return True
             return _has_exited(pid) or (self.folder / f"signals-{pid}").stat().st_size > 0
 
         workers = [self.read("started", [machine]) for machine in target.machines]

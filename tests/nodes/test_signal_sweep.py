@@ -44,7 +44,9 @@ class Case(NamedTuple):
     def must_finish(self):
         """Whether the signal ends a daemon that has a replacement."""
         if self.target == "coordinator":
-            return self.number != SIGINT  # Ctrl-C ends its jobs
+            # SIGTERM tells the coordinator of an elastic job's launcher to have its job saved.
+            may_close = self.setup == "serve" and self.number == SIGTERM
+            return self.number != SIGINT and not may_close  # Ctrl-C ends its jobs
         return self.target in ("keeper", "server", "relay", "table-server")
 
     @property
