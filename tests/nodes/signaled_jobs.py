@@ -156,8 +156,10 @@ class SignaledJob(Cluster):
 
     def _start_daemon(self, command):
         words = command.format(**self._places).split()
-        self.daemons.append(self.processes.gradsum(*words, "--keys=keys", name=words[0]))
-        self._wait_until(lambda: " ready on " in self.daemons[-1].out, f"{words[0]} is ready")
+        daemon = self.processes.gradsum(*words, "--keys=keys", name=words[0])
+        self.daemons.append(daemon)
+        self._wait_until(lambda: " ready on " in daemon.out or not daemon.running, "it is ready")
+        assert daemon.running, self.tail
 
     def _fetch_status(self):
         address = self.read("started")[0]["coordinator"]
