@@ -13,6 +13,7 @@ from tests.nodes.signaled_jobs import LIMIT, SETUPS, STEPS, TARGETS, SignaledJob
 
 UNSAVED = 6
 SIGNALS = (SIGTERM, SIGINT, SIGHUP)
+ORDERLY = {0, *(128 + number for number in SIGNALS)}  # exit codes that report no loss
 PHASES = ("startup", "waiting", "step", "save", "ending", "shutdown")
 SWEEP = {
     "serve": "launcher other-launcher launchers terminals everything worker other-worker "
@@ -26,6 +27,7 @@ IN_CI = {
     "serve-terminals-step-SIGHUP",
     "serve-everything-save-SIGTERM",
     "serve-launcher-ending-SIGINT",
+    "run-coordinator-step-SIGTERM",
     "service-server-step-SIGHUP",
     "tables-table-server-step-SIGINT",
 }
@@ -97,7 +99,7 @@ def check_exit_codes(job, case):
     if 0 in codes:
         assert read_models(job), "exit code 0 without a model"
     for machine in case.drained_machines:
-        assert codes[machine] in (0, 128 + case.number, 128 + SIGTERM), "a drain has failed"
+        assert codes[machine] in ORDERLY, "a drain has failed"
 
 
 def check_tracebacks(job, case):
@@ -124,7 +126,7 @@ def check_disks(job, case):
     else:
         loss = f"step {completed} was completed, but step {saved} is saved"
         assert not case.must_save, loss
-        assert codes - {0, 128 + case.number, 128 + SIGTERM}, f"{loss}, and no exit code says so"
+        assert codes - ORDERLY, f"{loss}, and no exit code says so"
 
 
 @pytest.mark.parametrize("case", list(list_cases()))
