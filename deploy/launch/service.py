@@ -7,6 +7,7 @@ Rules for a daemon that exits, which ``Service.replace`` applies:
 - A table server is restarted within the limits of ``table_restarts``, and never ends the job: the
   workers decide whether their tables have survived.
 - A relay that exits without an error is started again, for the script's next job.
+- A shared coordinator that SIGTERM has stopped on its own is restarted, as after a crash.
 - Any other failed daemon is restarted MAX_RESTARTS times. It ends the job after that, or at once if
   it cannot start or has failed with the launcher's only job.
 - A daemon that has merely lost its peers does not end a job that may be over: a script may outlive
@@ -134,6 +135,7 @@ class Service:
         self._address: str | None = None  # of this machine's coordinator
         self._signaled: dict[int, float] = {}  # when a held SIGTERM was noticed, by PID
         self._released: set[int] = set()
+        self._stopped_alone: set[int] = set()  # by a SIGTERM that the launcher has not got
         self._due = 0.0
 
     def read_address(self) -> str | None:
@@ -223,7 +225,10 @@ class Service:
             self._replace_table_server(child, note, is_ending)
             return True
         if not child.code:
-            if child.label.startswith(RELAY):
+            if self._is_still_needed(child) and not is_ending:
+                note(f"{child.name} was stopped; starting it again")
+                self.start_again(child)
+            elif child.label.startswith(RELAY):
                 self._finished_relays.append((time.monotonic() + RELAY_PAUSE, child))
                 self._may_be_over = True
             return True
@@ -238,6 +243,12 @@ class Service:
         note(f"{child.describe_failure()}; starting it again")
         self.start_again(child)
         return True
+
+    def _is_still_needed(self, child: Child) -> bool:
+        """Return whether a coordinator has left its job in its journal, and nobody ends the job."""
+        if child.label != COORDINATOR or not self.plan.is_shared or self._monitor.signals:
+            return False
+        return child.process.pid in self._stopped_alone
 
     def _replace_table_server(
         self, child: Child, note: Callable[[str], None], is_ending: bool
@@ -267,8 +278,9 @@ class Service:
         self._due = now + TICK
         for child in self._monitor.running(daemons=True):
             pid = child.process.pid
-            if has_signal(pid, "ShdPnd", signal.SIGTERM):
+            if pid not in self._released and has_signal(pid, "ShdPnd", signal.SIGTERM):
                 if now - self._signaled.setdefault(pid, now) >= SIGNAL_SPREAD:
+                    self._stopped_alone.add(pid)
                     self.release(pid)
 
     def announce_stop(self) -> None:
