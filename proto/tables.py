@@ -239,6 +239,10 @@ class Done(NamedTuple):
     req: int
 
 
+DRAINING: Final = Done(0)
+"""Asks a rank to move its table off this server (T6). No request has the number 0."""
+
+
 class Rejected(NamedTuple):
     """The reply to a request that has failed. ``kind`` is the name of the exception's class."""
 

@@ -10,6 +10,7 @@ from collections import Counter
 from typing import Final
 
 from gradsum.deploy.launch.child_processes import Child
+from gradsum.settings.save_notes import UNSAVED
 
 MAX_AFTER_SIGNALS: Final = 100  # restarts of each table server that was killed or terminated
 MAX_AFTER_ERRORS: Final = 3  # and that has failed by itself, which its replacement may repeat
@@ -23,7 +24,8 @@ class TableRestarts:
 
     def allow(self, child: Child) -> bool:
         """Count the exit of a table server, and return whether to start it again."""
-        failed = (child.process.returncode or 0) > 0  # it exits with 0 on SIGTERM
+        code = child.process.returncode or 0
+        failed = code > 0 and code != UNSAVED  # after SIGTERM it exits with 0 or UNSAVED
         self._counts[child.label, failed] += 1
         limit = MAX_AFTER_ERRORS if failed else MAX_AFTER_SIGNALS
         return self._counts[child.label, failed] <= limit

@@ -68,6 +68,38 @@ def place_table(
     return []
 
 
+def replace_servers(
+    reports: Sequence[TableServerReport],
+    spec: TableSpec,
+    replicas: int,
+    slots: Slots,
+    leaving: Collection[str],
+) -> list[Server]:
+    """Return the slots of a table without the servers ``leaving``. Empty if it does not fit.
+
+    Unused servers take their slots and the vacant ones. Failing that, there are fewer partitions.
+    """
+    staying = [slot for slot in slots if slot and slot.id not in leaving]
+    taken = {*leaving, *(server.id for server in staying)}
+    unused = [report for report in reports if report.id not in taken]
+    free = {report.id: min(report.memory - report.used, report.available) for report in reports}
+    for count in range(len(slots), max(replicas, len(staying)) - 1, -1):
+        nbytes = count_bytes(spec, count, replicas)
+        growth = nbytes - count_bytes(spec, len(slots), replicas)
+        if any(free.get(server.id, growth) < growth for server in staying):
+            break
+        heirs = choose_servers(unused, spec.name, count - len(staying), nbytes)
+        if len(staying) + len(heirs) == count:
+            revised = []
+            for slot in slots:
+                if slot is not None and slot in staying:
+                    revised.append(slot)
+                elif heirs:
+                    revised.append(heirs.pop(0))
+            return revised
+    return []
+
+
 def list_targets(slots: Slots, replicas: int, shard: int) -> list[str]:
     """Return the servers that should hold a shard. Reads go to the first."""
     servers = (slots[(shard + offset) % len(slots)] for offset in range(replicas))

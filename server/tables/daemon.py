@@ -45,7 +45,10 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
+from gradsum.server.end_signals import list_end_signals
+from gradsum.server.tables.drain import Drain, name_tables
 from gradsum.server.tables.engine import TableEngine
+from gradsum.settings.save_notes import UNSAVED
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files, textfile
 from gradsum.system.allocator import keep_freed_memory
@@ -54,25 +57,28 @@ from gradsum.system.service_notify import notify
 _LOG = logging.getLogger("gradsum.server")
 _DEFAULT_SHARE: Final = 0.8  # of the available memory
 _LISTED: Final = 64  # tables in a report, and ranks in a Pong
+_SAME_REQUEST: Final = 1.0  # seconds in which a process group and a parent deliver one signal
 
 
 def run(settings: Settings, memory: int | None, port_file: Path | None) -> int:
-    """Serve tables of up to ``memory`` bytes until SIGTERM or SIGINT, and return the exit code."""
+    """Serve tables of up to ``memory`` bytes until a signal has drained them.
+
+    Return the exit code, which is 0 unless rows were discarded.
+    """
     if settings.coordinator is None:
         raise ConfigError("no coordinator address is set", hint="pass --coordinator HOST:PORT")
     keep_freed_memory()
     open_files.raise_soft_limit()
     limit = memory or int(machine_limits.memory().available * _DEFAULT_SHARE)
     with contextlib.closing(TableServer(settings, limit)) as server:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: server.stop())
+        for number in list_end_signals():
+            signal.signal(number, lambda number, _: server.handle_signal(number))
         if port_file is not None:
             textfile.announce(port_file, str(server.address))
         sys.stdout.write(f"table server ready on {server.address}\n")
         sys.stdout.flush()
         notify("READY=1", f"table server on {server.address}")
-        server.serve()
-    return 0
+        return server.serve()
 
 
 @dataclass(eq=False)
@@ -116,13 +122,26 @@ class TableServer:
         self._limited = RateLimited(_LOG, 60.0)
         self._heard, self._next_report, self._reported = time.monotonic(), 0.0, 0
         self._is_stopping = False
+        self._signaled: float | None = None
+        self._drain: Drain | None = None
 
     def stop(self) -> None:
         """Make ``serve`` return. A signal handler may call this."""
         self._is_stopping = True
 
-    def serve(self) -> None:
-        """Handle requests until ``stop`` is called."""
+    def handle_signal(self, number: int) -> None:
+        """Drain at the first signal, and stop at a later one.
+
+        SIGHUP never stops the server, since a terminal that closes sends it more than once.
+        """
+        now = time.monotonic()
+        if self._signaled is None:
+            self._signaled = now
+        elif number != signal.SIGHUP and now - self._signaled > _SAME_REQUEST:
+            self.stop()
+
+    def serve(self) -> int:
+        """Handle requests until the server is drained or stopped, and return the exit code."""
         listeners, is_busy = self._listeners, False
         while not self._is_stopping:
             due = min(self._next_report, listeners.guard.due) - time.monotonic()
@@ -143,11 +162,41 @@ class TableServer:
             now = time.monotonic()
             if now >= self._next_report or self._engine.used != self._reported:
                 self._report(now)
-        if tables := sorted(self._engine.list_tables()):
-            _LOG.warning(
-                "discarding the rows of %s; a job whose table has no other replica ends",
-                ", ".join(map(repr, tables[:_LISTED])),
-            )
+            if self._signaled is not None:
+                self._advance_drain(now)
+        tables = self._engine.list_tables()
+        if not tables:
+            return 0
+        _LOG.error(
+            "discarding the rows of %s; a job whose table has no other replica ends, and must be "
+            "restarted from a checkpoint",
+            name_tables(tables),
+        )
+        return UNSAVED
+
+    def _advance_drain(self, now: float) -> None:
+        settings = self._settings
+        tables = self._engine.list_tables()
+        if self._drain is None:
+            self._drain = Drain(now, settings.drain_timeout, settings.stall_timeout)
+            self._engine.drain()
+            self._flush()
+            self._report(now)
+            notify("STOPPING=1")
+            if tables:
+                _LOG.info(
+                    "draining: serving %s until their jobs have moved the rows to other table "
+                    "servers, or have ended",
+                    name_tables(tables),
+                )
+        if not tables:
+            self.stop()
+            return
+        has_coordinator = now - self._heard <= settings.lease
+        if warning := self._drain.observe(tables, now, has_coordinator=has_coordinator):
+            _LOG.warning("%s", warning)
+        if self._drain.is_overdue(now):
+            self.stop()
 
     def close(self) -> None:
         """Close all sockets."""
@@ -287,7 +336,7 @@ class TableServer:
             os.getpid(),
             engine.memory,
             engine.used,
-            machine_limits.memory().available,
+            0 if engine.is_draining else machine_limits.memory().available,  # it takes no table
             dict(Counter(engine.list_tables()).most_common(_LISTED)),
             {**engine.counters, **self._traffic, RELEASE_COUNTER: 1},
             PROTOCOL,

@@ -3,6 +3,7 @@
 - A round completes when every rank has sent Reduce. Its gradients are added in rank order (T1).
 - A Fetch waits for the version that it names, so it sees exactly the earlier rounds (T2).
 - A request that waits for a disconnected rank is rejected (T3).
+- A draining server asks every rank to move its table away, and serves it until then (T6).
 - A table is freed when its last connection closes, or if an error interrupts a change of its rows.
 """
 
@@ -25,6 +26,7 @@ from gradsum.errors import (
 )
 from gradsum.proto.limits import MAX_NAME, MAX_RANKS
 from gradsum.proto.tables import (
+    DRAINING,
     DTYPES,
     FIELDS,
     MAX_DIM,
@@ -93,6 +95,7 @@ class TableEngine:
         self.memory = memory
         self.outbox: list[Reply] = []
         self.counters = Counter(rows_fetched=0, rows_updated=0)
+        self.is_draining = False
         self._tables: dict[str, _Table] = {}
         self._peers: dict[bytes, tuple[_Table, int]] = {}
         self._handlers: dict[type, Callable[[_Table, int, Any, Body], None]] = {
@@ -122,6 +125,11 @@ class TableEngine:
         if table is None or not table.reduces:
             return []
         return [rank for rank in range(table.size) if rank not in table.reduces]
+
+    def drain(self) -> None:
+        """Ask all ranks, and those that connect later, to move their tables to other servers."""
+        self.is_draining = True
+        self.outbox += [Reply(peer, DRAINING) for peer in self._peers]
 
     def handle(self, peer: bytes, message: Any, body: Body) -> None:
         """Process one request. An invalid one is rejected, and ends the connection's part."""
@@ -195,6 +203,8 @@ class TableEngine:
             raise ProtocolError(f"rank {message.rank} has opened table {spec.name!r} before")
         self._tables[table.key], table.peers[message.rank] = table, peer
         self._peers[peer] = table, message.rank
+        if self.is_draining:
+            self.outbox.append(Reply(peer, DRAINING))
 
     def _add_shards(self, table: _Table, rank: int, message: Open, _: Body) -> None:
         new = [shard for shard in _check_shards(message.shards) if not table.storage.held[shard]]

@@ -106,7 +106,7 @@ def test_invalid_options(processes: Processes, words: str, said: str) -> None:
     assert said in err
 
 
-@pytest.mark.parametrize(("code", "restarts"), [(-9, 100), (0, 100), (1, 3), (2, 3)])
+@pytest.mark.parametrize(("code", "restarts"), [(-9, 100), (0, 100), (6, 100), (1, 3), (2, 3)])
 def test_restarts_are_bounded_for_each_server(code: int, restarts: int) -> None:
     limits = TableRestarts()
     for label in ("table0", "table1"):

@@ -1,5 +1,6 @@
 """An error in one request costs a table server that connection, or at most that table."""
 
+import signal
 import socket
 import threading
 import time
@@ -13,7 +14,7 @@ from gradsum.errors import ConfigError
 from gradsum.proto.codec import pack
 from gradsum.proto.handshake import Terms
 from gradsum.proto.limits import PROTOCOL
-from gradsum.proto.tables import FROM_CONTROL, Done, Fetch, Push, Rejected
+from gradsum.proto.tables import DRAINING, FROM_CONTROL, Done, Fetch, Push, Rejected
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.sockets import new_context
@@ -53,7 +54,10 @@ class Service:
         options = {"coordinator": f"127.0.0.1:{silent.getsockname()[1]}"}
         self.stack, self.settings = stack, load(options | {"keys": str(folder / "keys")}, {})
         self.server, self.context = TableServer(self.settings, 1 << 20), new_context()
-        thread = threading.Thread(target=self.server.serve)
+        self.codes = []
+        thread = self.thread = threading.Thread(
+            target=lambda: self.codes.append(self.server.serve())
+        )
         for close in (self.context.term, self.server.close, thread.join, self.server.stop):
             stack.callback(close)
         thread.start()
@@ -141,3 +145,30 @@ def test_a_worker_of_protocol_2_is_told_the_upgrade_step(service):
     reply = FROM_CONTROL.decode(pipe.receive()[0][1])
     assert type(reply) is Rejected and "same release" in reply.hint
     assert f"protocol 2, but this process uses protocol {PROTOCOL}" in reply.message
+
+
+@pytest.fixture
+def ending(tmp_path):
+    with ExitStack() as stack:
+        yield Service(stack, tmp_path)
+
+
+@pytest.mark.parametrize(("end", "code"), [("closed", 0), ("second signal", 6), ("overdue", 6)])
+def test_t6_a_signaled_server_serves_its_rows_for_as_long_as_it_may(
+    ending, end, code, caplog, monkeypatch
+):
+    service = ending
+    monkeypatch.setattr("gradsum.server.tables.daemon._SAME_REQUEST", -1.0)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        service.server.handle_signal(number)
+    assert service.other.receive().message == DRAINING
+    assert service.read_other() == service.row
+    if end == "closed":
+        service.other.connections.disconnect(service.other.id)
+    elif end == "second signal":
+        service.server.handle_signal(signal.SIGINT)
+    else:
+        monkeypatch.setattr("gradsum.server.tables.drain.Drain.is_overdue", lambda *_: True)
+    service.thread.join(20)
+    assert service.codes == [code]
+    assert (f"discarding the rows of '{OPEN.job}/{OPEN.spec.name}'" in caplog.text) == bool(code)

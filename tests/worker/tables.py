@@ -43,20 +43,27 @@ class World:
     def __init__(self, servers, seed=0, memory=1 << 30):
         self.random, self.lock, self.memory = random.Random(seed), threading.RLock(), memory
         self.engines, self.wires, self.frozen = {}, {}, set()
-        self.numbers = itertools.count()
+        self.names, self.numbers = itertools.count(), itertools.count()
         self.before_delivery = lambda message: None
         for _ in range(servers):
             self.start()
 
     def start(self):
         with self.lock:
-            self.engines[f"s{next(self.numbers)}"] = TableEngine(self.memory)
+            self.engines[f"s{next(self.names)}"] = TableEngine(self.memory)
 
     def kill(self, server):
         with self.lock:
             del self.engines[server]
             for wire in [each for each in self.wires.values() if each.server == server]:
                 self.cut(wire)
+
+    def drain(self, server):
+        """Signal a server, which exits once it holds no table."""
+        with self.lock:
+            if server in self.engines:
+                self.engines[server].drain()
+                self._flush(self.engines[server])
 
     def cut(self, wire):
         """Lose the undelivered requests, and any number of the latest replies."""
@@ -90,8 +97,21 @@ class World:
 
     def list_servers(self):
         with self.lock:
+            for name, engine in list(self.engines.items()):
+                if engine.is_draining and not engine.list_tables():
+                    self.kill(name)
             return [
-                TableServerReport(name, f"{name}:1", name, 1, e.memory, e.used, 1 << 40, {}, {})
+                TableServerReport(
+                    name,
+                    f"{name}:1",
+                    name,
+                    1,
+                    e.memory,
+                    e.used,
+                    0 if e.is_draining else 1 << 40,
+                    {},
+                    {},
+                )
                 for name, e in self.engines.items()
             ]
 

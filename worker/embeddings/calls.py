@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from gradsum.errors import StallTimeout
-from gradsum.proto.tables import Body, Ping, Pong, Push, Rejected
+from gradsum.proto.tables import DRAINING, Body, Ping, Pong, Push, Rejected
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.table_placement import Server
 from gradsum.worker.calls.agreement import find_error_class
@@ -40,6 +40,7 @@ class Calls:
     Attributes:
         addresses: The address of each server that has been connected, by ID.
         lost: Why each server was lost, until the caller removes it.
+        draining: The servers that have asked to be relieved of the table (T6).
     """
 
     def __init__(self, session: Session, connections: Connections, table: str) -> None:
@@ -47,6 +48,7 @@ class Calls:
         self.addresses: dict[str, str] = {}
         self.lost: dict[str, str] = {}
         self.connected: set[str] = set()
+        self.draining: set[str] = set()
         self._numbers = itertools.count(1)
         self._pending: dict[int, Call] = {}
         self._pinged: dict[str, float] = {}
@@ -125,6 +127,8 @@ class Calls:
                 continue
             if isinstance(message, Pong):
                 self._missing.update(message.missing)
+            elif message == DRAINING:
+                self.draining.add(server)
             elif not isinstance(message, Rejected) or (message.kind == "Refused" and message.req):
                 if call := self._pending.pop(message.req, None):
                     call.is_done, call.reply, call.body = True, message, body

@@ -6,7 +6,7 @@ import logging
 import secrets
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -46,9 +46,26 @@ def create_table(
     values = {f"{problem}{field} is not equal": repr(value) for field, value in mine.items()}
     hint = "create the same tables in the same order on all ranks"
     require_equal(session, "HostedEmbedding", values, hint, tensor=spec.name)
-    work = _choose_slots(session, network, spec, replicas, partitions)
-    key, slots = run_on_root(session, "HostedEmbedding", work)
-    return open_table(session, network, spec, key, [Server(*slot) for slot in slots], replicas)
+    gone: set[str] = set()
+    while True:
+        work = _choose_slots(session, network, spec, replicas, partitions, gone)
+        key, chosen = run_on_root(session, "HostedEmbedding", work)
+        slots = [Server(*slot) for slot in chosen]
+        try:
+            return open_table(session, network, spec, key, slots, replicas)
+        except PeerLost:  # on all ranks; an idle server may have been stopped since it was listed
+            session.check()
+            departed = run_on_root(session, "HostedEmbedding", _list_departed(network, slots))
+            if not departed:
+                raise
+            gone.update(departed)
+
+
+def _list_departed(network: TableNetwork, slots: Sequence[Server]) -> Work:
+    """Return the servers among ``slots`` that have exited or are draining."""
+    yield
+    present = {report.id for report in network.list_servers() if report.available}
+    return [server.id for server in slots if server.id not in present]
 
 
 def open_table(
@@ -70,13 +87,19 @@ def open_table(
 
 
 def _choose_slots(
-    session: Session, network: TableNetwork, spec: TableSpec, replicas: int, partitions: int | None
+    session: Session,
+    network: TableNetwork,
+    spec: TableSpec,
+    replicas: int,
+    partitions: int | None,
+    gone: Collection[str],
 ) -> Work:
     """Return a key for the table and its servers, once enough servers have registered."""
     settings, started = session.settings, time.monotonic()
     needed = max(replicas, partitions or 1)
     while True:
-        reports, waited = network.list_servers(), time.monotonic() - started
+        reports = [report for report in network.list_servers() if report.id not in gone]
+        waited = time.monotonic() - started
         if len(reports) < (wanted := max(needed, settings.table_servers)):
             if waited > (
                 settings.start_timeout if wanted <= settings.table_servers else GRACE_SECONDS

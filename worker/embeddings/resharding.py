@@ -1,4 +1,4 @@
-"""Opens a table on its servers, and moves shards when a server is replaced or the slots change.
+"""Opens a table on its servers, and moves shards when a server drains or the slots change.
 
 All ranks do this together between two rounds, so no row changes while it is copied (T5). Each call
 moves a bounded amount, and training continues between the calls.
@@ -14,13 +14,16 @@ from typing import Final
 
 import numpy as np
 
+from gradsum.proto.control import TableServerReport
 from gradsum.proto.tables import SHARDS, Drop, Open, Rejected, TableSpec
 from gradsum.scheduler.plan.table_placement import (
     Server,
+    Slots,
     choose_holders,
     choose_servers,
     count_bytes,
     list_targets,
+    replace_servers,
 )
 from gradsum.worker.embeddings.calls import Calls, describe_rejection
 from gradsum.worker.embeddings.replicas import Replicas, Routes, make_routes
@@ -62,6 +65,9 @@ class Placement:
         self._is_moving = False
         self._replacements: list[Server] = []
         self._retries: dict[str, tuple[float, float]] = {}  # the time of the next, and its delay
+        self._reports: Sequence[TableServerReport] = ()  # by which rank 0 has planned a handover
+        self._next_handover = -math.inf
+        self._stranded: set[str] = set()  # the draining servers of the last warning
 
     @property
     def is_complete(self) -> bool:
@@ -79,35 +85,98 @@ class Placement:
             self._calls.start(server, Drop, tuple(np.flatnonzero(mask).tolist()))
         self._calls.wait()
 
-    def resize(self, slots: Sequence[Server]) -> None:
-        """Start moving the table to some of its slots, if they can reserve the memory for that."""
+    def resize(self, slots: Sequence[Server]) -> list[str]:
+        """Start moving the table to these slots, if they can reserve the memory for that.
+
+        Return the servers that cannot.
+        """
+        holders = self.replicas.holders
         routes = make_routes(
             [s for s in list_targets(slots, self.copies, shard) if s not in held]
-            for shard, held in enumerate(self.replicas.holders)
+            for shard, held in enumerate(holders)
         )
-        refused = self._open(routes, initialize=False)
-        if not any(self._session.gather(f"table {self._spec.name}", bool(refused)).values()):
-            self.slots, self._is_moving = list(slots), True
-            return
+        mine = [*self._open(slots, routes, initialize=False), *self._calls.lost]
+        views = self._session.gather(f"table {self._spec.name}", mine).values()
+        unable = [server.id for server in slots if any(server.id in view for view in views)]
+        if not unable:
+            self.slots = list(slots)
+            self._is_moving = True
+            return []
+        in_use = make_routes(holders)
         for server, mask in routes.items():
-            self._calls.start(server, Drop, tuple(np.flatnonzero(mask).tolist()))
+            if server in in_use:
+                self._calls.start(server, Drop, tuple(np.flatnonzero(mask).tolist()))
+            else:
+                self._calls.disconnect(server)
+        return unable
 
     def wants_reshard(self) -> bool:
         """Return whether this rank knows of a reason to call ``reshard``."""
-        if None in self.slots and self._session.rank == 0 and not self._replacements:
-            self._replacements = self._find_replacements()
-        return bool(self._calls.lost or self._replacements or self._is_moving)
+        if self._session.rank == 0 and not (self._replacements or self._reports):
+            self._look_for_servers()
+        return bool(self._calls.lost or self._replacements or self._reports or self._is_moving)
 
-    def _find_replacements(self) -> list[Server]:
-        now, used = time.monotonic(), {server.id for server in self.slots if server}
-        used |= self._calls.connected
+    def _list_draining(self) -> set[str]:
+        return self._calls.draining & self._calls.connected
+
+    def _look_for_servers(self) -> None:
+        """Find servers for the vacant slots, or else for the shards of draining servers."""
+        now = time.monotonic()
+        must_hand_over = self._list_draining() and now >= self._next_handover
+        if None not in self.slots and not must_hand_over:
+            return
+        listed = self.network.poll_servers()
+        in_use = {server.id for server in self.slots if server} | self._calls.connected
         reports = [
             report
-            for report in self.network.poll_servers()
-            if report.id not in used and self._retries.get(report.id, (-math.inf,))[0] < now
+            for report in listed
+            if report.id in in_use or self._retries.get(report.id, (-math.inf,))[0] < now
         ]
+        unused = [report for report in reports if report.id not in in_use]
         nbytes = count_bytes(self._spec, len(self.slots), self.copies)
-        return choose_servers(reports, self._spec.name, self.slots.count(None), nbytes)
+        self._replacements = choose_servers(unused, self._spec.name, self.slots.count(None), nbytes)
+        if not listed or not must_hand_over or self._replacements or self._is_moving:
+            return
+        if self._plan_handover(reports):
+            self._reports = reports
+        else:
+            self._warn_of_stranded_rows()
+
+    def _plan_handover(self, reports: Sequence[TableServerReport]) -> list[Server]:
+        return replace_servers(reports, self._spec, self.copies, self.slots, self._calls.draining)
+
+    def _warn_of_stranded_rows(self) -> None:
+        draining = self._list_draining()
+        if draining - self._stranded:
+            self._stranded = draining
+            self._log_on_root(
+                logging.WARNING,
+                "table server %s was asked to stop, but no other has room for its rows; start a "
+                "table server with %.3g GB of --memory, or save a checkpoint",
+                ", ".join(sorted(self._calls.addresses[server] for server in draining)),
+                count_bytes(self._spec, len(self.slots), self.copies) / 1e9,
+            )
+
+    def _hand_over(self, *, may_start: bool) -> None:
+        """Start moving the table off its draining servers, if rank 0 has found room for it (T6)."""
+        reports = self._reports
+        self._reports = ()
+        planned = self._plan_handover(reports) if reports and may_start else []
+        chosen = self._session.gather(f"table {self._spec.name}", planned)[0]
+        if not chosen:
+            return
+        if unable := self.resize([Server(*slot) for slot in chosen]):
+            self._next_handover = time.monotonic() + _RETRY_SECONDS
+            for server in unable:
+                self._postpone(server)
+            self._warn_of_stranded_rows()
+            # No rank may add a shard while another one has yet to drop its reservation.
+            self._calls.wait()
+            self._agree_on_losses([])
+
+    def _postpone(self, server: str) -> None:
+        delay = 2 * self._retries.get(server, (0, _RETRY_SECONDS / 2))[1]
+        self._retries[server] = time.monotonic() + delay, delay
 
     def reshard(self) -> None:
         """Agree on the lost servers, fill vacant slots, and copy some of the missing shards."""
@@ -119,6 +188,7 @@ class Placement:
             self._log_on_root(
                 logging.INFO, "table server %s replaces a lost one", replacement.address
             )
+        self._hand_over(may_start=not (replacements or self._is_moving))
         before, after = self.replicas.holders, self._plan_moves()
         added = [[s for s in new if s not in old] for old, new in zip(before, after, strict=True)]
         if routes := make_routes(added):
@@ -147,8 +217,7 @@ class Placement:
         for server, reason in calls.lost.items():
             text = "table server %s was lost: %s. Training continues; start another in its place"
             self._log_on_root(logging.WARNING, text, calls.addresses[server], reason)
-            delay = 2 * self._retries.get(server, (0, _RETRY_SECONDS / 2))[1]
-            self._retries[server] = time.monotonic() + delay, delay
+            self._postpone(server)
         self.slots = [None if slot and slot.id in calls.lost else slot for slot in self.slots]
         held = self.replicas.holders
         self.replicas.assign([tuple(s for s in servers if s not in calls.lost) for servers in held])
@@ -166,15 +235,15 @@ class Placement:
         return planned
 
     def _open_or_lose(self, routes: Routes, *, initialize: bool) -> None:
-        for server, reason in self._open(routes, initialize=initialize).items():
+        for server, reason in self._open(self.slots, routes, initialize=initialize).items():
             self._calls.lose(server, reason)
 
-    def _open(self, routes: Routes, *, initialize: bool) -> dict[str, str]:
+    def _open(self, slots: Slots, routes: Routes, *, initialize: bool) -> dict[str, str]:
         """Add shards to servers. Return the reason of each that has refused."""
         session, spec, calls = self._session, self._spec, []
         # A server that rejoins gets a new key, so that it cannot mistake its old rows for current.
         header = f"{self._key}/{self._generation}", session.settings.job, spec, session.rank
-        for server in filter(None, self.slots):
+        for server in filter(None, slots):
             if server.id in routes:
                 shards = tuple(np.flatnonzero(routes[server.id]).tolist())
                 self._calls.connect(server)
