@@ -9,7 +9,8 @@
 - A failed process terminates the agent at once if no coordinator has ever responded, which
   indicates a wrong command line. Later it is replaced. If ``MAX_FAILED_STARTS`` in a row cannot
   start, the agent exits as soon as none serves a job. A silent coordinator is no such failure.
-- SIGTERM and SIGINT are passed on, so that the processes drain or exit at once.
+- SIGTERM and SIGINT are passed on, so that the processes drain or exit at once. SIGHUP is passed
+  on as SIGTERM. If one of them exits with ``UNSAVED``, so does the agent.
 - Only the agent reports to systemd. It is ready once its first process listens.
 """
 
@@ -26,8 +27,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from gradsum.server.end_signals import list_end_signals
 from gradsum.server.protocol.coordinator_protocol import SERVES
 from gradsum.server.protocol.link_share import LinkShare
+from gradsum.settings.save_notes import UNSAVED
 from gradsum.system.parent_death import end_with_parent
 from gradsum.system.service_notify import VARIABLE, notify
 
@@ -48,6 +51,7 @@ _GRACE: Final = 5.0  # seconds for all processes to exit before they are killed
 _INITIAL_HANDLERS: Final = {  # of a child, until its server installs its own
     signal.SIGTERM: signal.SIG_DFL,
     signal.SIGINT: signal.SIG_DFL,
+    signal.SIGHUP: signal.SIG_IGN,
     signal.SIGUSR1: signal.SIG_IGN,
     RETIRE: signal.SIG_IGN,
 }
@@ -95,15 +99,16 @@ class Agent:
         self._connected = False  # a coordinator has answered
         self._terminating = False
         self._is_retiring = False
+        self._has_harmed_job = False  # a process that it has ended could not hand over its slices
         self._failed_starts = 0  # in a row
         self._next = 0.0  # when a process may be started
 
     def run(self) -> int:
-        """Supervise server processes until SIGTERM or SIGINT, and return the exit code.
+        """Supervise server processes until a signal ends them, and return the exit code.
 
         The call also returns in each forked child when its server exits.
         """
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in list_end_signals():
             signal.signal(number, self._terminate)
         signal.signal(signal.SIGUSR1, lambda number, frame: self._send(number))
         signal.signal(RETIRE, self._retire)
@@ -125,6 +130,8 @@ class Agent:
                 self._stop_idle_children()
         notify("STOPPING=1")
         self._wait()
+        if self._has_harmed_job and not code:
+            return UNSAVED
         return code
 
     def _should_start(self) -> bool:
@@ -182,6 +189,8 @@ class Agent:
         os.close(child.pipe)
         self._children.remove(child)
         code = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
+        if code == UNSAVED and self._terminating:
+            self._has_harmed_job = True
         if code and not self._terminating and not self._is_retiring:
             if child.state in ("", LISTENS) or not self._connected:
                 return self._record_failed_start(describe_exit(code), abs(code))
@@ -212,7 +221,7 @@ class Agent:
 
     def _terminate(self, number: int = signal.SIGTERM, frame: object = None) -> None:
         self._terminating = True
-        self._send(number)
+        self._send(signal.SIGTERM if number == signal.SIGHUP else number)
 
     def _send(self, number: int) -> None:
         for child in self._children:  # a pid stays valid until it is reaped
@@ -223,7 +232,12 @@ class Agent:
         while self._children:
             # A handler must not signal a child that has been reaped and is still listed.
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, _INITIAL_HANDLERS)
-            self._children = [c for c in self._children if not os.waitpid(c.pid, os.WNOHANG)[0]]
+            for child in list(self._children):
+                pid, status = os.waitpid(child.pid, os.WNOHANG)
+                if pid:
+                    self._children.remove(child)
+                    if os.waitstatus_to_exitcode(status) == UNSAVED:
+                        self._has_harmed_job = True
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             if time.monotonic() > deadline:
                 self._send(signal.SIGKILL)

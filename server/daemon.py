@@ -18,6 +18,7 @@ from gradsum.errors import ConfigError, GradsumError, Unreachable
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.shard_limits import SIZED_VARIABLE, count_shards, require_ports
 from gradsum.server.agent import LISTENS, RETIRE, UNANSWERED, Agent, Tell, describe_exit
+from gradsum.server.end_signals import list_end_signals
 from gradsum.server.network.shard import Shard
 from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.protocol.link_share import LinkShare
@@ -44,9 +45,9 @@ def run(
     outlives_job: bool = False,
     spread: tuple[str, ...] = (),
 ) -> int:
-    """Run a server or relay until SIGTERM or SIGINT, and return the exit code.
+    """Run a server or relay until a signal ends it, and return the exit code.
 
-    On SIGTERM a server first hands over its slices of a running job.
+    On SIGTERM or SIGHUP a server first hands over its slices of a running job.
 
     Args:
         settings: The process's settings.
@@ -134,8 +135,12 @@ def _serve(
     shard: Shard, port_file: Path | None = None, *, relay: bool = False, outlives_job: bool = False
 ) -> int:
     leave = shard.stop if relay else shard.drain
-    signal.signal(signal.SIGTERM, lambda *_: shard.stop_after_job() if outlives_job else leave())
-    signal.signal(signal.SIGINT, lambda *_: shard.stop())
+    if outlives_job:
+        leave = shard.stop_after_job
+    for number in list_end_signals():
+        signal.signal(
+            number, lambda number, _: shard.stop() if number == signal.SIGINT else leave()
+        )
     signal.signal(signal.SIGUSR1, lambda *_: shard.record("SIGUSR1"))
     if port_file is not None:
         textfile.announce(port_file, str(shard.address))
@@ -182,14 +187,14 @@ def _supervise(
     received: set[int] = set()
 
     def is_stopping() -> bool:
-        return bool(received & {signal.SIGTERM, signal.SIGINT})
+        return bool(received & {signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 
     def forward(number: int, frame: object) -> None:
         received.add(number)
         for child in children:
             child.send_signal(number)
 
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+    for number in (*list_end_signals(), signal.SIGUSR1):
         signal.signal(number, forward)
     codes: list[int] = []
     is_ready = False

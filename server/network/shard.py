@@ -52,6 +52,7 @@ from gradsum.server.protocol.link_share import LinkShare
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.servers_io import ServersIO
+from gradsum.settings.save_notes import UNSAVED
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files
 from gradsum.system.service_notify import notify
@@ -248,6 +249,9 @@ class Shard:
             notify("STOPPING=1")
             self._protocol.leave()
             self._coordinator.flush()
+            if harm := self._protocol.describe_harm(time.monotonic()):
+                log.error("not drained: job %r %s", self._protocol.job, harm)
+                return UNSAVED
             return self._exit
         except Exception as error:
             self._dump(f"ended by {error!r}")

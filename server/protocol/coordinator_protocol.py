@@ -69,6 +69,7 @@ class ServerProtocol(MemberProtocol):
         self.over: control.JobEnd | None = None
         self.warnings: list[str] = []  # for the caller to log
         self.dump = ""  # why a flight record was requested
+        self.job = ""  # the name in the last plan
         self.state = ""  # reported to the agent
         self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
         self.keeps_job = False  # the caller sets this if an outage must not end the job (R3)
@@ -82,6 +83,7 @@ class ServerProtocol(MemberProtocol):
         self._drain_until = math.inf
         self._is_released = False  # the coordinator has removed this server from the job
         self._is_in_plan = False  # the last plan gives it slices
+        self._has_peers = False  # the last plan has another server
         self.start(now)
 
     @property
@@ -122,6 +124,21 @@ class ServerProtocol(MemberProtocol):
         else:
             return False
         return True
+
+    def describe_harm(self, now: float) -> str:
+        """Return what the job stands to lose if this server exits now, or "" if it recovers.
+
+        Other servers can redo its sums, but only when the coordinator tells them to.
+        """
+        if not (self._members and self._is_in_plan and self.hello.role == "server"):
+            return ""
+        if self.keeps_job:
+            return "may lose pushes to its running values; stop servers only after such a job"
+        if self._is_released or not self._has_peers:
+            return "still has slices here, and fails if it has no other server; start one"
+        if self.is_silent(now, MISSED_HEARTBEATS):
+            return "cannot move its slices without the coordinator; start that again"
+        return ""
 
     def leave(self) -> None:
         """Queue the message that tells the coordinator that this server is shutting down."""
@@ -264,6 +281,10 @@ class ServerProtocol(MemberProtocol):
         self._members = frozenset(message.members)
         event = place_in(message, welcome.incarnation)
         self._is_in_plan = event is not None
+        self._has_peers = any(
+            info.incarnation not in (0, welcome.incarnation) for info in message.servers
+        )
+        self.job = message.job
         stood_by, self.stands_by = (
             self.stands_by,
             self.hello.role == "relay" and bool(message.direct),

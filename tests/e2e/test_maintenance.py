@@ -22,7 +22,7 @@ from gradsum.deploy.commands.status import ask
 from gradsum.errors import Unreachable
 from gradsum.proto.transport.keys import Keys, generate
 from tests.e2e.jobs import SCRIPT, MultiJobService, results
-from tests.e2e.table_jobs import endure
+from tests.e2e.table_jobs import WORKER, endure
 from tests.support.daemons import START, Daemons
 from tests.support.held_port import held_port
 from tests.support.polling import until
@@ -152,7 +152,7 @@ def test_table_servers_are_replaced_in_turn(tmp_path):
             start_server()
             old.terminate()
             assert old.wait(START) == 0
-            assert "discarding the rows of 'default/items'" in old.err
+            assert "draining: serving 'default/items'" in old.err
             until(lambda n=count: worker.err.count("all rows are in place") >= n, START, "a copy")
 
     with contextlib.closing(daemons.start(2, 1)):
@@ -287,3 +287,39 @@ def test_only_the_main_process_reports_to_systemd_and_sigusr2_ends_none(service,
     for each in (process, service.coordinator):
         each.terminate()
         assert each.wait(START) == 0
+
+
+def test_table_servers_of_two_jobs_drain_across_a_restart_of_the_coordinator(service):
+    def start_server() -> Process:
+        return service.gradsum("table-server", "--coordinator", service.address)
+
+    def train(job: str, steps: int) -> Process:
+        path = service.folder / f"{job}.npz"
+        options = ("--coordinator", service.address, f"--job={job}", "--table-servers=2")
+        words = (*WORKER, "endure", str(path), str(steps))
+        return service.gradsum("launch", *options, "--", "env", f"PYTHONPATH={ROOT}", *words)
+
+    with held_port() as port:
+        bind, options = f"127.0.0.1:{port}", ("--servers=1", "--journal=journal", "--jobs=2")
+        service.start_coordinator(*options, bind=bind)
+        service.agent(2)
+        old = [start_server(), start_server()]
+        jobs = {name: train(name, 0) for name in "ab"}
+        for job in jobs.values():
+            job.wait_for_log("whole 0.", 4 * START)
+        old[0].send_signal(signal.SIGHUP)
+        old[1].send_signal(signal.SIGINT)
+        for job in jobs.values():
+            job.wait_for_log("no other has room", START)
+        service.coordinator.stop()
+        new = [start_server(), start_server()]
+        service.start_coordinator(*options, bind=bind)
+        assert [server.wait(2 * START) for server in old] == [0, 0]
+        (service.folder / "stop").touch()
+        assert [job.wait(START) for job in jobs.values()] == [0, 0]
+        assert train("undisturbed", int(jobs["a"].out.split()[-1])).wait(4 * START) == 0
+        with np.load(service.folder / "a.npz") as found:
+            with np.load(service.folder / "undisturbed.npz") as expected:
+                np.testing.assert_equal(dict(found), dict(expected))
+        new[0].terminate()
+        assert new[0].wait(START) == 0

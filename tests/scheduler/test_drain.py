@@ -122,6 +122,26 @@ def test_no_fence_is_opened_in_a_job_that_is_ending() -> None:
     assert not any(driver.got(b"w1", kind) for kind in (Fence, Failed))
 
 
+@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.parametrize("signals", ["TERM", "INT", "TERM KILL"])
+def test_a_job_that_is_ending_outlives_a_server_that_is_stopped(servers: int, signals: str) -> None:
+    driver = started(servers)
+    driver.send(b"w1", Leave("shutdown"))
+    if "TERM" in signals:
+        drain(driver, b"s0")
+    if "KILL" in signals:
+        driver.close(b"s0")
+    else:
+        driver.send(b"s0", Leave("shutdown"))
+    others = driver.server_peers[1:]
+    for _ in range(round(3 * driver.config.replacement)):  # rank 0 saves its model
+        driver.wait(1.0, beat=(b"w0", *others))
+        for peer in others:
+            driver.send(peer, PlanAck(driver.last(peer, PlanMessage).epoch))
+    assert not driver.got(b"w0", Failed)
+    assert driver.core.status()["state"] == "running"
+
+
 def test_an_idle_server_of_the_pool_replaces_the_only_one() -> None:
     service = ServiceDriver()
     service.server(0, "one")

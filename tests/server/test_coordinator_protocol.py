@@ -282,6 +282,34 @@ def test_a_released_server_logs_whether_it_has_handed_over(handed_over: bool) ->
     assert found.notes[-1].startswith("not drained") != handed_over
 
 
+@pytest.mark.parametrize(
+    ("case", "harm"),
+    [
+        ("recovers", ""),
+        ("handed over", ""),
+        ("ended", ""),
+        ("alone", "no other server"),
+        ("released", "no other server"),
+        ("running value", "running values"),
+        ("silent", "without the coordinator"),
+    ],
+)
+def test_a_server_knows_whether_its_exit_harms_the_job(case: str, harm: str) -> None:
+    found = draining()
+    first = plan(incarnation=0) if case == "handed over" else plan()
+    others = () if case == "alone" else (first.servers[0]._replace(number=9, incarnation=999),)
+    mine = [info for info in first.servers if info.incarnation == found.welcome.incarnation]
+    found.receive(first._replace(servers=(*mine, *others)), 0, 0, 1.0)
+    found.keeps_job = case == "running value"
+    if case in ("released", "handed over"):
+        found.receive(control.Left(1), 1, 0, 1.0)
+    if case == "ended":
+        found.receive(control.JobEnd("job", False), 1, 0, 1.0)
+    said = found.describe_harm(10.0 if case == "silent" else 1.0)
+    assert harm in said
+    assert bool(said) == bool(harm)
+
+
 @pytest.mark.parametrize(("has_exited", "limit"), [(False, 90), (True, 10)])
 def test_a_job_is_kept_through_an_outage_for_which_its_coordinator_waits(has_exited, limit):
     found = member()
