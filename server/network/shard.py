@@ -358,6 +358,7 @@ class Shard:
         if self._advice is not None and (text := self._advice.observe(info, now)):
             log.info("%s", text)
         self._protocol.record_activity(self._workers.heard)
+        self._protocol.record_sums(engine.counters["sums"], now)
         if above is None:
             info = info | self._protocol.describe_activity(now)
         has_running_value = above is None and bool(engine.table.running)

@@ -76,6 +76,8 @@ class ServerProtocol(MemberProtocol):
         self._once = once
         self._start_timeout = start
         self._served = float("-inf")
+        self._sums = 0
+        self._summed = -math.inf
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
         self._given_up: bytes | None = None  # the token with which it served a job that it dropped
         self._noted = ""  # topic of the last ``_log_once``
@@ -99,6 +101,12 @@ class ServerProtocol(MemberProtocol):
     def record_activity(self, now: float) -> None:
         """Record the time of the latest message from a worker of the current job."""
         self._served = now
+
+    def record_sums(self, count: int, now: float) -> None:
+        """Record how many sums this server has completed so far."""
+        if count != self._sums:
+            self._sums = count
+            self._summed = now
 
     def describe_activity(self, now: float) -> dict[str, float | None]:
         """Return the counter of a server's heartbeat that says when it last heard a worker."""
@@ -136,9 +144,15 @@ class ServerProtocol(MemberProtocol):
             return "may lose pushes to its running values; stop servers only after such a job"
         if self._is_released or not self._has_peers:
             return "still has slices here, and fails if it has no other server; start one"
-        if self.is_silent(now, MISSED_HEARTBEATS):
+        if self.is_silent(now, MISSED_HEARTBEATS) and not self._has_halted(now):
             return "cannot move its slices without the coordinator; start that again"
         return ""
+
+    def _has_halted(self, now: float) -> bool:
+        """Return whether the job stands still without its coordinator, with or without servers."""
+        if self.welcome is None or now - self.last_heard <= self.welcome.lease:
+            return False
+        return self._summed < self.last_heard + self.welcome.lease / 2
 
     def leave(self) -> None:
         """Queue the message that tells the coordinator that this server is shutting down."""

@@ -292,6 +292,7 @@ def test_a_released_server_logs_whether_it_has_handed_over(handed_over: bool) ->
         ("released", "no other server"),
         ("running value", "running values"),
         ("silent", "without the coordinator"),
+        ("halted", ""),
     ],
 )
 def test_a_server_knows_whether_its_exit_harms_the_job(case: str, harm: str) -> None:
@@ -305,7 +306,9 @@ def test_a_server_knows_whether_its_exit_harms_the_job(case: str, harm: str) -> 
         found.receive(control.Left(1), 1, 0, 1.0)
     if case == "ended":
         found.receive(control.JobEnd("job", False), 1, 0, 1.0)
-    said = found.describe_harm(10.0 if case == "silent" else 1.0)
+    if case == "silent":
+        found.record_sums(1, 999.0)
+    said = found.describe_harm(1000.0 if case in ("silent", "halted") else 1.0)
     assert harm in said
     assert bool(said) == bool(harm)
 
