@@ -141,6 +141,13 @@ class Reconfiguration:
         """Whether no server is left and the job waits for a new one."""
         return self._server_outage is not None
 
+    @property
+    def outage_limit(self) -> float:
+        """The seconds for which the job waits without a server. One that is ending needs none."""
+        if self._members.left and not self._config.elastic and not self._table.running:
+            return max(self._config.stall_timeout, self._config.replacement)
+        return self._config.replacement
+
     def report_links(self) -> LinkReport:
         """Return the machines' measured rates, and their shares in the current plan."""
         return self._shares.report(self.current)
@@ -154,7 +161,7 @@ class Reconfiguration:
 
     def overdue(self, now: float) -> PeerLost | None:
         """Return the fatal error if workers or the last server were not replaced in time."""
-        if self._server_outage is None or now - self._server_outage[0] < self._config.replacement:
+        if self._server_outage is None or now - self._server_outage[0] < self.outage_limit:
             return self.shortage.error
         return self._server_outage[1]
 
