@@ -52,6 +52,7 @@ from gradsum.server.protocol.link_share import LinkShare
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.servers_io import ServersIO
+from gradsum.settings.save_notes import UNSAVED
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files
 from gradsum.system.service_notify import notify
@@ -248,6 +249,9 @@ class Shard:
             notify("STOPPING=1")
             self._protocol.leave()
             self._coordinator.flush()
+            if harm := self._protocol.describe_harm(time.monotonic()):
+                log.error("not drained: job %r %s", self._protocol.job, harm)
+                return UNSAVED
             return self._exit
         except Exception as error:
             self._dump(f"ended by {error!r}")
@@ -354,6 +358,7 @@ class Shard:
         if self._advice is not None and (text := self._advice.observe(info, now)):
             log.info("%s", text)
         self._protocol.record_activity(self._workers.heard)
+        self._protocol.record_sums(engine.counters["sums"], now)
         info = info | self._protocol.describe_activity(now)
         has_running_value = above is None and bool(engine.table.running)
         self._protocol.keeps_job = has_running_value and not self._stops_after_job

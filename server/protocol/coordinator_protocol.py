@@ -69,12 +69,15 @@ class ServerProtocol(MemberProtocol):
         self.over: control.JobEnd | None = None
         self.warnings: list[str] = []  # for the caller to log
         self.dump = ""  # why a flight record was requested
+        self.job = ""  # the name in the last plan
         self.state = ""  # reported to the agent
         self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
         self.keeps_job = False  # the caller sets this if an outage must not end the job (R3)
         self._once = once
         self._start_timeout = start
         self._served = float("-inf")
+        self._sums = 0
+        self._summed = -math.inf
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
         self._given_up: bytes | None = None  # the token with which it served a job that it dropped
         self._noted = ""  # topic of the last ``_log_once``
@@ -82,6 +85,7 @@ class ServerProtocol(MemberProtocol):
         self._drain_until = math.inf
         self._is_released = False  # the coordinator has removed this server from the job
         self._is_in_plan = False  # the last plan gives it slices
+        self._has_peers = False  # the last plan has another server
         self.start(now)
 
     @property
@@ -97,6 +101,12 @@ class ServerProtocol(MemberProtocol):
     def record_activity(self, now: float) -> None:
         """Record the time of the latest message from a worker of the current job."""
         self._served = now
+
+    def record_sums(self, count: int, now: float) -> None:
+        """Record how many sums this server has completed so far."""
+        if count != self._sums:
+            self._sums = count
+            self._summed = now
 
     def describe_activity(self, now: float) -> dict[str, float | None]:
         """Return the counter of a server's heartbeat that says when it last heard a worker."""
@@ -122,6 +132,27 @@ class ServerProtocol(MemberProtocol):
         else:
             return False
         return True
+
+    def describe_harm(self, now: float) -> str:
+        """Return what the job stands to lose if this server exits now, or "" if it recovers.
+
+        Other servers can redo its sums, but only when the coordinator tells them to.
+        """
+        if not (self._members and self._is_in_plan and self.hello.role == "server"):
+            return ""
+        if self.keeps_job:
+            return "may lose pushes to its running values; stop servers only after such a job"
+        if self._is_released or not self._has_peers:
+            return "still has slices here, and fails if it has no other server; start one"
+        if self.is_silent(now, MISSED_HEARTBEATS) and not self._has_halted(now):
+            return "cannot move its slices without the coordinator; start that again"
+        return ""
+
+    def _has_halted(self, now: float) -> bool:
+        """Return whether the job stands still without its coordinator, with or without servers."""
+        if self.welcome is None or now - self.last_heard <= self.welcome.lease:
+            return False
+        return self._summed < self.last_heard + self.welcome.lease / 2
 
     def leave(self) -> None:
         """Queue the message that tells the coordinator that this server is shutting down."""
@@ -264,6 +295,10 @@ class ServerProtocol(MemberProtocol):
         self._members = frozenset(message.members)
         event = place_in(message, welcome.incarnation)
         self._is_in_plan = event is not None
+        self._has_peers = any(
+            info.incarnation not in (0, welcome.incarnation) for info in message.servers
+        )
+        self.job = message.job
         stood_by, self.stands_by = (
             self.stands_by,
             self.hello.role == "relay" and bool(message.direct),
