@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from gradsum.errors import GradsumError, Unreachable, UsageError
+from gradsum.errors import UsageError
 from gradsum.proto.control import (
     Abort,
     Dump,
@@ -47,6 +47,7 @@ from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
 from gradsum.scheduler.coordinator.journal_diff import JournalDiff, journal_error
 from gradsum.scheduler.coordinator.loans import Loans
+from gradsum.scheduler.coordinator.orderly_stop import build_signal_error, has_unsaved_steps
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.coordinator.status import DETAILED, describe
 from gradsum.scheduler.members.admission import refuse_protocol
@@ -75,6 +76,7 @@ from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
 from gradsum.scheduler.members.silent_job import ReclaimedWorkers
 from gradsum.scheduler.members.spare_servers import explain_eviction
+from gradsum.scheduler.members.stop_notes import AT_ONCE, FOLLOW, STOP_ORDER, decode_order
 
 DUMP_INTERVAL: Final = 5.0
 """Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""
@@ -165,6 +167,11 @@ class CoordinatorCore:
         return self._phases.phase
 
     @property
+    def is_saving_for_stop(self) -> bool:
+        """Whether the job is being stopped, and still needs its coordinator to save."""
+        return self._phases.stop is not None and self.phase is JobPhase.RUNNING
+
+    @property
     def deferred(self) -> list[tuple[bytes, Hello]]:
         """The ZeroMQ routing IDs and Hello messages of processes whose admission is deferred."""
         return self._rendezvous.deferred
@@ -230,6 +237,8 @@ class CoordinatorCore:
             case Closing() if self.job is not None and self._config.elastic:
                 self._outbox.workers(Waiting(CLOSING))
                 self.job.plans.shortage.is_closing = True
+            case Stop(reason, saves_first=True):
+                self._save_before_exit(reason)
             case Stop(reason):
                 self._stop(reason)
             case Reclaim():
@@ -436,14 +445,19 @@ class CoordinatorCore:
             self._finish(failed=True)
         self._retry_deferred()
 
+    def _save_before_exit(self, signal: str) -> None:
+        if self.phase is JobPhase.RUNNING and has_unsaved_steps(self.members):
+            self._phases.begin_stop(signal, self._now)
+            self._phases.advance_stop(self._now)
+
     def _stop(self, reason: str) -> None:
         """Abort the job immediately: notify all workers without waiting for them to exit."""
-        hint = "start the coordinator and the job again"
-        error = Unreachable(f"the coordinator was stopped by {reason}", hint=hint)
-        self._outbox.workers(failed(0, error))
+        error = build_signal_error(reason)
+        if self.phase is not JobPhase.FAILED or self._phases.stop is None:
+            self._outbox.workers(failed(0, error))
         for peer, hello in self.deferred:
             if hello.role != "relay" or hello.launcher not in self.members.over:  # else it is done
-                self._outbox.peer(peer, Refusal(error.message, hint))
+                self._outbox.peer(peer, Refusal(error.message, error.hint or ""))
             self._rendezvous.forget(peer)
         if self.phase is not JobPhase.IDLE:
             self._finish(failed=True)
@@ -519,6 +533,10 @@ class CoordinatorCore:
         if is_current and member.interval != self._config.beat:
             self._rendezvous.welcome(member)
         self._resync.answer(member, message, self._now)
+        if self._phases.stop is None and self.phase is JobPhase.RUNNING and member.is_worker:
+            order = decode_order(member.info.get(STOP_ORDER))
+            if order is not None:  # it is from before a restart of this coordinator
+                self._phases.begin_stop(order.signal, self._now, order.fence)
 
     def _on_probed(self, member: Member, message: Probed) -> None:
         self._phases.shares.record(member, message)
@@ -545,12 +563,14 @@ class CoordinatorCore:
         if self.phase is JobPhase.IDLE or message.job != self.members.job:
             self._outbox.peer(peer, failed(message.req, unknown_job_error(message.job)))
             return
-        self.members.stopped = True
-        if self.phase is not JobPhase.FAILED:
-            text = f"job {message.job!r} was stopped by the command gradsum stop"
-            hint = "an administrator stopped the job; restart it if that was a mistake"
-            self._phases.fail(failed(0, GradsumError(text, hint=hint)), self._now)
-        self._outbox.peer(peer, Stopped(message.req, message.job))
+        stop = self._phases.begin_stop("", self._now)
+        if message.req == AT_ONCE:
+            stop.obstacle = stop.obstacle or "it was stopped with --now"
+        if message.req in (FOLLOW, AT_ONCE):
+            stop.add_follower(peer, message.req)
+        else:
+            self._outbox.peer(peer, Stopped(message.req, message.job))
+        self._phases.advance_stop(self._now)
 
     def _on_dump(self, member: Member, message: Dump) -> None:
         """Forward a stalled member's request for flight records to all others, rate-limited."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
+from gradsum.proto.codec import unpack
 from gradsum.proto.control import (
     ChooseRoute,
     Enter,
@@ -24,7 +25,7 @@ from gradsum.proto.control import (
     Waiting,
     WindowReport,
 )
-from gradsum.proto.plans import AtFence, Consumed, FenceAck, PlanMessage, Replan
+from gradsum.proto.plans import IMMEDIATE, AtFence, Consumed, FenceAck, PlanMessage, Replan
 from gradsum.scheduler.changes.hook_reports import HookReports
 from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
@@ -41,6 +42,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.preemption import StrandedSaves
 from gradsum.scheduler.members.reply_cache import ReplyCache
+from gradsum.scheduler.members.stop_notes import SAVE_STATUS
 from gradsum.scheduler.plan.running_values import FINDING, NOTICE, RECEIPT
 
 
@@ -57,6 +59,8 @@ class RunningJob:
         shares: ShareController,
     ) -> None:
         self.failure: Failed | None = None
+        self.is_held = False  # no fence may complete until all workers know of a stop (E20)
+        self.last_step_fence = plan.fence  # the last one at which the ranks have changed plans
         self.registry = Registry(
             config.max_tensors,
             config.max_job_bytes,
@@ -190,8 +194,11 @@ class RunningJob:
         error = self.plans.overdue(now)
         if error is not None:
             self.fail(error)
-        if self.failure is None and self.plans.advance(now):
+        if self.failure is None and not self.is_held and self.plans.advance(now):
             self._recheck_pending()
+        plan = self.plans.proposal or self.plans.current
+        if plan.step != IMMEDIATE:
+            self.last_step_fence = plan.fence
 
     def record_probe(self, member: Member, message: Probed) -> None:
         """Take the result of a probe, if it has run for ``compression="auto"``."""
@@ -290,6 +297,8 @@ class RunningJob:
         if message.turn == NOTICE:
             if message.tag in (RECEIPT, FINDING) and self.registry.table.running:
                 self.receipts.receive(member, message)
+            elif message.tag == SAVE_STATUS:
+                member.info[SAVE_STATUS] = unpack(message.value)
             return
         key = message.tag, message.turn
         reopens = message.tag == reopening.REOPEN and key not in self.gathers.answers

@@ -21,6 +21,7 @@ from gradsum.scheduler.changes.rollout import Rollout, first_plan, fit_first_sli
 from gradsum.scheduler.changes.share_controller import START, ShareController
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous
 from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.orderly_stop import OrderlyStop, has_unsaved_steps
 from gradsum.scheduler.members.durable_state import DurableState
 from gradsum.scheduler.members.events import JobOutcome, JobOver
 from gradsum.scheduler.members.gather import failed
@@ -32,6 +33,7 @@ from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.rendezvous import Rendezvous
 from gradsum.scheduler.members.sites import NAMES_HINT, find_name_conflict, list_site_members
+from gradsum.scheduler.members.stop_notes import StopOrder
 
 INTERRUPTED: Final = "its last workers were interrupted or preempted"
 RESTARTED: Final = "its launcher restarts the workers, since a machine has arrived"
@@ -64,6 +66,7 @@ class JobPhases:
         self.phase = JobPhase.IDLE
         self.job: RunningJob | None = None
         self.failure: Failed | None = None
+        self.stop: OrderlyStop | None = None
         self.ended = JobEnd("", False)  # the last job
         self.rollout = Rollout(members, outbox, config.resend)
         self.losses = MachineLoss(config, members)
@@ -155,7 +158,36 @@ class JobPhases:
 
     def overdue(self, now: float) -> bool:
         """Return whether the grace period for a failed job's workers to exit has expired."""
-        return self.phase is JobPhase.FAILED and now >= self._end_by
+        if self.phase is not JobPhase.FAILED or now < self._end_by:
+            return False
+        return self.stop is None or not self.stop.awaits_save(now)
+
+    def begin_stop(self, signal: str, now: float, fence: int | None = None) -> OrderlyStop:
+        """Return the job's stop, which the first call begins. The arguments are StopOrder's."""
+        if not signal:
+            self._members.stopped = True
+        if self.stop is None:
+            if fence is None:
+                fence = 0 if self.job is None else self.job.last_step_fence
+            order = StopOrder(fence, signal)
+            self.stop = OrderlyStop(self._config, self._members, self._outbox, order, now)
+            if self.phase is JobPhase.RUNNING and has_unsaved_steps(self._members):
+                self._outbox.log("info", f"job {self.name!r} saves, and then stops")
+        return self.stop
+
+    def advance_stop(self, now: float) -> None:
+        """End a job that is being stopped, unless it has yet to save."""
+        stop = self.stop
+        if stop is None:
+            return
+        if self.phase is JobPhase.FAILED:
+            stop.report_if_due(now, has_failed=True)
+            return
+        if self.all_workers_gone:
+            return
+        if self.job is None or stop.advance(self.job, now):
+            self.fail(stop.build_failure(), now)
+        stop.report_if_due(now, has_failed=self.failure is not None)
 
     def begin(self, now: float) -> None:
         """Start the rendezvous for a new job, warning if it restarts a failed job from scratch."""
@@ -189,6 +221,7 @@ class JobPhases:
 
     def advance(self, now: float) -> None:
         """Move to the next phase or plan if the state allows it; called after every event."""
+        self.advance_stop(now)
         if self.phase is JobPhase.WAITING and (workers := self._rendezvous.choose_starters(now)):
             if conflict := find_name_conflict(list_site_members(self._members)):
                 self.fail(failed(0, ConfigError(conflict, hint=NAMES_HINT)), now)
@@ -305,6 +338,9 @@ class JobPhases:
 
     def fail(self, failure: Failed, now: float) -> None:
         """Fail the job: send the error to its workers and start their grace period to exit."""
+        if self.stop is not None:
+            failure = self.stop.record_failure(failure)
+            self.stop.record_end(now)
         self.phase = JobPhase.FAILED
         self.rollout.drop()
         self._members.ending = True
@@ -330,6 +366,9 @@ class JobPhases:
         """End the job: servers drop its state, and the next job may begin."""
         failed = failed and not self.is_restarting
         name, outcome = self.name, self._describe_outcome(failed=failed)
+        if self.stop is not None:
+            self.stop.report_end(has_finished=not failed and not outcome.failure)
+            self.stop = None
         for rank in self._members.ranks(MemberState.JOINING):
             if outcome.state != "done":
                 text = f"the job ended unfinished before rank {rank} could join: "

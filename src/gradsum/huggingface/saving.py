@@ -38,8 +38,8 @@ from gradsum.worker.compat.huggingface import get_checkpoint_writer
 from gradsum.worker.data_parallel.elastic.autosave import Autosave
 from gradsum.worker.data_parallel.elastic.boundary import Boundary
 from gradsum.worker.data_parallel.elastic.rescue import (
-    FAILURES,
     Position,
+    is_job_end,
     is_job_lost,
     remove_claims,
 )
@@ -367,7 +367,7 @@ class Saver:
 
     def rescue_state(self, error: Exception) -> None:
         """Save the last step boundary if ``error`` means that the job cannot go on."""
-        if isinstance(error, FAILURES) or is_job_lost(self._client):
+        if is_job_end(error) or is_job_lost(self._client):
             self._autosave.rescue()
 
     @contextmanager

@@ -14,23 +14,30 @@ import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NoReturn
 
-from gradsum.errors import PeerLost, UsageError
+from gradsum.errors import GradsumError, PeerLost, UsageError
 from gradsum.ranges import format_ranges
+from gradsum.scheduler.members.stop_notes import SavePhase
 from gradsum.settings.leader_notes import LeaderNotes, Stage
 from gradsum.worker.calls.agreement import run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.leader import Leader
 from gradsum.worker.data_parallel.elastic.lineage import Stamp
 from gradsum.worker.data_parallel.elastic.rescue import (
-    FAILURES,
     Checkpoints,
     Position,
     has_job_failed,
+    is_job_end,
     is_job_lost,
     rescue_state,
 )
 from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
+from gradsum.worker.data_parallel.elastic.save_status import (
+    SaveReporter,
+    describe_save_error,
+    make_sendable,
+)
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
 
@@ -55,6 +62,8 @@ class Autosave(Resource):
         self._has_postponed = self._has_left_loop = False
         self._is_save_lost = False  # no node that remains has the last checkpoint
         self._can_rescue = False  # a boundary has been recorded since the last rescue
+        self._position: Position = (0, 0)  # of the last ``sync``
+        self._reporter = SaveReporter(client)
 
     @property
     def is_enabled(self) -> bool:
@@ -83,14 +92,30 @@ class Autosave(Resource):
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
+        if self._reporter.status.phase == SavePhase.TRAINING:  # a Trainer may have saved since
+            is_saved = self._saved > self._position
+            self._reporter.update(SavePhase.SAVED if is_saved else SavePhase.ENDING)
         self._checkpoints = None
         self._client.features.remove(self)
         if self._drain is not None:
             self._drain.end_loop()
 
     def note_saved(self, position: Position) -> None:
-        """Note a checkpoint that the front end has saved on its own schedule."""
+        """Note a checkpoint of the job, also one that the front end has saved on its own."""
         self._saved = position
+        if self._drain is not None:
+            self._reporter.update(step=position[0], is_here=self._is_on_disk(position))
+
+    def _is_on_disk(self, position: Position) -> bool:
+        """Return whether this rank finds a checkpoint. Only one rank of each node looks."""
+        checkpoints = self._checkpoints
+        if checkpoints is None or position == (0, 0):
+            return False
+        if checkpoints.siblings is None:  # all ranks have written it
+            return True
+        if checkpoints.siblings.node.local_rank:
+            return False
+        return _find_newest(checkpoints) >= position
 
     def record_boundary(self) -> None:
         """Note that this is a step boundary, if this node could save it alone."""
@@ -112,16 +137,24 @@ class Autosave(Resource):
             if fence is not None:
                 self.record_boundary()
             yield
-        except FAILURES:
-            self.rescue()
+        except GradsumError as error:
+            if is_job_end(error):
+                self.rescue()
             raise
 
     def rescue(self, saved: Position | None = None) -> None:
         """Save the last boundary on this node's disk, without the job; see ``rescue_state``."""
         checkpoints, can_rescue, self._can_rescue = self._checkpoints, self._can_rescue, False
-        if can_rescue and checkpoints is not None and checkpoints.siblings is not None:
-            may_delete = self.tracker.may_delete if self.tracker else lambda: True
-            rescue_state(self._client, checkpoints.siblings, checkpoints, saved, may_delete)
+        if not can_rescue or checkpoints is None or checkpoints.siblings is None:
+            return
+        may_delete = self.tracker.may_delete if self.tracker else lambda: True
+        self._reporter.update(SavePhase.SAVING)
+        rescue_state(self._client, checkpoints.siblings, checkpoints, saved, may_delete)
+        newest = _find_newest(checkpoints)
+        if newest >= (saved or self._position):
+            self._reporter.update(SavePhase.SAVED, step=newest[0], is_here=True)
+        else:  # with ``saved``, only this node's copy is missing
+            self._reporter.update(SavePhase.FAILED if saved is None else SavePhase.SAVED)
 
     def rescue_if_failed(self) -> None:
         """Save if the job has failed. A coordinator that is only silent may return."""
@@ -148,12 +181,15 @@ class Autosave(Resource):
             self._save(position)
         try:
             self._session.pass_fence_point()
-        except (SystemExit, *FAILURES) as error:
-            if not isinstance(error, SystemExit) and self._postpone_failure():
+        except (SystemExit, GradsumError) as error:
+            if isinstance(error, GradsumError) and not is_job_end(error):
+                raise
+            if isinstance(error, GradsumError) and self._postpone_failure():
                 return
             if self._drain.is_last:
                 self._save(position)
                 self.rescue(self._saved)  # the disk of the node that has saved may vanish with it
+                self._reporter.update(SavePhase.SAVED)
             self._drain.stop_saving()
             raise
 
@@ -188,15 +224,44 @@ class Autosave(Resource):
                 has_lost |= self.tracker.settle_disks(position, roster.fence)
         if self._checkpoints is None:
             return
+        self._position = position
+        directory = make_sendable(str(self._directory.absolute()))
+        self._reporter.update(SavePhase.TRAINING, directory=directory)
         is_starting = False
         if has_new_ranks:
             is_starting = self._agree(position, is_new=before is None)
         if is_new_fence and not is_starting:
             self._look_for_last_save(self._checkpoints, has_lost)
+        if self._reporter.is_stop_due and not self.is_accumulating:
+            self._save_and_stop(position)
         is_due = self._every and position[0] // self._every != self._saved[0] // self._every
         is_due = (is_due or self._is_save_lost) and not self.is_accumulating
         if is_due or (is_new_fence and self._drain and self._drain.is_short):
             self._save(position)
+
+    def _save_and_stop(self, position: Position) -> NoReturn:
+        """Save for ``gradsum stop`` or a coordinator that exits, and raise its error. Collective.
+
+        No rank may leave before all disks have their copy, since its launcher would end the
+        daemons and the node's other ranks.
+        """
+        if self._drain is not None:
+            self._drain.is_last = True
+        self._reporter.update(SavePhase.SAVING)
+        try:
+            self._save(position)
+        except Exception as error:  # raising it would make the launcher restart the job
+            _LOG.error("cannot save step %d in %s: %s", position[0], self._directory, error)
+            self._reporter.update(SavePhase.SAVING, error=describe_save_error(error))
+            self.rescue()
+            if self._reporter.status.phase != SavePhase.SAVED:
+                self._reporter.update(SavePhase.FAILED)
+        else:
+            self.rescue(self._saved)
+            self._reporter.update(SavePhase.SAVED)
+        with contextlib.suppress(GradsumError):  # the stop ends this wait too
+            self._session.gather("the save before a stop", None)
+        raise self._reporter.wait_for_end()
 
     def _look_for_last_save(self, checkpoints: Checkpoints, has_lost: bool) -> None:
         """Find out whether the last checkpoint has gone with a node. Collective."""
@@ -223,6 +288,8 @@ class Autosave(Resource):
                 self._save(position)
             if self._session.elastic:  # the leader may yet be lost while it exports the model
                 self.rescue(self._saved)
+        if self.is_enabled:
+            self._reporter.update(SavePhase.SAVED)
         self.note_ending(is_complete=True)
         if leader is not None:
             place = f"{self._directory.absolute()} (step {position[0]})"
@@ -277,6 +344,8 @@ class Autosave(Resource):
         if self.tracker is not None and not is_job_lost(self._client):
             self._has_left_loop = True
             self.tracker.end_stage()  # by a break, unless ``close`` finds an exception
+        if self._reporter.status.phase == SavePhase.TRAINING and not is_job_lost(self._client):
+            self._reporter.update(SavePhase.ENDING)
         if is_job_lost(self._client) and self._checkpoints.siblings is not None:
             self.rescue()
         elif step != self._saved[0] and self._session.rank == min(self._session.ranks):
@@ -293,7 +362,8 @@ class Autosave(Resource):
         self._hosts = {rank: each[-1] for rank, each in seen.items()}
         root = min(seen, key=lambda rank: (seen[rank][0], rank))
         _, self._every, (step, epoch), name, _ = seen[root]
-        self._saved, probe = (step, epoch), self._directory / f".probe-{name}"
+        self.note_saved((step, epoch))
+        probe = self._directory / f".probe-{name}"
 
         def create_probe() -> bool:
             try:
@@ -334,9 +404,18 @@ class Autosave(Resource):
                     raise
             finally:
                 self.is_saving = False
-        self._saved, self._is_save_lost = (int(position[0]), int(position[1])), False
+        self.note_saved((int(position[0]), int(position[1])))
+        self._is_save_lost = False
         if self._session.rank == min(self._session.ranks):
             _LOG.info("saved step %d in %s", position[0], self._directory)
+
+
+def _find_newest(checkpoints: Checkpoints) -> Position:
+    """Return the position of the newest checkpoint on this disk, or one before all others."""
+    try:
+        return checkpoints.find_newest() or (-1, 0)
+    except OSError:
+        return -1, 0
 
 
 def _can_see(path: Path) -> bool:

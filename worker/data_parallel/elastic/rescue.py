@@ -22,7 +22,8 @@ from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import Final, Protocol
 
-from gradsum.errors import MismatchError, PeerLost, Refused, StallTimeout, Unreachable
+from gradsum.errors import GradsumError, MismatchError, PeerLost, Refused, StallTimeout, Unreachable
+from gradsum.scheduler.members.stop_notes import STOPPED
 from gradsum.worker.calls.agreement import format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
@@ -32,9 +33,7 @@ from gradsum.worker.steps.summed import Replicas
 
 _LOG = logging.getLogger("gradsum.worker")
 
-FAILURES: Final = (PeerLost, Refused, StallTimeout, Unreachable)
-"""The errors that end a job without casting doubt on its state."""
-
+_FAILURES: Final = (PeerLost, Refused, StallTimeout, Unreachable)
 _CLAIM: Final = re.compile(r"_saving-(\d+)-\d+")  # push_to_hub skips names with an underscore
 _POLL_INTERVAL: Final = 0.05
 
@@ -62,9 +61,16 @@ class Checkpoints(Protocol):
         """Write a checkpoint in ``scratch``, and move it into place. For all ranks of the node."""
 
 
+def is_job_end(error: BaseException | None) -> bool:
+    """Return whether an error ends a job without casting doubt on its state."""
+    if isinstance(error, _FAILURES):
+        return True
+    return type(error) is GradsumError and error.message.endswith(STOPPED)
+
+
 def has_job_failed(client: Client) -> bool:
-    """Return whether the job has ended for this rank with one of ``FAILURES``."""
-    return isinstance(client.session.failure, FAILURES)
+    """Return whether the job has ended for this rank with such an error."""
+    return is_job_end(client.session.failure)
 
 
 def is_job_lost(client: Client) -> bool:
