@@ -53,10 +53,11 @@ def stop(settings: Settings, job: str, timeout: float, *, as_json: bool, at_once
         UsageError: If the job is not running.
         Unreachable: If the coordinator does not answer, or falls silent while the job saves.
     """
-    reply: Stopped | StatusReply = query_coordinator(
+    kinds: tuple[type[Any], ...] = (Stopped, StatusReply)
+    reply = query_coordinator(
         settings.coordinator or "",
         StopJob(AT_ONCE if at_once else FOLLOW, job),
-        (Stopped, StatusReply),
+        kinds,
         timeout,
         keys_of(settings, "admin"),
         (_Waits(job).is_interim, max(timeout, settings.lease)),

@@ -169,12 +169,12 @@ class OrderlyStop:
 
     def report_if_due(self, now: float, *, has_failed: bool) -> None:
         """Tell the commands how far the stop is."""
-        if not self._followers or now < self._report_due:
+        if not self._followers:
             return
-        self._report_due = now + _INTERVAL
         if has_failed and not has_unsaved_steps(self._members):
             self.report_end(has_finished=False)
-        else:
+        elif now >= self._report_due:
+            self._report_due = now + _INTERVAL
             self._send_report(self._describe(self._describe_wait(has_failed=has_failed)))
 
     def report_end(self, *, has_finished: bool) -> None:

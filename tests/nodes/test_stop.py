@@ -42,7 +42,7 @@ class Job:
         paths = [self.folder / f"{name}-{rank}" for rank in range(2)]
 
         def has_arrived():
-            assert self.cluster.exit_codes == [None, None], self.cluster.tail
+            assert set(self.cluster.exit_codes) == {None}, self.cluster.tail
             return all(path.exists() for path in paths)
 
         until(has_arrived, LIMIT, lambda: self.cluster.tail)
@@ -127,6 +127,19 @@ def test_a_job_without_nodes_saves_when_its_coordinator_is_interrupted(tmp_path)
         assert [each.wait(LIMIT) for each in launchers] == [3, 3], cluster.tail
         assert (tmp_path / "saved/.metadata").exists(), cluster.tail
         server.stop(LIMIT)
+
+
+@LONG
+def test_gradsum_run_does_not_restart_a_stopped_job(tmp_path):
+    with Cluster(tmp_path, 1) as cluster:
+        job = Job(cluster, "plain", "")
+        words = "gradsum run --standalone --nproc-per-node 2 --max-restarts 2 --keys keys"
+        words += f" --coordinator {job.address} {WORKER} plain {tmp_path}"
+        launcher = cluster.launch(0, words.split(), GRADSUM_JOB="j")
+        job.wait_for("training")
+        stop = job.stop()
+        assert (stop.wait(LIMIT), launcher.wait(LIMIT)) == (0, 1), stop.tail + cluster.tail
+        assert "is saved in" in stop.out and "does not start again" in launcher.err
 
 
 @LONG
