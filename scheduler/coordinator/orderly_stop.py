@@ -71,6 +71,7 @@ class OrderlyStop:
         self._members = members
         self._outbox = outbox
         self._job_name = members.job or ""
+        self._lost = members.ranks(MemberState.LOST)  # their disks may have gone with them
         self._changed_at = now  # when a worker last passed a step, or began or ended a save
         self._progress: list[tuple[int, str]] = []
         self._order_due = -math.inf
@@ -196,16 +197,9 @@ class OrderlyStop:
         return "its save" if SavePhase.SAVING in phases else "the script to save and end"
 
     def _describe(self, awaited: str) -> dict[str, Any]:
-        workers = [worker for _, worker in sorted(self._members.workers.items())]
+        workers = [w for rank, w in sorted(self._members.workers.items()) if rank not in self._lost]
         found = [(worker.hello.host, _read_status(worker)) for worker in workers]
         found = [(host, status) for host, status in found if status.phase != SavePhase.NONE]
-        # Steps can be compared only within one State, and a worker that is gone may know an older.
-        current = [
-            _read_status(worker) for worker in workers if worker.state is not MemberState.LOST
-        ]
-        directories = {status.directory for status in current}
-        if directories:
-            found = [(host, status) for host, status in found if status.directory in directories]
         step = max((status.step for _, status in found), default=0)
         newest = [(host, status) for host, status in found if status.step == step]
         places = {(host, status.directory): None for host, status in newest if status.is_here}

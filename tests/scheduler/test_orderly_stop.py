@@ -118,7 +118,8 @@ def test_now_ends_a_job_at_once_and_waits_for_a_survivors_save():
     job.notify(b"w0", TRAINING._replace(phase="saving"))
     job.wait(100, (b"w0", b"s0"))  # as it answers liveness probes
     assert job.report["awaited"]
-    job.notify(b"w0", SAVED)
+    job.notify(b"w0", SAVED._replace(directory="/own"))
+    job.close(b"w0")
     job.wait(1, (b"s0",))
     assert (job.report["awaited"], job.report["is_saved"], job.report["step"]) == ("", True, 9)
 
