@@ -21,6 +21,7 @@ from gradsum.settings.node_files import (
     EVICTED,
     INTACT,
     NOTES_VARIABLE,
+    STOPPED_JOB,
     TERMINATING,
     UNVERIFIED,
     WRONG_RESULT,
@@ -130,6 +131,11 @@ class NodeDirectory:
     def has_wrong_result(self) -> bool:
         """Whether ``strict`` or ``verify`` has ended the job, so that it must not start again."""
         return self._has_marker(WRONG_RESULT)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether ``gradsum stop`` has ended the job."""
+        return self._has_marker(STOPPED_JOB)
 
     @property
     def is_unverified(self) -> bool:

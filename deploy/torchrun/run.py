@@ -201,6 +201,12 @@ class _LocalMachine:
             text = "see the output of the workers, which do not start again"
             raise describe_ending(self._settings, text, is_unverified=self._node.is_unverified)
 
+    def require_no_stop(self) -> None:
+        """Raise GradsumError if ``gradsum stop`` has ended the last round's workers."""
+        if self._node.is_stopped:
+            text = "the job was stopped by the command gradsum stop, so it does not start again"
+            raise GradsumError(text, hint="to resume it, run the same command on all machines")
+
     def begin_round(self, meeting: Round, *, has_store: bool) -> None:
         """Agree on the service with the other machines, and start this one's part."""
         self._find_outer_addresses(has_store)

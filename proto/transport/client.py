@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeAlias
 
 import zmq
 
@@ -24,6 +25,9 @@ from gradsum.proto.transport.sockets import (
     resolve,
 )
 
+Following: TypeAlias = tuple[Callable[[Any], bool], float]
+"""Tells whether another reply follows this one, and the seconds within which that must arrive."""
+
 
 class KeysRefused(Unreachable):
     """The coordinator is running, but its keys and those of this process do not match."""
@@ -33,14 +37,19 @@ class NoReply(Unreachable):
     """The coordinator has accepted the connection, but has not answered the request."""
 
 
+class FellSilent(Unreachable):
+    """The coordinator has begun to carry out a request, but has not reported its end."""
+
+
 def request(
     address: Address,
     message: tuple[Any, ...],
     timeout: float,
     keys: Keys | None = None,
     others: tuple[Address, ...] = (),
+    following: Following | None = None,
 ) -> Any:
-    """Send a control message to the coordinator and return the first reply.
+    """Send a control message to the coordinator and return the first reply, or the last one.
 
     ``others`` lists alternative addresses of the coordinator. Without ``keys``, its private key is
     used if it has one.
@@ -53,16 +62,20 @@ def request(
     if keys is None:
         keys = find_private_keys(addresses, "admin", None, min(timeout, private_key.TIMEOUT))
     try:
-        return _request(addresses, message, timeout, keys)
+        return _request(addresses, message, timeout, keys, following)
     except KeysRefused:  # it may have started meanwhile, or have a name that means loopback
         places = (Address(resolve(host), port) for host, port in addresses)
         if (found := find_private_keys(places, "admin", keys, timeout)) is None:
             raise
-    return _request(addresses, message, timeout, found)
+    return _request(addresses, message, timeout, found, following)
 
 
 def _request(
-    addresses: tuple[Address, ...], message: tuple[Any, ...], timeout: float, keys: Keys | None
+    addresses: tuple[Address, ...],
+    message: tuple[Any, ...],
+    timeout: float,
+    keys: Keys | None,
+    following: Following | None,
 ) -> Any:
     context, check = new_context(), KeyCheck(keys, "admin")
 
@@ -83,11 +96,25 @@ def _request(
             with contextlib.suppress(zmq.Again):  # the connection has been refused meanwhile
                 socket.send(CONTROL.encode(message), NOW)
             if wait_for(socket, zmq.POLLIN):
-                return CONTROL.decode(socket.recv())
+                return _receive_last(socket, addresses[0], following)
         raise _explain_silence(check, addresses, timeout, keys)
     finally:
         check.close()
         context.destroy(linger=0)
+
+
+def _receive_last(socket: Socket, address: Address, following: Following | None) -> Any:
+    reply = CONTROL.decode(socket.recv())
+    while following is not None and following[0](reply):
+        if not socket.poll(math.ceil(following[1] * 1000)):
+            raise FellSilent(
+                f"the coordinator has accepted the request, but has been silent for "
+                f"{following[1]:g} s, so its outcome is unknown",
+                peer=str(address),
+                hint="repeat the command if the coordinator still runs, or see the workers' logs",
+            )
+        reply = CONTROL.decode(socket.recv())
+    return reply
 
 
 def _explain_silence(

@@ -346,6 +346,7 @@ class CoordinatorDaemon:
         self._timer: asyncio.TimerHandle | None = None
         self._status_line = StatusLine(view.headline)
         self._exit_code: asyncio.Future[int] | None = None
+        self._stopping: tuple[str, int] | None = None  # the signal and exit code, while jobs save
 
     def listen_also(self, host: str, *, insecure: bool) -> None:
         """Listen on the same port of another address."""
@@ -428,6 +429,8 @@ class CoordinatorDaemon:
         if not due:
             self._overdue_batches = 0
             self._senders.clear()
+        if self._stopping is not None and not self._is_any_job_saving():
+            self._finish_stop(*self._stopping)
         self._status_line.soon()
         self._set_timer()
 
@@ -639,7 +642,7 @@ class CoordinatorDaemon:
         Otherwise the job is aborted.
         """
         idle = self._core.phase is JobPhase.IDLE
-        if self._journal is not None and number == signal.SIGTERM and not idle:
+        if self._journal is not None and number == signal.SIGTERM and self._has_job_to_resume():
             _LOG.info(
                 "stopped by SIGTERM; the job continues, and a coordinator started with this "
                 "--journal will resume it"
@@ -647,9 +650,35 @@ class CoordinatorDaemon:
             self._exit(0)
             return
         _LOG.info("stopped by %s", signal.Signals(number).name)
-        self._events.append(Stop(signal.Signals(number).name))
+        self._save_and_exit(number, 130 if number == signal.SIGINT else int(not idle))
+
+    def _save_and_exit(self, number: int, code: int) -> None:
+        """Exit when the jobs have saved, or at once on a second signal."""
+        name = signal.Signals(number).name
+        # A launcher lets SIGTERM through only after it has given the job its time to save.
+        is_overdue = self._config.is_launched and number == signal.SIGTERM
+        if self._stopping is None and not is_overdue:
+            self._events.append(Stop(name, saves_first=True))
+            self._process_events()
+            if self._is_any_job_saving():
+                _LOG.info("waiting for the jobs to save (repeat the signal to end them at once)")
+                self._stopping = name, code
+                self._set_timer()
+                return
+        self._finish_stop(name, code)
+
+    def _has_job_to_resume(self) -> bool:
+        """Return whether there is a job that ``gradsum stop`` has not ended."""
+        cores = (core for core in self._view.cores if core.phase is not JobPhase.IDLE)
+        return any(not core.members.stopped or core.is_saving_for_stop for core in cores)
+
+    def _is_any_job_saving(self) -> bool:
+        return any(core.is_saving_for_stop for core in self._view.cores)
+
+    def _finish_stop(self, name: str, code: int) -> None:
+        self._exit(code)
+        self._events.append(Stop(name))
         self._process_events()
-        self._exit(130 if number == signal.SIGINT else int(not idle))
 
     def _exit(self, code: int) -> None:
         if self._exit_code is not None and not self._exit_code.done():

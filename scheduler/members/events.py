@@ -30,9 +30,13 @@ class Tick(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """Event: the coordinator must shut down. ``reason`` names the signal."""
+    """Event: the coordinator must shut down. ``reason`` names the signal.
+
+    With ``saves_first``, it ends only the jobs that have to save, and another Stop follows.
+    """
 
     reason: str
+    saves_first: bool = False
 
 
 class Closing(NamedTuple):

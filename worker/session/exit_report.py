@@ -22,6 +22,7 @@ from typing import Final
 from gradsum import errors
 from gradsum.errors import ConfigError, Evicted, GradsumError, PeerLost, StallTimeout, Unreachable
 from gradsum.long_text import shorten
+from gradsum.scheduler.members.stop_notes import STOPPED
 from gradsum.settings import exit_record
 from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, RecordWriter
 from gradsum.settings.leader_notes import LeaderNotes
@@ -31,7 +32,6 @@ from gradsum.worker.interfaces import IO_THREAD
 # The coordinator's protocol has no kinds for these errors.
 _YIELDED: Final = "the coordinator was stopped by --failover"  # also in a refusal
 _NO_START: Final = "the job did not start"
-_STOPPED: Final = "was stopped by the command gradsum stop"
 _PRINTING_HOOKS: Final = ("sys", "torch", "apport_python_hook")  # packages of the usual excepthooks
 _MAX_TRACEBACK: Final = 16_000  # characters
 
@@ -174,7 +174,7 @@ def _classify(error: GradsumError) -> Reason | None:
         return Reason.UNREACHABLE
     if isinstance(error, StallTimeout) and message.startswith(_NO_START):
         return Reason.MISSED_START
-    if message.endswith(_STOPPED):
+    if message.endswith(STOPPED):
         return Reason.STOPPED
     return None
 

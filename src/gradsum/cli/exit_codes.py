@@ -12,6 +12,7 @@ from gradsum.proto.address import AddressUnavailable
 
 BROKEN_PIPE: Final = 128 + signal.SIGPIPE
 INTERRUPTED: Final = 128 + signal.SIGINT
+UNSAVED: Final = 6
 
 MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
     {
@@ -21,6 +22,7 @@ MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
         3: "the coordinator cannot be reached",
         4: "a member of the job was lost",
         5: "an address to listen on is not available",
+        UNSAVED: "the job was ended before it could save its last steps",
         INTERRUPTED: "interrupted by SIGINT",
         BROKEN_PIPE: "the output pipe was closed",
         128 + signal.SIGTERM: "terminated by SIGTERM",

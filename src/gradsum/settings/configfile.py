@@ -25,6 +25,7 @@ _COMMAND_OPTIONS: Final[Mapping[str, str]] = {
     for command, names in {
         "status": "json timeout",
         "jobs": "finished no_finished",
+        "stop": "now",
         "keygen": "role",
         "trace merge": "out",
         "tune": "file",

@@ -17,6 +17,7 @@ TERMINATING: Final = "terminating"  # the grace period, written before the launc
 STRANDED: Final = "stranded"  # a worker's call of Gloo or NCCL has outlasted the job's failure
 BUSY: Final = "busy-"  # and the pid of a failed job's worker that is not blocked, so it may save
 WRONG_RESULT: Final = "wrong-result"  # a worker has had a StrictError, which no restart may hide
+STOPPED_JOB: Final = "stopped"  # gradsum stop has ended the job, which must not start again
 UNVERIFIED: Final = "unverified"  # that error only says that --verify could not finish
 
 NOTES_VARIABLE: Final = "_GRADSUM_NODE_NOTES"
