@@ -49,7 +49,14 @@ class JobEnding:
         settings = launch.settings or Settings()
         report = EndingReport(launcher, socket.gethostname(), launch.job, launch.run)
         patience = settings.start_timeout if launch.failover else settings.request_timeout
-        self.wait = LeaderWait(report, settings, note, patience, is_standalone=bool(launch.servers))
+        self.wait = LeaderWait(
+            report,
+            settings,
+            note,
+            patience,
+            is_standalone=bool(launch.servers),
+            has_failover=bool(launch.failover),
+        )
         self.final_save = FinalSave(monitor, node)
         self.outcome: EndingReport | None = None
         self._launch = launch

@@ -66,6 +66,7 @@ class LeaderWait:
     Args:
         patience: The seconds for which a waiting launcher does without a coordinator.
         is_standalone: Whether the coordinator is its own, and so has heard all reports.
+        has_failover: Whether another coordinator takes over from one that is gone.
 
     Attributes:
         report: What is sent to the job's coordinator.
@@ -80,6 +81,7 @@ class LeaderWait:
         patience: float,
         *,
         is_standalone: bool = False,
+        has_failover: bool = False,
     ) -> None:
         self.report = report
         self.has_repeated = False
@@ -87,6 +89,7 @@ class LeaderWait:
         self._note = note
         self._patience = patience
         self._is_standalone = is_standalone
+        self._has_failover = has_failover
         self._has_company = False  # it has heard of another launcher that has no outcome
         self._is_unwatched = False
         self._reminder = Reminder()
@@ -261,6 +264,10 @@ class LeaderWait:
             return True
         if now - since > ANNOUNCING_LEASES * settings.lease:
             return True
+        if self.report.stage == Ending.STOPPED and not self._has_failover:
+            # A coordinator exits with the job that it stops on SIGINT, or if it has --once.
+            if now - max(self._heard, since) > settings.suspect:
+                return True
         if reply is None or reply.stage != self.report.stage:
             return False
         age = reply.age + now - self._heard  # a coordinator with --once may have exited since

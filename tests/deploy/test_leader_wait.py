@@ -6,7 +6,7 @@ import pytest
 
 from gradsum.deploy.launch.leader_wait import LeaderWait, Verdict, Workers
 from gradsum.errors import Unreachable
-from gradsum.proto.control import EndingReport
+from gradsum.proto.control import Ending, EndingReport
 from gradsum.scheduler.coordinator.endings import Endings
 from gradsum.settings.table import Settings
 
@@ -67,3 +67,15 @@ def test_only_a_launcher_that_came_too_late_does_without_a_coordinator():
     assert late.decide(61, may_restart=True, may_go_alone=True) is Verdict.GO_ALONE
     with pytest.raises(Unreachable, match="unknown whether"):
         Follower().wait.decide(61, may_restart=True, may_go_alone=True)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "has_failover", "stays"),
+    [(Ending.STOPPED, False, False), (Ending.STOPPED, True, True), (Ending.FINISHED, False, True)],
+)
+def test_a_stop_is_not_announced_to_a_coordinator_that_has_exited(outcome, has_failover, stays):
+    report = EndingReport("b", "b", "job", "")
+    wait = LeaderWait(report, SETTINGS, print, 60, has_failover=has_failover)
+    wait.announce(outcome)
+    assert not wait.has_spread_outcome(SETTINGS.heartbeat, 0, is_host=False)
+    assert wait.has_spread_outcome(SETTINGS.lease / 2, 0, is_host=False) != stays
