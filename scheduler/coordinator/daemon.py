@@ -387,6 +387,7 @@ class CoordinatorDaemon:
         if self._defaults is not None:
             self._defaults.try_writing()
         self._has_adopted = False
+        self._has_failed = False  # the job of --once has, so that no other one may begin
         self._is_leftover = self._awaits_default_job()
         self._tables = table_directory.TableDirectory(settings.lease)
         self._meetings = Meetings(is_elastic=config.elastic)
@@ -570,6 +571,8 @@ class CoordinatorDaemon:
             self._send(peer, CONTROL.encode(refusal))
         elif isinstance(message, EndingReport):
             self._answer_ending(peer, message, key)
+        elif isinstance(message, Hello) and message.role == "worker" and self._has_failed:
+            self._exit(1)
         elif isinstance(message, Hello):
             self._events += self._connections.receive(peer, message._replace(key=key))
         else:
@@ -619,7 +622,7 @@ class CoordinatorDaemon:
                         self._monitoring.finish(outcome)
                         self._own_status.record_end(owners)
                         if self._once and not self._is_leftover:
-                            self._exit_after_launchers(int(failed))
+                            self._exit_after_job(outcome.state, failed=failed)
             self._is_leftover = self._is_leftover and self._awaits_default_job()
 
     def _route(self, event: Event) -> list[Action]:
@@ -704,14 +707,33 @@ class CoordinatorDaemon:
     def _dump(self, reason: str) -> None:
         self._recorder.write(reason, None, lambda: recorder.snapshot(self._core), lambda key: "")
 
-    def _exit_after_launchers(self, code: int) -> None:
+    def _exit_after_job(self, state: str, *, failed: bool) -> None:
+        if not failed:
+            self._exit_after_launchers()
+        elif state == "stopped":
+            self._exit(1)
+        else:
+            self._has_failed = True
+            self._exit_after_failure()
+
+    def _exit_after_launchers(self) -> None:
         """Exit once the launchers of the job that has ended know its leader's fate (E14)."""
         if self._core.phase is JobPhase.RUNNING:  # they repeat its ending
             return
-        if not code and self._endings.has_followers(time.monotonic()):
-            asyncio.get_running_loop().call_later(_ENDING_POLL, self._exit_after_launchers, code)
+        if self._endings.has_followers(time.monotonic()):
+            asyncio.get_running_loop().call_later(_ENDING_POLL, self._exit_after_launchers)
         else:
-            self._exit(code)
+            self._exit(0)
+
+    def _exit_after_failure(self) -> None:
+        """Do the same for a job that has failed, until a launcher starts a worker again.
+
+        Workers that end with ``os._exit`` look lost, although their commands may still succeed.
+        """
+        if self._endings.has_followers(time.monotonic(), self._config.silence):
+            asyncio.get_running_loop().call_later(_ENDING_POLL, self._exit_after_failure)
+        else:
+            self._exit(1)
 
     def _handle_signals(self, loop: asyncio.AbstractEventLoop, *, outlives_job: bool) -> None:
         terminate = self._stop_after_job if outlives_job else self._stop
@@ -724,9 +746,15 @@ class CoordinatorDaemon:
         loop.add_signal_handler(signal.SIGUSR1, self._request_dumps)
 
     def _stop_after_job(self, number: int) -> None:
-        if self._core.phase is JobPhase.RUNNING and not self._awaits_default_job():
-            _LOG.info("%s: exiting when the job has ended", signal.Signals(number).name)
+        name = signal.Signals(number).name
+        phase = self._core.phase
+        if phase is JobPhase.RUNNING and not self._awaits_default_job():
+            _LOG.info("%s: exiting when the job has ended", name)
             self._once = True
+        elif phase is JobPhase.IDLE and self._endings.has_followers(time.monotonic()):
+            _LOG.info("%s: exiting when the command of the job's leader has ended", name)
+            self._once = True
+            self._exit_after_launchers()
         else:
             self._stop(number)
 
@@ -763,6 +791,11 @@ class CoordinatorDaemon:
             return  # a terminal that closes sends it twice
         name = signal.Signals(number).name
         idle = self._core.phase is JobPhase.IDLE
+        # A script may end the service as soon as its own launcher has exited. Those of the other
+        # machines learn the outcome only with their next report, and would fail without it.
+        if idle and self._endings.owes_outcome(time.monotonic(), self._config.silence):
+            asyncio.get_running_loop().call_later(_ENDING_POLL, self._stop, number)
+            return
         has_journal = self._journal is not None or self._has_default_journal()
         if has_journal and number != signal.SIGINT and self._has_job_to_resume():
             _LOG.info(

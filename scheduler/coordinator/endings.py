@@ -102,11 +102,21 @@ class Endings:
             return None
         return EndingReport("", leader.host, entry.report.job, "", Ending.GONE.value)
 
-    def has_followers(self, now: float) -> bool:
-        """Return whether a launcher that is alive has yet to learn how its job has ended."""
-        alive = (each for each in self._entries.values() if now - each.heard <= self._lease)
+    def has_followers(self, now: float, silence: float | None = None) -> bool:
+        """Return whether a launcher that is alive has yet to learn how its job has ended.
+
+        It counts as alive for ``silence`` seconds after a report, by default for a lease.
+        """
+        return bool(self._list_followers(now, self._lease if silence is None else silence))
+
+    def owes_outcome(self, now: float, silence: float) -> bool:
+        """Return whether such a launcher would learn that from the reply to its next report."""
+        return any(each.outcome is not None for each in self._list_followers(now, silence))
+
+    def _list_followers(self, now: float, silence: float) -> list[_Entry]:
+        alive = (each for each in self._entries.values() if now - each.heard <= silence)
         present = (each for each in alive if each.report.stage != Ending.GONE)
-        return any(each.takes_part and not each.is_told for each in present)
+        return [each for each in present if each.takes_part and not each.is_told]
 
     def _forget_oldest(self, now: float) -> None:
         while self._entries:

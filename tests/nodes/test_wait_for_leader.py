@@ -27,6 +27,7 @@ class Job(Cluster):
         super().__init__(folder, nodes, emulated=emulated, variables=variables)
         self.keys = f"--keys {folder / 'keys'}"
         self.disks = [folder / str(node) for node in range(nodes)]
+        self.daemons = []  # the coordinator and the server, if they are separate
         (folder / "events").touch()
 
     def start(self, flags, *options, command=None):
@@ -66,13 +67,13 @@ def run_service(folder, kind="separate", workers=1):
         flags += f" --min-workers {workers}"
     flags += f" --nproc-per-node {workers}"
     with Job(folder, 2) as job:
-        daemons = []
+        daemons = job.daemons
         if kind == "serve":
             flags += " --serve"
         else:
             sizes = "--jobs 2" if kind == "jobs" else f"--workers {2 * workers}"
             sizes += f" --servers 1 --min-workers {workers}"
-            sizes += " --once" if kind == "once" else ""
+            sizes += f" --{kind}" if kind in ("once", "outlive-job") else ""
             for words in f"coordinator --bind {address} {sizes}", f"server --coordinator {address}":
                 command = [sys.executable, "-m", "gradsum", *f"{words} {job.keys}".split()]
                 daemons.append(job.processes.spawn(command, name=words.split()[0]))
@@ -179,6 +180,30 @@ def test_a_coordinator_with_once_stays_for_a_leader_that_outlasts_every_deadline
         until(lambda: "still waiting" in job.logs[1], LIMIT, lambda: f"a reminder{job.tail}")
         (tmp_path / "slow").unlink()
         assert job.wait() == [0, 0], job.tail
+        job.check_model(0, finished=[0, 1])
+
+
+@long
+@pytest.mark.parametrize(("kind", "code"), [("once", 1), ("outlive-job", 0)])
+def test_a_coordinator_that_ends_with_its_job_stays_for_the_leaders_wrapper(tmp_path, kind, code):
+    (tmp_path / "slow").touch()
+    script = "import os, gradsum; gradsum.init(); gradsum.barrier()"
+    if kind == "once":  # which the coordinator takes for a failure
+        script += "; os._exit(0)"
+    wrapper = shlex.join([sys.executable, "-c", script])
+    wrapper += f'; [ "$RANK" = 0 ] || exit 0; echo export 0 >> {tmp_path}/events'
+    wrapper += f"; while [ -e {tmp_path}/slow ]; do sleep 0.05; done; printf 6.000 > model"
+    with run_service(tmp_path, kind) as (job, flags):
+        coordinator = job.daemons[0]
+        job.start(flags, command=["sh", "-c", wrapper])
+        job.wait_for_waiting(1)
+        coordinator.wait_for_log("is over", LIMIT)
+        if kind == "outlive-job":
+            coordinator.terminate()
+            coordinator.wait_for_log("exiting when the command of the job's leader", LIMIT)
+        (tmp_path / "slow").unlink()
+        assert job.wait() == [0, 0], job.tail
+        assert coordinator.wait(LIMIT) == code
         job.check_model(0, finished=[0, 1])
 
 

@@ -100,3 +100,12 @@ def test_the_coordinator_is_needed_until_all_launchers_have_the_outcome(board):
     assert board.has_followers(2.0) and not board.has_followers(11.0)
     board.answer(report("b", "waiting"), 3.0)
     assert not board.has_followers(3.0)
+
+
+def test_an_outcome_is_owed_only_between_its_announcement_and_the_next_report(board):
+    board.answer(report("b", "waiting"), 0.0)
+    assert not board.owes_outcome(0.5, 2.0)
+    board.answer(report("a", "finished"), 1.0)
+    assert board.owes_outcome(1.5, 2.0) and not board.owes_outcome(2.5, 2.0)
+    board.answer(report("b", "waiting"), 1.5)
+    assert not board.owes_outcome(1.5, 2.0)
