@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsum.proto.control import Failed, Heartbeat, Refusal, Welcome
+from gradsum.proto.control import Failed, Heartbeat, JobEnd, Refusal, Welcome
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
@@ -101,6 +101,24 @@ def test_e18a_the_next_job_starts_on_a_new_server(restart, jobs):
         service.wait(1, beat=tuple(peer for peer in (b"s1", *new) if peer in service.tokens))
     plan = service.last(b"s1", PlanMessage)
     assert (plan.job, len(plan.servers)) == ("b", 1)
+
+
+@services
+@pytest.mark.parametrize("returns", [False, True])
+def test_e18b_a_new_server_with_once_sees_only_the_end_of_a_living_job(restart, jobs, returns):
+    service = restart(jobs, lease=600.0)
+    greeting = hello("server", 1).with_serves_once(True)
+    for second in range(14):
+        if b"s1" not in service.tokens:
+            service.send(b"s1", greeting)
+        new = () if returns else (service.worker("b", 0), service.worker("b", 1))
+        old = ALL if returns and second > 2 else ()
+        service.wait(1, beat=tuple(peer for peer in (b"s1", *new, *old) if peer in service.tokens))
+    assert not service.got(b"s1", JobEnd)
+    if returns:
+        assert jobs or service.got(b"s1", Welcome)
+    else:
+        assert service.last(b"s1", PlanMessage).job == "b"
 
 
 def test_e18a_a_job_that_does_not_return_gives_up_the_only_server(restart):
