@@ -431,7 +431,8 @@ class CoordinatorCore:
         self._detector.check_liveness(due, self._now)
         hears_all = not self.cut_off.awaits_member(self._now)
         self._departures.check_timeouts(self._now)
-        self._departures.release_drained(self._now)
+        awaits_workers = self.silence.resumed.awaits_workers
+        self._departures.release_drained(self._now, awaits_workers=awaits_workers)
         if self._config.one_job:
             self.loans.advance(self._now)
         self._phases.resend_if_due(self._now)

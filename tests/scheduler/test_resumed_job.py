@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsum.proto.control import Failed, Heartbeat, JobEnd, Refusal, Welcome
+from gradsum.proto.control import Failed, Heartbeat, JobEnd, Left, MemberReport, Refusal, Welcome
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
@@ -119,6 +119,16 @@ def test_e18b_a_new_server_with_once_sees_only_the_end_of_a_living_job(restart, 
         assert jobs or service.got(b"s1", Welcome)
     else:
         assert service.last(b"s1", PlanMessage).job == "b"
+
+
+def test_e18b_a_new_server_is_drained_at_once_while_no_worker_is_back(restart):
+    service = restart(0, lease=600.0)
+    service.server(1)
+    service.wait(1, beat=(b"s1",))
+    report = MemberReport(drains=True)
+    service.send(b"s1", Heartbeat(service.tokens[b"s1"], 0, 1, 0, b"", 0.0, {}, report))
+    service.wait(1)
+    assert service.got(b"s1", Left) and not service.over()
 
 
 def test_e18a_a_job_that_does_not_return_gives_up_the_only_server(restart):
