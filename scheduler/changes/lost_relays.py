@@ -65,6 +65,10 @@ class LostRelays:
                 return lost, min(running, key=lambda s: (s.machine not in homes, loads[s.peer]))
         return None
 
+    def discount_pause(self, seconds: float) -> None:
+        """Wait longer, since no replacement could register for this long."""
+        self._since = {number: since + seconds for number, since in self._since.items()}
+
     def replaced(self, machine: int) -> None:
         """Cancel the relay replacement timeout of a machine."""
         self._since.pop(machine, None)

@@ -159,6 +159,14 @@ class Reconfiguration:
         workers = [self._members.workers[rank] for rank in self._members.training_ranks]
         return bool(workers) and admission_error(self._table, workers) is None
 
+    def discount_pause(self, seconds: float) -> None:
+        """Wait longer for replacements, since the coordinator could not hear them for this long."""
+        self.lost_relays.discount_pause(seconds)
+        self.shortage.discount_pause(seconds)
+        if self._server_outage is not None:
+            since, error = self._server_outage
+            self._server_outage = (since + seconds, error)
+
     def overdue(self, now: float) -> PeerLost | None:
         """Return the fatal error if workers or the last server were not replaced in time."""
         if self._server_outage is None or now - self._server_outage[0] < self.outage_limit:

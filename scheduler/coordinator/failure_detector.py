@@ -183,7 +183,7 @@ class FailureDetector:
         self.silence.resumed.update(as_of)
         is_deaf = self.cut_off.awaits_member(as_of) or self.silence.resumed.awaits_server(as_of)
         deaf_since = self._checked if is_deaf else as_of
-        self._phases.rollout.discount_pause(now - min(deaf_since, as_of))
+        self._phases.discount_pause(now - min(deaf_since, as_of))
         self._checked = now
         recent = now - min(self._config.silence, self._config.lease)
         suspects = [m for m in self._members.everyone() if m.closed is not None or m.heard < recent]

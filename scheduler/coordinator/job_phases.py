@@ -156,6 +156,12 @@ class JobPhases:
             self._warned[key] = now
         self._outbox.log("warning", text)
 
+    def discount_pause(self, seconds: float) -> None:
+        """Extend the waits for other processes by a time in which they could not be heard."""
+        self.rollout.discount_pause(seconds)
+        if self.job is not None:
+            self.job.plans.discount_pause(seconds)
+
     def overdue(self, now: float) -> bool:
         """Return whether the grace period for a failed job's workers to exit has expired."""
         if self.phase is not JobPhase.FAILED or now < self._end_by:

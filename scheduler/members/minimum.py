@@ -55,6 +55,11 @@ class Shortage:
         """Whether the job was short at the last ``update``."""
         return self._deadline < math.inf
 
+    def discount_pause(self, seconds: float) -> None:
+        """Wait longer, since no worker could join for this long."""
+        if not self.has_expired:
+            self._deadline += seconds
+
     def update(self, plan: PlanMessage, now: float) -> None:
         """Begin or end the wait, according to the newest plan."""
         config, members, count = self._config, self._members, len(plan.members)
