@@ -148,6 +148,7 @@ class CoordinatorCore:
         self._now, self._journal_diff = now, JournalDiff(durable)
         self._phases.resume(durable, now)
         self.cut_off.record_contact(now)
+        self._detector.announce_outage_limit()
         if durable.seats:
             self._next_tick = now + self._config.tick
 
@@ -521,6 +522,7 @@ class CoordinatorCore:
             return
         if member.is_worker and self.phase is JobPhase.IDLE:
             self._phases.begin(self._now)
+            self._detector.announce_outage_limit()
         if self.phase is JobPhase.WAITING and not self.members.complete:
             self._rendezvous.greet(member, self._now)
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final
 
 from gradsum.errors import Unreachable
-from gradsum.proto.control import Pulse, Waiting
+from gradsum.proto.control import HeartbeatReply, Pulse, Waiting
 from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
@@ -123,6 +123,18 @@ class FailureDetector:
         if self._members.outdated:
             return False
         return self._phases.phase is JobPhase.RUNNING and not self._phases.has_failover
+
+    def announce_outage_limit(self) -> None:
+        """Tell the members of a new or resumed job how long to wait for this coordinator (E17a).
+
+        A cut may begin before the next check, and before their next heartbeats.
+        """
+        members = self._members
+        members.outage_limit = self._find_outage_limit()
+        if members.outage_limit > members.patience:
+            reply = HeartbeatReply(0, 0, 0, (), members.outage_limit)
+            self._outbox.workers(reply)
+            self._outbox.servers(reply)
 
     def _find_outage_limit(self) -> float:
         """Return for how long members should wait for this coordinator if it falls silent.
