@@ -92,6 +92,13 @@ _NO_FAILOVER: Final = Refusal(
 )
 
 
+def identify_sender(member: Member | None, message: Any) -> Hello | None:
+    """Return the Hello of the process that has sent a message, or None if that is unknown."""
+    if isinstance(message, Hello):
+        return message
+    return None if member is None else member.hello
+
+
 class CoordinatorCore:
     """The state machine of a coordinator that runs one job at a time.
 
@@ -313,7 +320,7 @@ class CoordinatorCore:
     def _on_message(self, peer: bytes, message: Any) -> None:
         member = self.members.by_peer(peer)
         if member is not None or isinstance(message, SIGNS_OF_LIFE):
-            self.cut_off.record_contact(self._now)
+            self.cut_off.record_contact(self._now, identify_sender(member, message))
         named = self.preview_registration(Received(peer, message)) if self._journal_error else None
         if named is not None and named.specs:
             self._outbox.peer(peer, failed(message.req, journal_error(named, self._journal_error)))

@@ -314,8 +314,8 @@ class FailureDetector:
         workers = [members.workers[rank] for rank in sorted(members.training_ranks)]
         if job is None or any(worker.closed is not None for worker in workers):
             return  # that worker cannot report: judging now would blame whichever reconnected first
-        if self._leases.has_recent_outage(now):
-            return
+        if self._leases.has_recent_outage(now) or self.cut_off.is_in_doubt(now):
+            return  # the connections to servers may need longer to recover than those that report
         plan, silence = job.plans.current, self._config.silence
         for shard, partition in find_site_partitions(plan, members, lease, silence, now):
             if not self._waits_for_link(shard, partition._replace(evict_server=False), workers):

@@ -5,6 +5,8 @@ it hears any worker, server or relay again, which may also be idle or belong to 
 members then get the time that a connection needs to recover.
 
 Commands such as ``gradsum status`` prove nothing, since they may run on the coordinator's machine.
+Nor does a server on that machine, if all workers are elsewhere. A worker there does count: it waits
+for the others, and a coordinator that waited too would leave it unaware of their loss.
 """
 
 from __future__ import annotations
@@ -12,10 +14,11 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from gradsum.proto.control import Hello
 from gradsum.proto.member_protocol import MAX_HELLO_INTERVAL
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.leases import USUAL_HEARTBEATS, USUAL_LEASE
-from gradsum.scheduler.members.member import Member
+from gradsum.scheduler.members.member import WORKER, Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.waits import extend_timeout
@@ -36,6 +39,7 @@ class CutOffWatch:
         self._excused_until = -math.inf
         self._exited_before = -math.inf  # the gap does not explain a connection closed by then
         self._has_warned = False
+        self._is_job_remote = False  # a job runs, and has no worker on the coordinator's machine
 
     @property
     def _quiet(self) -> float:
@@ -43,8 +47,17 @@ class CutOffWatch:
         config = self._config
         return max(min(config.silence, config.lease / 2), 2 * config.beat, 2 * config.tick)
 
-    def record_contact(self, now: float) -> None:
+    def _is_local(self, process: Hello) -> bool:
+        return bool(process.machine) and process.machine == self._config.machine
+
+    def _proves_contact(self, process: Hello) -> bool:
+        """Return whether hearing this process shows that the job can reach the coordinator."""
+        return process.role == WORKER or not (self._is_job_remote and self._is_local(process))
+
+    def record_contact(self, now: float, sender: Hello | None = None) -> None:
         """Record that the coordinator has heard a worker, server or relay of any job."""
+        if sender is not None and not self._proves_contact(sender):
+            return
         if LONG_GAP < now - self._contact < math.inf:
             self._long_gap_ended = now
         self._contact = max(self._contact, now)
@@ -64,6 +77,7 @@ class CutOffWatch:
     def update(self, now: float, *, protects: bool) -> None:
         """Begin or end a gap. ``protects`` says whether a job runs that could outlast one."""
         limit = extend_timeout(self._config.busy, self._members.workers.values())
+        self._is_job_remote = protects and self.find_limit() > 0
         if not protects or now - self._contact > limit:
             self._gap_began, self._excused_until, self._has_warned = None, -math.inf, False
             return
@@ -79,12 +93,12 @@ class CutOffWatch:
     def find_limit(self) -> float:
         """Return for how long this coordinator would wait for the job if its machine were cut off.
 
-        It would still hear a member on that machine, and so evict the others as usual.
+        It would still hear a worker on that machine, and so evict the others as usual.
         """
         config, members = self._config, self._members
         if not config.machine or config.is_launched:
             return 0.0
-        if any(member.machine == config.machine for member in members.everyone()):
+        if any(self._is_local(worker.hello) for worker in members.workers.values()):
             return 0.0
         return extend_timeout(config.busy, members.workers.values())
 
@@ -99,7 +113,8 @@ class CutOffWatch:
 
     def _end_gap(self, seconds: float) -> None:
         # A process that only repeats its Hello leaves short gaps, which must not add up.
-        was_heard = any(member.heard > self._gap_ended for member in self._members.everyone())
+        heard = (each for each in self._members.everyone() if each.heard > self._gap_ended)
+        was_heard = any(self._proves_contact(member.hello) for member in heard)
         if seconds > LONG_GAP or (seconds > self._quiet and was_heard):
             # TCP doubles its pauses, so a connection can take as long again to recover.
             grace = min(self._return_time, 2 * seconds) + self._config.beat

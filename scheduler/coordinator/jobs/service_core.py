@@ -31,7 +31,7 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Replan
-from gradsum.scheduler.coordinator.core import SIGNS_OF_LIFE
+from gradsum.scheduler.coordinator.core import SIGNS_OF_LIFE, identify_sender
 from gradsum.scheduler.coordinator.job_phases import JobPhase, is_meant
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.names import (
@@ -106,7 +106,6 @@ class ServiceCore:
         self._owners: dict[bytes, HostedJob] = {}
         self._room = WaitingRoom()
         self._reclaimed = ReclaimedWorkers()
-        self._contact = -math.inf  # when a process of any job, or an idle one, was last heard
         self._turned_away = 0
 
     @property
@@ -174,7 +173,9 @@ class ServiceCore:
     def _received(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
         hosted = self._owners.get(peer)
         if isinstance(message, SIGNS_OF_LIFE):
-            self._contact = now
+            member = None if hosted is None else hosted.core.members.by_peer(peer)
+            for each in self.active:
+                each.core.cut_off.record_contact(now, identify_sender(member, message))
         match message:
             case StatusQuery() | StopJob() | Replan():
                 yield from self._on_command(peer, message, now)
@@ -395,7 +396,6 @@ class ServiceCore:
 
     def _step_job(self, hosted: HostedJob, event: Event, now: float) -> Iterator[Action]:
         """Pass an event to a job's core, then assign missing servers or clean up if it ended."""
-        hosted.core.cut_off.record_contact(self._contact)
         for action in hosted.take(event, now):
             if isinstance(action, Send) and isinstance(action.message, Refusal):
                 refusal = action.message
