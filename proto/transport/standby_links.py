@@ -15,6 +15,7 @@ from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.key_check import KeyCheck
 from gradsum.proto.transport.keys import Keys, find_private_keys
 from gradsum.proto.transport.name_lookup import NameLookup
+from gradsum.proto.transport.port_probe import PortProbe
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
 
 _LOOKUP: Final = 0.1  # seconds to wait for a private key; after a refusal, it is asked for again
@@ -33,6 +34,20 @@ class StandbyLinks:
         self._links: dict[int, tuple[Dealer, KeyCheck]] = {}
         self._due: dict[int, float] = {}
         self._private: dict[int, Keys] = {}  # the latest private key of each machine
+        self._port_probe = PortProbe()
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether ``probe_ports`` has found that no coordinator listens at any of the addresses."""
+        return self._port_probe.is_refused
+
+    def probe_ports(self, now: float, *, is_silent: bool) -> None:
+        """Find out whether coordinators that are silent have exited."""
+        if is_silent:
+            places = [place for dealer, _ in self._links.values() for place in dealer.places]
+            self._port_probe.update(places, now)
+        else:
+            self._port_probe.reset()
 
     def send(
         self, report: LauncherReport | EndingReport, addresses: Mapping[int, str], now: float
@@ -98,5 +113,6 @@ class StandbyLinks:
         """Close all connections."""
         for index in list(self._links):
             self._disconnect(index)
+        self._port_probe.reset()
         self._names.close()
         self._context.term()

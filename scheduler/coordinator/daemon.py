@@ -584,6 +584,9 @@ class CoordinatorDaemon:
         if report.stage == Ending.REPEATING and reply.outcome is None:
             self._core.reopen_job(report.job, report.launcher)
         self._send(peer, CONTROL.encode(reply))
+        for members in jobs:
+            if members.sealed and members.outage_limit:
+                self._send(peer, CONTROL.encode(HeartbeatReply(0, 0, 0, (), members.outage_limit)))
 
     def _process_events(self) -> None:
         """Process all queued events, including disconnects that are detected while sending."""

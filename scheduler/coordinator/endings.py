@@ -9,6 +9,7 @@ If the leader has no launcher that reports, the reply has a report of stage GONE
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -30,6 +31,7 @@ class _Entry:
     key: str  # the ID of its key, or "" if its job admits any
     outcome: EndingReport | None = None
     is_told: bool = False
+    back: float = -math.inf  # when it was heard again after a silence
     leader: Hello | None = None  # of its job, when that last ran
 
     @property
@@ -60,6 +62,9 @@ class Endings:
         if entry is None or report.has_joined > entry.report.has_joined:
             # An outcome from before its workers' first job is that of an earlier run.
             entry = _Entry(report, now if entry is None else entry.since, now, key)
+        if now - entry.heard > self._lease / 2:
+            # If this coordinator was cut off, the others need time to return too.
+            entry.back = now
         entry.report = report
         entry.heard = now
         entry.key = key
@@ -84,9 +89,10 @@ class Endings:
         undecided = [each.report for each in present if each.outcome is None]
         working = [each.host for each in undecided if each.stage == Ending.WORKING]
         codes = [each.report.code for each in alive if each.outcome is None]
+        first_report = min(each.since for each in (entry, *others))
         return EndingReply(
             report.stage,
-            now - min(each.since for each in (entry, *others)),
+            now - max(first_report, entry.back),
             tuple(sorted(working)[:_MOST_NAMED]),
             any(each.has_checkpoint for each in (report, *undecided)),
             max([report.code, *codes]),
