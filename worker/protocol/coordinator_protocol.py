@@ -89,6 +89,12 @@ class WorkerProtocol(MemberProtocol):
     def is_patient(self) -> bool:
         return super().is_patient or self.awaits_start
 
+    def is_awaited(self, now: float) -> bool:
+        """Return whether the coordinator may be cut off, and would then keep the job (E17a)."""
+        if self.unreachable or self.has_exited or self.has_failover:
+            return False
+        return now - self.last_heard < self.patience
+
     def has_timed_out(self, now: float) -> bool:
         """Return whether the coordinator has been silent for so long that requests fail."""
         return now - self.last_heard > self._find_request_timeout()
@@ -151,8 +157,6 @@ class WorkerProtocol(MemberProtocol):
         if self._awaiting_plan:
             self.fetch(table, now)
         welcome = self.welcome if now >= self._heartbeat_due else None
-        if welcome is not None and self._leaving and not self.gone:
-            self.leave(now)
         self._send_heartbeat(
             now,
             epoch=self.epoch,
@@ -163,6 +167,8 @@ class WorkerProtocol(MemberProtocol):
             step=step,
             idle=idle,
         )
+        if welcome is not None and self._leaving and not self.gone:
+            self.leave(now)  # after the heartbeat, whose token identifies a new connection
         if welcome is not None and self._entering:  # after the heartbeat that describes its node
             self.outbox.append(control.Enter(welcome.rank))
 
