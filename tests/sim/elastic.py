@@ -114,7 +114,7 @@ class Worker:
 class ElasticJob:
     """A service for ``nodes`` nodes that needs ``least``. The seed draws the rest."""
 
-    def __init__(self, seed, nodes, least, wait, size, has_machines=False):
+    def __init__(self, seed, nodes, least, wait, size, has_machines=False, **config):
         self.has_machines, self.servers = has_machines, []
         self.rng = rng = random.Random(seed)
         self.clock = Clock()
@@ -130,6 +130,7 @@ class ElasticJob:
             slice_bytes=24,
             start_timeout=START_TIMEOUT,
             min_workers_wait=wait,
+            **config,
         )
         self.coordinator = CoordinatorPort(self.config, self.clock)
         self.workers = []
@@ -196,12 +197,12 @@ class ElasticJob:
 
 
 @contextmanager
-def run_elastic(seed, nodes=3, least=2, wait=0.0, size=0, has_machines=False):
+def run_elastic(seed, nodes=3, least=2, wait=0.0, size=0, has_machines=False, **config):
     """Yield a job without workers, and check afterwards that all had the same weights.
 
     With ``has_machines``, each node has a machine and brings its own servers.
     """
-    job = ElasticJob(seed, nodes, least, wait, size, has_machines)
+    job = ElasticJob(seed, nodes, least, wait, size, has_machines, **config)
     common = {"clock": job.clock, "network": job.network, "rng": job.rng}
     with simulate_sessions(job.coordinator, **common):
         try:

@@ -158,10 +158,26 @@ class Server(ServerPort):
         address = f"tcp://{machine}:{5000 + index}" if machine else hello("server", index).data
         self.network.hosts[address] = self
         greeting = hello("server", index, data=address, control=address, host=machine or "host")
-        self._protocol = ServerProtocol(greeting, "coordinator", 30.0, False, self.clock.now)
+        greeting = greeting._replace(machine=machine)
+        self._protocol = ServerProtocol(
+            greeting, "coordinator", 30.0, False, self.clock.now, start=300.0
+        )
+        self._is_cut = lambda: coordinator.is_cut(machine)
         self._link = Link(coordinator, self.network, self._receive)
         self._link.machine = machine
         self.soon()
+
+    def _is_due_to_cut(self, error):
+        """A server that is cut off cannot fetch a tensor, so its backlog ends the generation."""
+        return self._is_cut() and "still unknown to this server" in str(error)
+
+    def check_rules(self, error):
+        if not self._is_due_to_cut(error):
+            super().check_rules(error)
+
+    def check_fault(self, error, history):
+        if not self._is_due_to_cut(error):
+            super().check_fault(error, history)
 
     def _fetch(self, port, start):
         self._protocol.fetch(start, self.clock.now)
