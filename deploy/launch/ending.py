@@ -18,7 +18,7 @@ from gradsum.deploy.launch.leader_wait import LeaderWait, Verdict, Workers, desc
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.proto.address import parse_addresses
-from gradsum.proto.control import Ending, EndingReply, EndingReport
+from gradsum.proto.control import Ending, EndingReply, EndingReport, HeartbeatReply
 from gradsum.settings.leader_notes import IF_ELASTIC, WAIT_VARIABLE, Entry, Stage
 from gradsum.settings.table import Settings
 
@@ -54,6 +54,7 @@ class JobEnding:
         self.outcome: EndingReport | None = None
         self._launch = launch
         self._settings = settings
+        self._outlasts_outages = settings.origin("request_timeout") == "default"
         self._monitor = monitor
         self._node = node
         self._note = note
@@ -124,12 +125,16 @@ class JobEnding:
         for _, message in links.receive(now, explains=False):
             if isinstance(message, EndingReply):
                 self.wait.receive(message, now)
+            elif isinstance(message, HeartbeatReply) and self._outlasts_outages:
+                self.wait.outage_limit = message.patience
         self.wait.observe(self._describe_workers())
         report = self.wait.report
         is_due = now - self._sent_at >= self._settings.heartbeat / 2
         if coordinator is not None and (is_due or report != self._sent):
             addresses = map(str, parse_addresses(coordinator))
             links.send(report, dict(enumerate(addresses)), now)
+            may_be_cut_off = self.wait.outage_limit > 0 and self.wait.is_silent(now)
+            links.probe_ports(now, is_silent=may_be_cut_off)
             self._sent = report
             self._sent_at = now
 
@@ -203,7 +208,10 @@ class JobEnding:
             if self.wait.may_have_missed_outcome(now) and has_finished():
                 self.outcome = EndingReport("", "", "", "", Ending.FINISHED.value)
                 return False
-            verdict = self.wait.decide(now, may_restart=may_restart, may_go_alone=may_go_alone)
+            has_exited = self._links is not None and self._links.is_refused
+            verdict = self.wait.decide(
+                now, may_restart=may_restart, may_go_alone=may_go_alone, has_exited=has_exited
+            )
             if verdict is Verdict.END:
                 self.outcome = self.wait.outcome
             elif verdict is Verdict.GO_ALONE:

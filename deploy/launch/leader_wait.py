@@ -69,6 +69,7 @@ class LeaderWait:
 
     Attributes:
         report: What is sent to the job's coordinator.
+        outage_limit: The seconds for which a coordinator that may be cut off is waited for (E17a).
         has_repeated: Whether this launcher has started its workers again for the job's ending.
     """
 
@@ -82,6 +83,7 @@ class LeaderWait:
         is_standalone: bool = False,
     ) -> None:
         self.report = report
+        self.outage_limit = 0.0
         self.has_repeated = False
         self._settings = settings
         self._note = note
@@ -179,10 +181,17 @@ class LeaderWait:
         if self.report.stage not in OUTCOMES:
             self.report = self.report._replace(stage=stage.value)
 
-    def decide(self, now: float, *, may_restart: bool, may_go_alone: bool = False) -> Verdict:
+    def is_silent(self, now: float) -> bool:
+        """Return whether the coordinator has not answered for a lease."""
+        return self._find_recent_reply(now) is None
+
+    def decide(
+        self, now: float, *, may_restart: bool, may_go_alone: bool = False, has_exited: bool = False
+    ) -> Verdict:
         """Return what a launcher that waits has to do next.
 
         With ``may_go_alone``, it does not insist on a leader that no launcher reports on.
+        ``has_exited`` means that the coordinator's machine refuses connections.
 
         Raises:
             Unreachable: If no coordinator answers.
@@ -195,9 +204,12 @@ class LeaderWait:
         has_come_late = not (self.report.has_joined or self._has_company)
         if may_go_alone and has_come_late and silence > settings.lease:
             return Verdict.GO_ALONE
-        if silence > self._patience:
+        patience = self._patience
+        if not has_exited:
+            patience = max(patience, self.outage_limit)
+        if silence > patience:
             raise Unreachable(
-                f"no coordinator has answered for {self._patience:g} s, so it is unknown whether "
+                f"no coordinator has answered for {patience:g} s, so it is unknown whether "
                 f"the leader of job {self.report.job!r} has finished",
                 hint="look for the final model on the leader's machine, or run all commands "
                 "again; the coordinator needs the same release of gradsum as the launchers",

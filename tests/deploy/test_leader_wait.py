@@ -67,3 +67,22 @@ def test_only_a_launcher_that_came_too_late_does_without_a_coordinator():
     assert late.decide(61, may_restart=True, may_go_alone=True) is Verdict.GO_ALONE
     with pytest.raises(Unreachable, match="unknown whether"):
         Follower().wait.decide(61, may_restart=True, may_go_alone=True)
+
+
+def test_a_launcher_waits_for_a_coordinator_that_may_be_cut_off():
+    wait = Follower().wait
+    wait.outage_limit = 1800
+    assert wait.decide(1799, may_restart=True) is Verdict.WAIT
+    with pytest.raises(Unreachable, match="for 1800 s"):
+        wait.decide(1801, may_restart=True)
+    with pytest.raises(Unreachable, match="for 60 s"):
+        wait.decide(61, may_restart=True, has_exited=True)
+
+
+def test_the_first_launcher_to_return_from_a_cut_does_not_take_the_leader_for_lost():
+    follower = Follower()
+    follower.run(20, "working")
+    follower.now += 30
+    assert follower.run(8) is Verdict.WAIT
+    assert follower.run(1, "finished") is Verdict.END
+    assert follower.wait.outcome.stage == "finished"

@@ -13,6 +13,7 @@ from .driver import CoreDriver, hello
 from .journal_driver import JournalDriver
 
 LIMIT = 5.0  # seconds for a relay to be replaced
+OTHERS = (b"s0", b"w0", b"w1", b"w2")
 
 
 def started(least: int = 0) -> CoreDriver:
@@ -67,20 +68,31 @@ def test_e9_a_relay_that_has_dropped_the_job_replaces_itself() -> None:
 def test_l4_a_relay_that_is_not_replaced_in_time_ends_a_fixed_job() -> None:
     driver = started()
     driver.close(b"r0")
-    driver.wait(2.0)
+    driver.wait(2.0, beat=OTHERS)
     assert "its workers wait 5 s for another one there" in driver.last(b"w0", Waiting).text
     assert not driver.got(b"w0", Failed)
-    driver.wait(LIMIT)
+    driver.wait(LIMIT, beat=OTHERS)
     for peer in driver.worker_peers:
         failure = driver.last(peer, Failed)
         assert "the relay on host was not replaced within 5 s; rank 0-1" in failure.message
         assert "gradsum server --relay" in failure.hint
 
 
+def test_e17_the_wait_for_a_relay_stands_still_while_the_coordinator_hears_nobody() -> None:
+    driver = started()
+    driver.close(b"r0")
+    driver.wait(2.0, beat=OTHERS)
+    driver.wait(10 * LIMIT)
+    driver.wait(1.0, beat=OTHERS)
+    assert not driver.got(b"w0", Failed)
+    driver.wait(2 * LIMIT, beat=OTHERS)
+    assert "was not replaced within 5 s" in driver.last(b"w0", Failed).message
+
+
 def test_l4_an_elastic_job_goes_on_without_a_machine_whose_relay_is_not_replaced() -> None:
     driver = started(least=1)
     driver.close(b"r0")
-    driver.wait(2.0 + LIMIT)
+    driver.wait(2.0 + LIMIT, beat=OTHERS)
     agree(driver)
     plan = driver.last(b"w2", Go).plan
     assert [rank for rank, _ in plan.members] == [2]

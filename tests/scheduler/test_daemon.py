@@ -232,7 +232,7 @@ def test_heartbeats_are_answered_while_members_wait(start: Any) -> None:
     token = worker.want(Welcome).token
     assert "waiting for 1 of 1 servers and for worker rank 0" in worker.want(Waiting).text
     worker.send(Heartbeat(token, 0, 0, 0, b"", 0.0, {}))
-    assert worker.want(HeartbeatReply) == HeartbeatReply(0, 0, 0, ())
+    assert worker.want(HeartbeatReply) == HeartbeatReply(0, 0, 0, (), patience=1800.0)
     assert "rank 0" in worker.want(Waiting).text  # the repeat comes from the timer
 
 

@@ -298,14 +298,34 @@ class Session:
             log.info("leaving the job with transfers pending: %s", error.message)
         self.io_thread.post(self._announce_departure)
         try:
-            self.wait_until(
-                lambda core: self.protocol.gone or self.protocol.unreachable,
-                self.settings.shutdown_timeout,
-                "notifying the coordinator of shutdown",
-            )
+            self._await_release()
         except GradsumError as error:
             if not isinstance(self.job.failure, DriftError):
                 log.warning("%s", error.message)
+
+    def _await_release(self) -> None:
+        """Wait until the coordinator confirms that this rank has left.
+
+        Without that, the rank counts as lost. So it waits longer for a coordinator that may be cut
+        off, but not for ``stall_timeout``: its work is done, and that machine may be gone.
+        """
+        protocol, settings = self.protocol, self.settings
+        what = "notifying the coordinator of shutdown"
+        try:
+            self.wait_until(
+                lambda core: protocol.gone or protocol.unreachable, settings.shutdown_timeout, what
+            )
+        except StallTimeout:
+            is_hurried = self.job.is_signaled or self.job.step_gate.is_asked
+            if is_hurried or settings.origin("shutdown_timeout") != "default":
+                raise
+            if not protocol.is_awaited(time.monotonic()):
+                raise
+            self.wait_until(
+                lambda core: protocol.gone or not protocol.is_awaited(time.monotonic()),
+                max(0.0, settings.request_timeout - settings.shutdown_timeout),
+                what,
+            )
 
     def _announce_departure(self, now: float) -> None:
         self.protocol.notices = self.io_thread.server_io.write_receipt()
