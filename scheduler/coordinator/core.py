@@ -92,6 +92,13 @@ _NO_FAILOVER: Final = Refusal(
 )
 
 
+def identify_sender(member: Member | None, message: Any) -> Hello | None:
+    """Return the Hello of the process that has sent a message, or None if that is unknown."""
+    if isinstance(message, Hello):
+        return message
+    return None if member is None else member.hello
+
+
 class CoordinatorCore:
     """The state machine of a coordinator that runs one job at a time.
 
@@ -148,6 +155,7 @@ class CoordinatorCore:
         self._now, self._journal_diff = now, JournalDiff(durable)
         self._phases.resume(durable, now)
         self.cut_off.record_contact(now)
+        self._detector.announce_outage_limit()
         if durable.seats:
             self._next_tick = now + self._config.tick
 
@@ -312,7 +320,7 @@ class CoordinatorCore:
     def _on_message(self, peer: bytes, message: Any) -> None:
         member = self.members.by_peer(peer)
         if member is not None or isinstance(message, SIGNS_OF_LIFE):
-            self.cut_off.record_contact(self._now)
+            self.cut_off.record_contact(self._now, identify_sender(member, message))
         named = self.preview_registration(Received(peer, message)) if self._journal_error else None
         if named is not None and named.specs:
             self._outbox.peer(peer, failed(message.req, journal_error(named, self._journal_error)))
@@ -522,6 +530,7 @@ class CoordinatorCore:
             return
         if member.is_worker and self.phase is JobPhase.IDLE:
             self._phases.begin(self._now)
+            self._detector.announce_outage_limit()
         if self.phase is JobPhase.WAITING and not self.members.complete:
             self._rendezvous.greet(member, self._now)
 

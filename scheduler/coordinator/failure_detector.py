@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final
 
 from gradsum.errors import Unreachable
-from gradsum.proto.control import Pulse, Waiting
+from gradsum.proto.control import HeartbeatReply, Pulse, Waiting
 from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
@@ -124,6 +124,18 @@ class FailureDetector:
             return False
         return self._phases.phase is JobPhase.RUNNING and not self._phases.has_failover
 
+    def announce_outage_limit(self) -> None:
+        """Tell the members of a new or resumed job how long to wait for this coordinator (E17a).
+
+        A cut may begin before the next check, and before their next heartbeats.
+        """
+        members = self._members
+        members.outage_limit = self._find_outage_limit()
+        if members.outage_limit > members.patience:
+            reply = HeartbeatReply(0, 0, 0, (), members.outage_limit)
+            self._outbox.workers(reply)
+            self._outbox.servers(reply)
+
     def _find_outage_limit(self) -> float:
         """Return for how long members should wait for this coordinator if it falls silent.
 
@@ -183,7 +195,7 @@ class FailureDetector:
         self.silence.resumed.update(as_of)
         is_deaf = self.cut_off.awaits_member(as_of) or self.silence.resumed.awaits_server(as_of)
         deaf_since = self._checked if is_deaf else as_of
-        self._phases.rollout.discount_pause(now - min(deaf_since, as_of))
+        self._phases.discount_pause(now - min(deaf_since, as_of))
         self._checked = now
         recent = now - min(self._config.silence, self._config.lease)
         suspects = [m for m in self._members.everyone() if m.closed is not None or m.heard < recent]
@@ -302,8 +314,8 @@ class FailureDetector:
         workers = [members.workers[rank] for rank in sorted(members.training_ranks)]
         if job is None or any(worker.closed is not None for worker in workers):
             return  # that worker cannot report: judging now would blame whichever reconnected first
-        if self._leases.has_recent_outage(now):
-            return
+        if self._leases.has_recent_outage(now) or self.cut_off.is_in_doubt(now):
+            return  # the connections to servers may need longer to recover than those that report
         plan, silence = job.plans.current, self._config.silence
         for shard, partition in find_site_partitions(plan, members, lease, silence, now):
             if not self._waits_for_link(shard, partition._replace(evict_server=False), workers):
