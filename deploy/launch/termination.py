@@ -26,7 +26,7 @@ from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.own_job import fetch_own_status
 from gradsum.deploy.launch.service import COORDINATOR, TABLE, Service
 from gradsum.settings import exit_record
-from gradsum.settings.save_notes import SaveNote, describe_loss
+from gradsum.settings.save_notes import SaveNote, describe_loss, is_crash
 from gradsum.settings.table import Settings
 
 KILL_TIMEOUT: Final = 5.0  # seconds to wait for killed processes to disappear
@@ -137,7 +137,7 @@ class Termination:
         is_ended = bool(self._monitor.signals) or self._has_killed_workers or is_asked
         has_lost_job = any(child.has_lost_job for child in failed)
         has_failed_to_rescue = has_lost_job and any(note.failure for note in notes)
-        loss = describe_loss(notes)
+        loss = describe_loss(notes, has_crashed=any(is_crash(worker.code) for worker in workers))
         if not loss or self._node.has_wrong_result:
             return False
         if is_ended or has_failed_to_rescue:

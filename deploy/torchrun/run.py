@@ -96,6 +96,7 @@ def run(
         except Exception as error:
             code = machine.termination.judge(error)
             if code is None:
+                machine.require_no_stop()  # torchrun would report the workers as failed
                 raise
             return code
         return machine.termination.judge(None) or 0

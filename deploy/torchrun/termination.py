@@ -28,7 +28,7 @@ from gradsum.deploy.launch.kill_rules import DEFAULT_GRACE, Cause, Countdown, ha
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.proto.shm import memfd
-from gradsum.settings.save_notes import UNSAVED, SaveNotes, describe_loss
+from gradsum.settings.save_notes import UNSAVED, SaveNotes, describe_loss, is_crash
 
 POLL: Final = 0.05
 KILL_TIMEOUT: Final = 5.0  # seconds to wait for killed processes to disappear
@@ -72,6 +72,7 @@ class Termination:
         self._keeper: Keeper | None = None
         self._is_waiting = False
         self._has_killed_saver = False
+        self._has_crashed = False  # a worker that was asked to exit
 
     def begin_round(self) -> dict[str, str]:
         """Forget the earlier workers, and return the variables for the next ones."""
@@ -81,6 +82,7 @@ class Termination:
         self._notes = SaveNotes.create(paths)
         self.workers = None
         self._has_killed_saver = False
+        self._has_crashed = False
         return self._notes.variables
 
     def watch(self, keeper: Keeper | None) -> None:
@@ -166,11 +168,11 @@ class Termination:
         elif error is None and self.have_all_left:
             code = 128 + signal.SIGTERM
             self._note("the workers have left the job on request, so the script is unfinished")
-        elif self._has_killed_saver:
+        elif self._has_killed_saver or self._node.is_stopped or any(n.has_left for n in notes):
             code = None
         else:
             return None
-        if loss := describe_loss(notes):
+        if loss := describe_loss(notes, has_crashed=self._has_crashed):
             self._note(loss)
             return UNSAVED
         return code
@@ -197,7 +199,7 @@ class Termination:
 
     def _handle_exit(self, number: int, frame: FrameType | None) -> None:
         """Keep a worker's failure from torchrun while another worker writes a checkpoint."""
-        if self._is_waiting or not any(map(_has_failed, self.workers or ())):
+        if self._is_waiting or not any(map(_peek_exit_code, self.workers or ())):
             return
         countdown = self.start_countdown()
         with self.defer_signals():
@@ -221,6 +223,7 @@ class Termination:
         else:
             _signal_groups(workers, number)
         self._await_exit(workers)
+        self._has_crashed = any(is_crash(_peek_exit_code(each)) for each in self.workers or ())
         if protected:
             _signal_groups(workers, signal.SIGTERM)
 
@@ -283,13 +286,15 @@ def _list_running(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
     return sorted(filter(leftovers.is_running, processes), key=lambda process: process.pid)
 
 
-def _has_failed(worker: psutil.Process) -> bool:
-    """Return whether a worker has failed, and leave its exit code for torchrun."""
+def _peek_exit_code(worker: psutil.Process) -> int | None:
+    """Return a worker's exit code as a shell would, if it has one, and leave it for torchrun."""
     try:
         result = os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:  # torchrun has seen it
-        return False
-    return result is not None and result.si_status != 0
+        return None
+    if result is None:
+        return None
+    return result.si_status if result.si_code == os.CLD_EXITED else 128 + result.si_status
 
 
 def _signal_groups(processes: Sequence[psutil.Process], number: signal.Signals) -> None:

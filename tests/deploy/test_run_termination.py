@@ -112,6 +112,38 @@ def test_workers_that_have_left_are_no_success(shell):
     assert run.wait() == 143 and "the script is unfinished" in run.tail
 
 
+UNSAVED = """
+import os, signal, sys, time
+from pathlib import Path
+from gradsum.settings.node_files import STOPPED_JOB, leave_marker
+from gradsum.worker.session.save_report import save_report
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+save_report.record_autosave(Path("ckpt"), rescues=False)
+save_report.record_draining()
+save_report.record_step(7, 3)
+time.sleep(1)  # torchrun looks at its workers every 0.1 s
+Path("ready").touch()
+if "launcher" in sys.argv:
+    time.sleep(600)
+if "stop" in sys.argv:
+    leave_marker(Path(os.environ["GRADSUM_NODE"]), STOPPED_JOB)
+else:
+    save_report.record_leaving()
+raise OSError("No space left on device")
+"""
+
+
+@long
+@pytest.mark.parametrize("ended_by", ["launcher", "worker", "stop"])
+def test_a_worker_that_fails_instead_of_saving_names_the_step_on_disk(shell, ended_by):
+    (shell.folder / "unsaved.py").write_text(UNSAVED)
+    run = start(shell, "unsaved.py", ended_by)
+    if ended_by == "launcher":
+        os.kill(run.pid, signal.SIGTERM)
+    assert run.wait() == 6 and "its last checkpoint is step 3" in run.tail, run.tail
+
+
 SAVER = """
 import os, sys, time
 from pathlib import Path

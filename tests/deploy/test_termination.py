@@ -78,12 +78,14 @@ if mode != "unhandled":  # as in a long call of a library, no handler runs
 if mode != "deaf":
     save_report.record_autosave(pathlib.Path("saves"), rescues=False)
     save_report.record_step(7, 5)
-if mode in ("drains", "full"):
+if mode in ("drains", "full", "exits"):
     save_report.record_draining()
 if mode != "unhandled":
     print("up", flush=True)
     signal.sigwait([signal.SIGTERM])
     time.sleep(float(sys.argv[2]))
+if mode == "exits":
+    sys.exit(int(sys.argv[3]))
 with save_report.enclose_save():
     if mode == "full":
         raise OSError("No space left on device")
@@ -120,6 +122,16 @@ def test_a_slow_worker_saves_after_its_terminal_has_closed(stubs, arguments):
     code, out, err = process.finish()
     assert code == 128 + HUP and "saved" in out
     assert "killing" not in err and "could save" not in err
+
+
+@pytest.mark.parametrize(("own_code", "expected"), [(1, 6), (0, 143), (143, 143)])
+def test_only_a_script_that_exits_in_order_is_trusted_to_have_saved(stubs, own_code, expected):
+    (stubs.folder / "train.py").write_text(WORKER)
+    process = stubs.start(sys.executable, "train.py", "exits", "0", str(own_code))
+    assert "up" in process.stdout.readline()
+    process.terminate()
+    code, _, err = process.finish()
+    assert code == expected and ("step 5" in err) == (expected == 6), err
 
 
 def test_any_other_worker_is_killed_with_a_message(stubs):

@@ -38,6 +38,11 @@ class SaveReport:
             worker = os.environ.get(exit_record.VARIABLE, "")
             SaveNotes.find(os.environ).write(note._replace(worker=worker))
 
+    @property
+    def has_unsaved_steps(self) -> bool:
+        """Whether this worker has ``autosave``, and has begun a step since the last save."""
+        return self._note.has_unsaved_steps
+
     def record_draining(self, *, drains: bool = True) -> None:
         """Note whether SIGTERM makes this worker drain, after which its script may save."""
         self._write(self._note._replace(drains=drains))
@@ -54,6 +59,10 @@ class SaveReport:
         """Note that the job is at ``step``, and that ``autosave`` has last saved step ``saved``."""
         self._write(self._note._replace(has_unsaved_steps=step != saved, step=saved, failure=""))
 
+    def record_training(self) -> None:
+        """Note that a step begins, which no checkpoint has."""
+        self._write(self._note._replace(has_unsaved_steps=True))
+
     def record_safe_state(self) -> None:
         """Note that a checkpoint of the script, or the rest of the job, has this worker's state."""
         self._write(self._note._replace(has_unsaved_steps=False, failure=""))
@@ -64,7 +73,7 @@ class SaveReport:
         self._write(self._note._replace(failure=text))
 
     def record_interruption(self, error: BaseException) -> None:
-        """Note that the job has failed before the save for which a signal was waiting."""
+        """Note that an error has prevented the save for which a signal was waiting."""
         if self._note.has_unsaved_steps:
             self.record_failure(error)
 
@@ -104,9 +113,10 @@ class SaveReport:
             os.kill(os.getpid(), number)
 
     def _finish(self) -> None:
-        """Trust a script that ends without an error to have saved what it needs."""
-        if getattr(sys, "last_value", None) is None and not self._note.failure:
-            self.record_safe_state()
+        """Let the exit code of a script without an uncaught error tell whether work is lost."""
+        note = self._note
+        if getattr(sys, "last_value", None) is None and note.has_unsaved_steps and not note.failure:
+            self._write(note._replace(has_unsaved_steps=False, has_exited_unsaved=True))
 
 
 save_report: Final = SaveReport()

@@ -6,6 +6,7 @@ during which Python runs no signal handler, and a worker that is killed writes n
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -17,6 +18,8 @@ VARIABLE: Final = "_GRADSUM_SAVE_NOTES"
 UNSAVED: Final = 6
 """The exit code of a launcher whose job was ended before it could save its last steps."""
 
+_ORDERLY_CODES: Final = (None, 0, 128 + signal.SIGHUP, 128 + signal.SIGINT, 128 + signal.SIGTERM)
+
 
 class SaveNote(NamedTuple):
     """What ending one process would cost.
@@ -27,11 +30,13 @@ class SaveNote(NamedTuple):
         drains: Whether SIGTERM makes it leave an elastic job at a step boundary.
         rescues: Whether it saves by itself once it notices that its job has failed.
         is_saving: Whether it is writing a checkpoint.
-        has_unsaved_steps: Whether it has ``autosave``, and has trained since the last save.
+        has_unsaved_steps: Whether it has ``autosave``, and has begun a step since the last save.
         directory: That of ``autosave``, or "".
         step: The step of the job's last save there, or 0.
         failure: Why the last save has failed, or "".
         has_left: Whether it has left its job on request, before the end of the script.
+        has_exited_unsaved: Whether its script has ended with unsaved steps, but without an uncaught
+            error. Only the launcher sees the exit code, which tells whether that was intended.
     """
 
     pid: int
@@ -44,6 +49,7 @@ class SaveNote(NamedTuple):
     step: int = 0
     failure: str = ""
     has_left: bool = False
+    has_exited_unsaved: bool = False
 
     @property
     def is_protected(self) -> bool:
@@ -81,10 +87,20 @@ class SaveNotes:
         return [SaveNote(*fields) for fields in self._notes.read_values().values()]
 
 
-def describe_loss(notes: Iterable[SaveNote]) -> str:
-    """Return which step is on disk if these processes have ended with unsaved work, else ""."""
+def is_crash(code: int | None) -> bool:
+    """Return whether an exit code is neither a success nor the answer to a termination signal."""
+    return code not in _ORDERLY_CODES
+
+
+def describe_loss(notes: Iterable[SaveNote], *, has_crashed: bool = False) -> str:
+    """Return which step is on disk if these processes have ended with unsaved work, else "".
+
+    Unless one ``has_crashed``, a script that has exited is trusted to have saved what it needs.
+    """
     notes = list(notes)
     unsaved = [note for note in notes if note.has_unsaved_steps or note.is_saving or note.failure]
+    if has_crashed:
+        unsaved += [note for note in notes if note.has_exited_unsaved]
     if not unsaved:
         return ""
     text = "the job here was ended before it could save its last steps"

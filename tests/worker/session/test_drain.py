@@ -2,6 +2,7 @@
 
 import signal
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +12,7 @@ from gradsum.proto.plans import Fence
 from gradsum.settings.node_files import TERMINATING
 from gradsum.worker.protocol.drain import find_last_leavers
 from gradsum.worker.session import drain
+from gradsum.worker.session.save_report import SaveReport
 from gradsum.worker.session.session import Session
 from tests.worker.network.messages import PLAN
 
@@ -94,3 +96,20 @@ def test_a_script_with_a_handler_is_warned_only_when_it_misses_its_deadline(
     assert session.job.step_gate.is_asked and now == due
     assert ["still trains 6 s after" in each for each in warnings] == ([] if saves else [True])
     assert all("raise the launcher's --grace" in each for each in warnings)
+
+
+@pytest.mark.parametrize("error", [None, OSError("No space left on device")])
+def test_sigterm_does_not_end_a_fixed_job_with_unsaved_steps(session, monkeypatch, error):
+    report = SaveReport()
+    monkeypatch.setattr(drain, "save_report", report)
+    report.record_step(7, 5)
+    session.drain.saves = True
+    assert session.drain.defer_exit()
+    with suppress(OSError):
+        try:
+            if error is not None:
+                raise error
+        finally:
+            session.drain.end_loop()  # which must not replace the error with SystemExit
+    assert report.has_unsaved_steps
+    assert ("No space" in report._note.failure) == (error is not None)

@@ -40,6 +40,7 @@ from gradsum.worker.data_parallel.elastic.save_status import (
 )
 from gradsum.worker.features.components import LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.session.loader_signals import shield_loaders
 from gradsum.worker.session.save_report import save_report
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -92,6 +93,8 @@ class Autosave(Resource):
         LeaderNotes(os.environ).write_checkpoint(f"{self._directory.absolute()}, if one was saved")
         rescues = checkpoints.siblings is not None and self._session.settings.survivor_saves
         save_report.record_autosave(self._directory, rescues=rescues)
+        if self._drain is not None:  # a job of fixed size needs batches up to its save too
+            shield_loaders()
 
     def disable(self) -> None:
         """Save nothing more, and give SIGTERM back to the script."""
@@ -244,6 +247,7 @@ class Autosave(Resource):
         is_due = (is_due or self._is_save_lost) and not self.is_accumulating
         if is_due or (is_new_fence and self._drain and self._drain.is_short):
             self._save(position)
+        save_report.record_training()
 
     def _save_and_stop(self, position: Position) -> NoReturn:
         """Save for ``gradsum stop`` or a coordinator that exits, and raise its error. Collective.
@@ -295,6 +299,7 @@ class Autosave(Resource):
             if self._session.elastic:  # the leader may yet be lost while it exports the model
                 self.rescue(self._saved)
         if self.is_enabled:
+            save_report.record_safe_state()
             self._reporter.update(SavePhase.SAVED)
         self.note_ending(is_complete=True)
         if leader is not None:
