@@ -134,6 +134,7 @@ class Termination:
         notes = [note for note in self._node.save_notes.read() if note.worker not in outlived]
         workers = self._list_noted_workers(notes)
         is_asked = any(worker.is_leaving or worker.stopped for worker in workers)
+        is_asked = is_asked or self._node.is_stopped
         is_ended = bool(self._monitor.signals) or self._has_killed_workers or is_asked
         has_lost_job = any(child.has_lost_job for child in failed)
         has_failed_to_rescue = has_lost_job and any(note.failure for note in notes)
