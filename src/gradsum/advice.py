@@ -34,7 +34,7 @@ PHRASES: Final = {
     ", or with gradsum table-server": "",
     "start the workers of each node with gradsum launch": "keep the ranks that gradsum run assigns",
     "a worker for each GPU with gradsum launch": "a worker for each GPU with --nproc-per-node",
-    "unless the job has --min-workers": "unless the job is elastic (see docs/elastic.md)",
+    "the launcher's --grace": "torchrun's --shutdown-timeout",
 }
 """What is said instead of each phrase, in this order."""
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 import gradsum
+from gradsum.settings.node_files import STOPPED_JOB
 
 kind, folder = sys.argv[1], Path(sys.argv[2])
 torch.manual_seed(0)
@@ -27,6 +28,10 @@ for step in state.steps(int(os.environ.get("STEPS", "1000"))):
     optimizer.zero_grad()
     if step == 3 and (folder / "hang").exists():
         (folder / f"hanging-{gradsum.rank()}").touch()
+        if "CRASHES" in os.environ:
+            while not Path(os.environ["GRADSUM_NODE"], STOPPED_JOB).exists():
+                time.sleep(0.05)
+            raise RuntimeError("a crash before the save")
         if gradsum.rank():
             time.sleep(600)
     model(torch.arange(3.0) + step + gradsum.rank()).square().mean().backward()

@@ -101,6 +101,18 @@ def test_a_job_that_hangs_is_stopped_at_once_and_its_survivor_saves(tmp_path):
 
 
 @LONG
+def test_workers_that_crash_during_a_stop_do_not_start_again(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        (tmp_path / "hang").touch()
+        job = Job(cluster, "nodes", "--serve --min-workers 1 --max-restarts 2")
+        launchers = job.start(CRASHES="1")
+        job.wait_for("hanging")
+        assert job.stop().wait(LIMIT) == 6, cluster.tail
+        assert [each.wait(LIMIT) for each in launchers] == [6, 6], cluster.tail
+        assert "starting all workers" not in cluster.log and "no step is saved" in cluster.log
+
+
+@LONG
 def test_a_stop_whose_save_fails_does_not_exit_with_0(tmp_path):
     with Cluster(tmp_path) as cluster:
         job = Job(cluster, "plain", "--serve")

@@ -282,9 +282,9 @@ class State(_State):
     def autosave(self, directory: str | os.PathLike[str], every: int | None = None) -> None:
         """Resume from a directory, and keep a checkpoint there. Call it before the loop.
 
-        The State is saved at intervals, at the end of the loop, before SIGTERM ends an elastic job,
-        and by the nodes that survive a failed job. All ranks must call this; those that join a
-        running job load nothing.
+        The State is saved at intervals, at the end of the loop, before SIGTERM or ``gradsum stop``
+        ends the job, and by the nodes that survive a failed job. All ranks must call this; those
+        that join a running job load nothing.
 
         Args:
             directory: A directory that all ranks share or, in a job of nodes, one on each disk.
@@ -301,8 +301,6 @@ class State(_State):
         self._autosave.enable(checkpoints, 0 if every is None else require_int(every, "every", 1))
         self._autosave.tracker = checkpoints.tracker
         session, logger = client.session, logging.getLogger("gradsum.worker")
-        if not (session.elastic or session.alone or session.rank):
-            logger.warning("autosave cannot save at SIGTERM unless the job has --min-workers")
         loaded = None if session.outside else checkpoints.load()  # a joiner gets the job's state
         is_quiet = FAILOVER_VARIABLE in os.environ and session.local_rank
         if loaded and not is_quiet:
