@@ -7,6 +7,7 @@ import itertools
 import logging
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import threading
@@ -53,6 +54,11 @@ def pytest_configure(config):
     config.add_cleanup(lambda: shutil.rmtree(state, ignore_errors=True))
     os.environ["XDG_STATE_HOME"] = state
     os.environ.pop("STATE_DIRECTORY", None)
+    # Under nohup or in the background, the tests' processes would inherit that these are ignored.
+    # A handler is not inherited.
+    for number in signal.SIGHUP, signal.SIGINT:
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
     # Linux may share the cores equally among sessions. Each process of a job has its own, so the
     # proxies and ranks within pytest's workers would starve if all of them shared one.
     if hasattr(config, "workerinput"):
