@@ -7,7 +7,7 @@ from torch.distributed import HashStore
 
 from gradsum.cli.arguments import parse
 from gradsum.config import load
-from gradsum.deploy.launch import addresses, launcher, planning, serve
+from gradsum.deploy.launch import addresses, planning, serve, termination
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.service import Service, ServicePlan
 from gradsum.deploy.launch.worker_environment import Layout
@@ -94,9 +94,9 @@ def test_a_relay_on_the_network_needs_keys(monkeypatch):
 
 def test_a_launcher_keeps_its_relay_only_for_its_own_job():
     ann, bob = {"job": "ann-0a1b", "state": "running"}, {"job": "bob", "state": "running"}
-    assert launcher._runs_job(ann, "ann") and launcher._runs_job({"jobs": [bob, ann]}, "ann")
+    assert termination._runs_job(ann, "ann") and termination._runs_job({"jobs": [bob, ann]}, "ann")
     for status in None, {"job": None, "state": "idle"}, {"state": "running", "jobs": [bob]}:
-        assert not launcher._runs_job(status, "ann")
+        assert not termination._runs_job(status, "ann")
 
 
 def test_a_machine_without_a_name_is_named():

@@ -110,8 +110,7 @@ def start(stubs: StubLaunchers, arguments: str, grace: float | None = None) -> P
 
 def signal_twice(process: Process, first: int, second: int) -> None:
     process.send_signal(first)
-    while "repeat the signal" not in process.stderr.readline():
-        pass
+    assert any("repeat the signal" in line for line in iter(process.stderr.readline, ""))
     process.send_signal(second)
 
 

@@ -67,7 +67,7 @@ def test_only_a_process_with_the_key_is_admitted_and_the_key_ends_with_the_job(h
     wait_for_sum(host, launcher)
     for keys in None, PrivateKeys(private_key.create(), "admin"):
         with pytest.raises(client.KeysRefused):
-            client._request((place,), StatusQuery(1), START, keys)
+            client._request((place,), StatusQuery(1), START, keys, None)
     (host.folder / "elsewhere").mkdir()
     words = ("status", "--json", "--coordinator", f"localhost:{place.port}")
     status = host.gradsum(*words, TMPDIR=str(host.folder / "elsewhere"))
@@ -141,7 +141,7 @@ def test_the_launchers_of_a_failover_list_get_each_other_s_keys(host, address):
         wait_for_sum(host, launchers[0])
         for place in parse_address(address), Address("127.0.0.1", port):
             with pytest.raises(client.KeysRefused):
-                client._request((place,), StatusQuery(1), START, None)
+                client._request((place,), StatusQuery(1), START, None, None)
         finish(host, *launchers)
 
 

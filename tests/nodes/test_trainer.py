@@ -90,7 +90,7 @@ def test_the_next_node_takes_over_from_a_leader_that_dies(tmp_path):
     for moment in moments:
         (tmp_path / f"kill {moment}").touch()
     with run_trainers(tmp_path, "", 5, max_steps=12, **BY_STEPS) as run:
-        (end,), job = run.finish(failures=4), run.job
+        (end,), job = run.finish(failures=3), run.job  # the last one waits for its successor
     saved = [(record["folder"], record["rank"]) for record in job.read(event="saved")]
     assert saved == [("checkpoint-4", 1), ("checkpoint-8", 2), ("checkpoint-12", 3), ("run", 4)]
     assert [record["step"] for record in job.read(event="step", rank=4)] == list(range(12))
@@ -112,7 +112,8 @@ def test_one_node_stops_all_and_sends_the_best_model_that_only_it_has(tmp_path):
         run.train_until(2)
         ends = run.finish()
     assert [end["step"] for end in ends] == [13, 13]
-    assert not list_checkpoints(elsewhere / "run") and len(list_checkpoints(tmp_path / "run")) == 1
+    assert list_checkpoints(elsewhere / "run") == [13]  # from which the ending could be repeated
+    assert len(list_checkpoints(tmp_path / "run")) == 1
     assert "does not share" in run.job.launchers[1].err
     assert ends[0]["weights"] == pytest.approx(run.train_stock(2)["weights"], abs=1e-5)
 
