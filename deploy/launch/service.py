@@ -248,10 +248,17 @@ class Service:
         return True
 
     def _is_still_needed(self, child: Child) -> bool:
-        """Return whether a coordinator has left its job in its journal, and nobody ends the job."""
-        if child.label != COORDINATOR or not self.plan.is_shared or self._monitor.signals:
+        """Return whether a daemon that a signal has ended must start again.
+
+        After SIGTERM, a coordinator has left its job in its journal, but a server was drained on
+        purpose. After SIGINT, a server has left at once, as in a crash.
+        """
+        if not self.plan.is_shared or self._monitor.signals or child.label.startswith(RELAY):
             return False
-        return child.process.pid in self._stopped_alone
+        was_terminated = child.process.pid in self._stopped_alone
+        if child.label == COORDINATOR:
+            return was_terminated
+        return not was_terminated
 
     def _replace_table_server(
         self, child: Child, note: Callable[[str], None], is_ending: bool

@@ -96,7 +96,8 @@ def check_exit_codes(job, case):
     assert min(codes) >= 0, "a launcher has died of the signal"
     if case.must_finish:
         assert codes == [0, 0], "the job has failed, although the daemon had a replacement"
-    if 0 in codes:
+    # In a job of fixed size, as under torchrun, a code describes only its own machine's script.
+    if 0 in (codes if job.setup.is_elastic else codes[:1]):
         assert read_models(job), "exit code 0 without a model"
     for machine in case.drained_machines:
         assert codes[machine] in ORDERLY, "a drain has failed"
@@ -118,11 +119,14 @@ def check_disks(job, case):
     expected = compute_model(momentum=0 if job.setup.has_table else 0.5)
     assert all(model == expected for model in read_models(job))
     completed = max((record["step"] for record in job.read("stepped")), default=0)
-    saved = max((job.resume(disk) for disk in job.disks if any(disk.glob("*/*"))), default=0)
+    steps = [job.resume(disk) if any(disk.glob("*/*")) else 0 for disk in job.disks]
+    saved = max(steps)
     assert all(model == expected for model in read_models(job)), "a resumed run differs"
     codes = set(job.exit_codes)
     if saved >= completed:
-        assert UNSAVED not in codes, f"step {saved} is saved"
+        # A machine whose step was interrupted cannot know that a survivor saves on another disk.
+        if case.must_save or min(steps) >= completed:
+            assert UNSAVED not in codes, f"step {saved} is saved"
     else:
         loss = f"step {completed} was completed, but step {saved} is saved"
         assert not case.must_save, loss

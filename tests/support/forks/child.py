@@ -29,6 +29,7 @@ _PR_SET_MM = 35
 _PR_SET_MM_MAP = 14
 _PR_SET_MM_MAP_SIZE = 15
 _LIMITS = {getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")}
+_LIMITS.add(10)  # RLIMIT_LOCKS, by which gradsum run recognizes the processes of its script
 _ADDED_PATHS = set(map(os.path.abspath, split_path(os.environ)))
 _STANDARD_PATH = [path for path in sys.path[1:] if path not in _ADDED_PATHS]
 
