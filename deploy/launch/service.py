@@ -250,15 +250,12 @@ class Service:
     def _is_still_needed(self, child: Child) -> bool:
         """Return whether a daemon that a signal has ended must start again.
 
-        After SIGTERM, a coordinator has left its job in its journal, but a server was drained on
-        purpose. After SIGINT, a server has left at once, as in a crash.
+        A job cannot start without its servers. A coordinator has left its job in its journal only
+        if the signal was SIGTERM.
         """
         if not self.plan.is_shared or self._monitor.signals or child.label.startswith(RELAY):
             return False
-        was_terminated = child.process.pid in self._stopped_alone
-        if child.label == COORDINATOR:
-            return was_terminated
-        return not was_terminated
+        return child.label != COORDINATOR or child.process.pid in self._stopped_alone
 
     def _replace_table_server(
         self, child: Child, note: Callable[[str], None], is_ending: bool

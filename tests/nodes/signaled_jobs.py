@@ -225,6 +225,8 @@ class SignaledJob(Cluster):
         if name == "everything" and number == signal.SIGTERM:  # as systemd ends a login session
             _signal_all(found, signal.SIGHUP)
         if daemon is not None and name == "coordinator":
+            if number == signal.SIGINT:  # it waits for the job's save
+                (self.folder / "go").touch()
             daemon.wait(LIMIT)
             self._start_daemon(self.setup.daemons[0])
         (self.folder / "go").touch()
