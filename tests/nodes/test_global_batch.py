@@ -84,9 +84,10 @@ def test_the_next_rank_leads_if_the_leader_dies_after_the_loop(tmp_path):
         assert [job.wait_for(event="waits", rank=r)["leads"] for r in (0, 1)] == [True, False]
         job.signal_rank(0)
         (tmp_path / "end").touch()
-        assert job.launchers[1].wait(LIMIT) == 0
+        assert job.launchers[1].wait(LIMIT) == 137  # its rank had skipped the leader's first work
         assert job.wait_for(event="end", rank=1)["leads"]
         assert WARNING in job.launchers[1].err
+        assert "the final model may be missing" in job.launchers[1].err
 
 
 def test_a_node_that_is_added_plans_with_the_same_length(tmp_path):
