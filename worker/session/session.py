@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, NoReturn, Self
 
 from gradsum.errors import ConfigError, GradsumError, Refused, StallTimeout, UsageError
 from gradsum.proto import control
@@ -245,18 +245,25 @@ class Session:
         if self.job.failure is not None:
             raise self.job.failure.renew()
         if self.protocol.gone:
-            if self.job.step_gate.is_asked:
-                self.drain.exit()
-            log.info("the job is over for this rank")
-            if not self.job.roster.ranks:
-                notes = LeaderNotes(os.environ)
-                notes.write_late_arrival(has_successor=self.protocol.has_successor)
-            raise SystemExit(0)
+            self._exit_as_gone()
         if os.getpid() != self._pid:
             raise UsageError(
                 "gradsum was initialized in another process (fork)",
                 hint="call gradsum.init() after the fork, or use the spawn start method",
             )
+
+    def _exit_as_gone(self) -> NoReturn:
+        """End the script of a rank that the coordinator has released.
+
+        A node leaves as a whole, so a rank can be released before any signal has reached it. Its
+        work is unfinished all the same, and its launcher must not take its exit for a success.
+        """
+        if self.job.step_gate.is_asked or self.job.roster.ranks:
+            self.drain.exit()
+        log.info("the job has ended before this rank could join it")
+        notes = LeaderNotes(os.environ)
+        notes.write_late_arrival(has_successor=self.protocol.has_successor)
+        raise SystemExit(0)
 
     def abort(self, message: str) -> None:
         """Report this process's failure to the coordinator, and close the session."""

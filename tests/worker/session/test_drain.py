@@ -113,3 +113,15 @@ def test_sigterm_does_not_end_a_fixed_job_with_unsaved_steps(session, monkeypatc
             session.drain.end_loop()  # which must not replace the error with SystemExit
     assert report.has_unsaved_steps
     assert ("No space" in report._note.failure) == (error is not None)
+
+
+def test_a_rank_that_is_released_with_its_node_counts_as_leaving(session, monkeypatch):
+    """Otherwise the launcher of a leader takes its exit for the end of the job."""
+    report = SaveReport()
+    monkeypatch.setattr(drain, "save_report", report)
+    report.record_training()
+    session.protocol.gone = True
+    with pytest.raises(SystemExit):
+        session.check()
+    assert report._note.has_left
+    assert not report.has_unsaved_steps
