@@ -1,4 +1,4 @@
-# gradsum: the whole work flow. Needs Python 3.11+ (PYTHON=... chooses one) and a package index.
+# gradsum: the whole work flow. Needs Python 3.15+ (PYTHON=... chooses one) and a package index.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -20,7 +20,7 @@ JOBS   := test-e2e test-faults test-frameworks test-nodes
 # Versions of torch's CUDA build. Each has an environment of 6 GB. TORCH=VERSION chooses another one.
 TORCH  :=
 NEWEST := 2.16.0
-CUDA   := .venv-cuda-$(or $(TORCH),2.14.1)
+CUDA   := .venv-cuda-$(or $(TORCH),$(NEWEST))
 ORACLE := $(if $(TORCH),$(CUDA),$(VENV))
 NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,benchmarks comparison eight_gpus examples frameworks pretrained spot)
 
@@ -242,8 +242,8 @@ requirements = $(shell $(PYTHON) -c 'import shlex, tomllib; project = tomllib.lo
 # A stamp is as old as the files it depends on: change one of them and the next make installs anew.
 .PRECIOUS: %/bin/python .venv-cuda-%/.installed-torch .venv-cuda-%/.installed-test
 %/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "gradsum needs Python 3.11 or newer: make PYTHON=/path/to/python3.11 ..."; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	  { echo "gradsum needs Python 3.15 or newer: make PYTHON=/path/to/python3.15 ..."; exit 1; }
 	@$(PYTHON) -m venv $* || \
 	  { rm -rf $*; echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
 	@$@ $(INSTALL) --no-compile pip || { rm -rf $*; exit 1; }

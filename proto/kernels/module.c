@@ -1,16 +1,10 @@
 /* The Python interface of the kernels: checks arguments and calls loops.h. See _native.pyi. */
 #define PY_SSIZE_T_CLEAN
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030F0000
 #include <Python.h>
 #include <dlfcn.h>
 #include <stdlib.h>
 #include <structmember.h>
-
-/* In the headers of Python 3.12 these take no reference, which crashes Python 3.11 (cpython#134989). */
-#undef Py_RETURN_NONE
-#undef Py_RETURN_TRUE
-#undef Py_RETURN_FALSE
-#undef Py_RETURN_NOTIMPLEMENTED
 
 #include "loops.h"
 
