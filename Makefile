@@ -9,7 +9,7 @@ PIP    := $(BIN)/python $(INSTALL)
 DEMO   := -m gradsum.examples.digits --compare
 ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
 KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
-NATIVE := proto/kernels/_native.abi3.so
+NATIVE  = $(firstword $(wildcard proto/kernels/_native.abi3*.so))
 
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py
@@ -281,7 +281,7 @@ CUDA_PIP = $(@D)/bin/python -m pip install -qq --disable-pip-version-check --no-
 
 # All environments share the extension in the tree. Without a compiler, an installation leaves it alone.
 .venv-cuda-%/.installed-test: .venv-cuda-%/.installed-torch $(KERNELS)
-	@if [ -f $(NATIVE) ] && [ -z "$$(find $(KERNELS) -newer $(NATIVE))" ]; then export CC=false; fi; \
+	@if [ -f "$(NATIVE)" ] && [ -z "$$(find $(KERNELS) -newer $(NATIVE))" ]; then export CC=false; fi; \
 	  $(CUDA_PIP) --no-deps -e .
 	@touch $@
 

@@ -112,7 +112,7 @@ def read_ratings(path: Path) -> Ratings:
         try:
             user, item, rating = (row[column] for column in columns)
             value = float(rating.replace(",", "."))
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             user, item, value = "", "", math.nan
         if {user[:1], item[:1]} & {"", "#"} or not math.isfinite(value):
             sys.exit(

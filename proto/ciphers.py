@@ -48,7 +48,7 @@ def _lacks_avx() -> bool:
     core = "numpy.core" if np.__version__.startswith("1.") else "numpy._core"
     try:
         return not import_module(f"{core}._multiarray_umath").__cpu_features__["AVX"]
-    except (ImportError, AttributeError, KeyError):
+    except ImportError, AttributeError, KeyError:
         return True
 
 

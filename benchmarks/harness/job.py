@@ -292,7 +292,7 @@ class Job:
             if rank.poll(self.traits.deadline):
                 return rank.recv()
             what = f"did not answer within {self.traits.deadline:g} s"
-        except (EOFError, OSError):
+        except EOFError, OSError:
             what = "has exited"
         raise self._create_error(f"rank {self._ranks.index(rank)} {what}")
 

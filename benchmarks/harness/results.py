@@ -114,7 +114,7 @@ def _read_commit() -> str | None:
     words = ["git", "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
     try:
         return subprocess.check_output(words, cwd=ROOT, text=True, timeout=30).strip()
-    except (OSError, subprocess.SubprocessError):  # not a clone
+    except OSError, subprocess.SubprocessError:  # not a clone
         return None
 
 

@@ -81,7 +81,7 @@ def _find_obstacle(name: str, gpus: int, has_nccl: bool) -> str:
 def _read_nccl_version() -> str:
     try:
         return ".".join(map(str, importlib.import_module("torch.cuda.nccl").version()))
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return "unknown"
 
 

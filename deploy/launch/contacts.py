@@ -73,5 +73,5 @@ def _is_numeric(address: str) -> bool:
     try:
         host, port = parse_address(address)
         return port > 0 and not ipaddress.ip_address(host).is_unspecified
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return False

@@ -78,7 +78,7 @@ class Starter:
         if self._channel is not None and self._pid is None:
             try:
                 self._pid = int(self._channel.recv(preload.MAX_MESSAGE, socket.MSG_DONTWAIT))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self.close()
         return self._pid
 

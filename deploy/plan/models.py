@@ -80,7 +80,7 @@ def _read_amount(value: Any, what: str) -> float:
     """Return a finite number that is not negative. It may be quoted."""
     try:
         number = float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         number = math.nan
     if isinstance(value, bool) or not math.isfinite(number):
         raise ConfigError(f"{what} must be a finite number, not {value!r:.40}", hint=_FORM)

@@ -169,7 +169,7 @@ def _read_size(text: str) -> int:
     """Return the bytes of a size as settings read it, or -1."""
     try:
         return int(size(0).read(text))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return -1
 
 

@@ -99,7 +99,7 @@ class Screen:
             _write(LEAVE)
             if self._keys is not None and self._modes is not None:
                 termios.tcsetattr(self._keys, termios.TCSAFLUSH, self._modes)
-        except (OSError, termios.error):  # the terminal is gone
+        except OSError, termios.error:  # the terminal is gone
             return
 
     def _suspend(self, number: int, frame: FrameType | None) -> None:
@@ -112,7 +112,7 @@ def size() -> tuple[int, int]:
     """Return the terminal size as (columns, lines)."""
     try:
         found = os.get_terminal_size(sys.stdout.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         found = os.terminal_size((0, 0))
     usual = shutil.get_terminal_size()  # some serial lines do not know their size
     return found.columns or usual.columns, found.lines or usual.lines

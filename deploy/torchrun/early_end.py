@@ -100,7 +100,7 @@ class EndWatch:
         list_sockets = getattr(own, "net_connections", None) or own.connections  # of psutil 5
         try:
             sockets = list_sockets("tcp")
-        except (OSError, psutil.Error):  # a sandbox may hide them
+        except OSError, psutil.Error:  # a sandbox may hide them
             return False
         return any(it.status == psutil.CONN_LISTEN and it.laddr.port == port for it in sockets)
 

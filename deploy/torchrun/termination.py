@@ -302,7 +302,7 @@ def _signal_groups(processes: Sequence[psutil.Process], number: signal.Signals) 
     for process in processes:
         try:
             os.killpg(process.pid, number)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             send([process], number)
 
 

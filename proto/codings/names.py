@@ -108,7 +108,7 @@ def parse(text: str) -> CodingSpec:
         raise _syntax_error(text, len(name), colon + number, hint)
     try:
         coding = kind.make(_number(number) if colon else 0.0)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise _syntax_error(text, len(name) + 1, number, f"{name} takes {kind.number}") from None
     feedback, momentum, position = False, 0.0, len(first) + 1
     for option in options:

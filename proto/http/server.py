@@ -146,7 +146,7 @@ class HttpServer:
                 await writer.drain()
                 writer.close()
                 await writer.wait_closed()
-        except (TimeoutError, OSError, asyncio.IncompleteReadError):
+        except TimeoutError, OSError, asyncio.IncompleteReadError:
             pass  # the client was too slow, or disconnected
         finally:
             writer.transport.abort()

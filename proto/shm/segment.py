@@ -79,7 +79,7 @@ class _Segment:
             self.map = mmap.mmap(self.fd, size)
             memfd.seal(self.fd)
             known = os.fstat(self.fd)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             os.close(self.fd)
             raise
         self.prefix = encode_prefix(MemoryRef(os.getpid(), self.fd, known.st_dev, known.st_ino, 0))

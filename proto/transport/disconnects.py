@@ -84,7 +84,7 @@ def _host_of(descriptor: int) -> str:
     try:
         with borrow_socket(descriptor) as connection:
             return str(connection.getpeername()[0]).removeprefix("::ffff:")
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""
 
 

@@ -124,7 +124,7 @@ def find_gloo_address(env: Mapping[str, str]) -> str:
     else:
         try:
             entries = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             entries = []
         found = [str(entry[4][0]) for entry in entries]
     own = (address for address in found if is_loopback(address) or find_interface(address))

@@ -66,7 +66,7 @@ def bind_aegis(native: Any) -> bool:
             if list(map(ffi.typeof, functions)) != list(map(ffi.typeof, _AEGIS_FUNCTIONS.values())):
                 return False
             addresses = [int(ffi.cast("uintptr_t", each)) for each in functions]
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     native.bind_aegis(*addresses)
     return True

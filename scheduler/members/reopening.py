@@ -49,7 +49,7 @@ def merge(values: Iterable[bytes], tensors: int) -> Reopening | None:
                 end, reached = min(start + _number(length), tensors), _number(version)
                 versions.update({key: max(versions[key], reached) for key in range(start, end)})
                 start = end
-        except (ProtocolError, TypeError, ValueError):
+        except ProtocolError, TypeError, ValueError:
             return None
     return Reopening(step, versions, fence)
 

@@ -21,7 +21,7 @@ def index(value: Any) -> int | None:
         return value
     try:
         return operator.index(value)
-    except (TypeError, ValueError, RuntimeError):  # RuntimeError: a torch tensor without data
+    except TypeError, ValueError, RuntimeError:  # RuntimeError: a torch tensor without data
         return None
 
 

@@ -71,7 +71,7 @@ def _try_simulator(simulator, device):
     def raises(call):
         try:
             call()
-        except (RuntimeError, TypeError):
+        except RuntimeError, TypeError:
             return True
         return False
 

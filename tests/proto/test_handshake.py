@@ -61,7 +61,7 @@ def test_a_mutated_accept_is_refused_or_as_strong_as_the_terms():
         try:
             permit = peer.decode_envelope(bytes(raw)).records[0].permit
             check_permit(permit, STRICT, 1, "server")
-        except (ProtocolError, ConfigError):
+        except ProtocolError, ConfigError:
             continue
         (endpoint,) = create_endpoints(permit, accepts=False)
         assert endpoint.outgoing.state[0] == endpoint.incoming.state[0] == AES_GCM

@@ -65,7 +65,7 @@ class Worker:
                 steps = self.session.gather("save", self.step)
                 assert set(steps.values()) == {self.step}, f"a torn checkpoint: {steps}"
                 self.saved = self.step
-        except (SystemExit, GradsumError):
+        except SystemExit, GradsumError:
             pass
         if isinstance(outcome, GradsumError):
             self.session.abort(outcome.message)

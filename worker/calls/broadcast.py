@@ -259,7 +259,7 @@ def can_send_state(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether ``optimizer_state`` supports everything in an optimizer's state dict."""
     try:
         encode(_extract_tensors(without_local(optimizer.state_dict()), []), sparse=True)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return False
     return True
 

@@ -64,7 +64,7 @@ class RepeatedSum:
         try:
             version = get_version(tensor)
             array = (tensor.data if tensor.requires_grad else tensor).numpy()
-        except (RuntimeError, TypeError):  # an inference tensor, or no plain array on the host
+        except RuntimeError, TypeError:  # an inference tensor, or no plain array on the host
             return None
         source = array.data
         if array.dtype != self._dtype or array.shape != self._shape or not source.c_contiguous:

@@ -250,7 +250,7 @@ def load_checkpoint(
         before = storage.identify_commit(directory)
         try:
             return _load(checkpointer, siblings, directory)
-        except (UsageError, MismatchError, OSError):
+        except UsageError, MismatchError, OSError:
             is_replaced = storage.identify_commit(directory) != before
             if not any(siblings.gather("replaced", is_replaced).values()):
                 raise

@@ -122,7 +122,7 @@ def _copy_for_others(directory: Path) -> None:
         index = find_index(directory).read_bytes()
         with create_file(directory / METADATA) as file:
             file.write(index)
-    except (FileExistsError, FileNotFoundError):  # another node writes here too
+    except FileExistsError, FileNotFoundError:  # another node writes here too
         pass
 
 

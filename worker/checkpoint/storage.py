@@ -209,7 +209,7 @@ def list_files(directory: Path, save_id: str) -> list[Path]:
 def _open_whole(directory: Path) -> Reader | None:
     try:
         return Reader(directory)
-    except (OSError, UsageError):
+    except OSError, UsageError:
         return None
 
 

@@ -192,7 +192,7 @@ def create_lazy_gloo_options(interfaces: list[str], timeout: timedelta) -> Any:
         devices = [kind.create_device(interface=name, lazy_init=True) for name in interfaces]
         devices = devices or [kind.create_default_device(lazy_init=True)]
         options._devices, options._timeout, options._threads = devices, timeout, 2 * len(devices)
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         return None
     return options
 
@@ -258,7 +258,7 @@ def count_nccl_calls(group: Any) -> int | None:
     """
     try:
         return int(group._get_backend(torch.device("cuda"))._get_sequence_number_for_group())
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
 
 
@@ -267,5 +267,5 @@ def count_collectives(group: Any = None) -> int:
     try:
         group = dist.group.WORLD if group is None else group
         return int(group._get_sequence_number_for_group())
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return 0

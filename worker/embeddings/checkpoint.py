@@ -92,7 +92,7 @@ def open_archive(path: Path) -> Iterator[zipfile.ZipFile]:
             with zipfile.ZipFile(file) as archive:
                 check_archive(archive, os.fstat(file.fileno()).st_size)
                 yield archive
-        except (GradsumError, MemoryError):
+        except GradsumError, MemoryError:
             raise
         except Exception as error:  # zipfile and numpy raise a dozen kinds for a wrong bit
             if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):

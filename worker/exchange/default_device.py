@@ -31,6 +31,6 @@ def _get_default_device(original: Callable[..., Any], group: Any = None) -> Any:
         return _devices[asked]
     try:
         inherits = world in _devices and dist.get_backend(asked) == dist.get_backend(world)
-    except (KeyError, ValueError):  # torch has not created this group
+    except KeyError, ValueError:  # torch has not created this group
         inherits = False
     return _devices[world] if inherits else original(group)

@@ -97,7 +97,7 @@ class Exchange(Resource):
                 self.is_outdated()  # the roster only shows who joined at the last fence
                 peers.poll()
                 backends.abort(peers.lost)
-            except (GradsumError, SystemExit):
+            except GradsumError, SystemExit:
                 has_failed = True
                 backends.abort()
 

@@ -124,7 +124,7 @@ class Samples:
             changed[own] = pair[0][own]
             first, second = (self.recording.run([x, *pair[1:]]) for x in (pair[0], changed))
             return self.is_close(first[own], second[own], 1e-5)
-        except (RuntimeError, ValueError, IndexError, AssertionError):  # wrongly inferred axes
+        except RuntimeError, ValueError, IndexError, AssertionError:  # wrongly inferred axes
             return False
 
     def copy_last(self, output: Tensor) -> tuple[Recording, Tensor]:

@@ -169,7 +169,7 @@ class Store:
             self._disconnect()
             if "locked" not in str(error):
                 self._warn(f"cannot use {self.path} ({error}), so features are recomputed")
-        except (sqlite3.DatabaseError, UnicodeDecodeError):
+        except sqlite3.DatabaseError, UnicodeDecodeError:
             self._warn(f"{self.path} is damaged, and is rebuilt")
             with contextlib.suppress(OSError):
                 if self.path.stat().st_ino == self._inode:

@@ -113,7 +113,7 @@ class GlobalSession:
     def _is_healthy(self) -> bool:
         try:
             self.get().session.check()
-        except (GradsumError, SystemExit):
+        except GradsumError, SystemExit:
             return False
         return True
 

@@ -52,7 +52,7 @@ def split_items(items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
 def _measure(items: tuple[Any, ...]) -> int:
     try:
         return len(pack(items))
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return 0  # ``require_sendable`` reports it
 
 

@@ -197,5 +197,5 @@ def _identify_memory(tensor: torch.Tensor) -> Hashable:
     try:
         with DisableTorchFunction():  # or it would wait for an update that cross_barrier delays
             return get_storage_id(tensor.untyped_storage()), tensor.storage_offset(), tensor.shape
-    except (RuntimeError, ValueError):  # sparse and lazy tensors have no storage
+    except RuntimeError, ValueError:  # sparse and lazy tensors have no storage
         return id(tensor)

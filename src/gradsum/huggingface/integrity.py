@@ -43,7 +43,7 @@ def read_state(directory: str | Path) -> dict[str, Any] | None:
     """Return the ``TrainerState`` of a checkpoint, or None if it has no complete one."""
     try:
         state = json.loads(Path(directory, STATE_FILE).read_bytes())
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return None
     return state if isinstance(state, dict) else None
 

@@ -71,6 +71,6 @@ def read_thread_busy_time(path: Path = THREAD) -> float:
 def _cpu_times() -> dict[str, float]:
     try:
         threads = psutil.Process().threads()
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return {}
     return {str(thread.id): thread.user_time + thread.system_time for thread in threads}

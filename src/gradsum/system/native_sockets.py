@@ -308,7 +308,7 @@ def _list_statuses() -> Iterator[tuple[_Borrowed, _Status]]:
             each = _Borrowed(type=_UNCHANGED, fileno=descriptor)
             raw = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             state, probes, data, ack = _TCP_INFO.unpack(raw)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             continue
         if state in (_ESTABLISHED, _LISTEN) and each.family in _ADDRESS_BYTES:
             yield each, _Status(state, probes, min(data, ack) / 1000, data / 1000)

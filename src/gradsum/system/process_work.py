@@ -85,7 +85,7 @@ def read_sleep(task: Path) -> float:
         with open(task / "mem", "rb", buffering=0) as memory:
             whole, nanoseconds = struct.unpack("qq", os.pread(memory.fileno(), 16, address))
         now = time.clock_gettime(clock) if flags & _TIMER_ABSTIME else 0.0
-    except (OSError, OverflowError, struct.error):
+    except OSError, OverflowError, struct.error:
         return 0.0
     return max(float(whole + nanoseconds / 1e9 - now), 0.0)
 
@@ -129,7 +129,7 @@ def read_machine_bytes() -> int:
     """Return the bytes that the disks and network cards of this machine have moved."""
     try:
         disks, cards = psutil.disk_io_counters(), psutil.net_io_counters(pernic=True)
-    except (OSError, NotImplementedError):
+    except OSError, NotImplementedError:
         return 0
     sent = sum(card.bytes_sent + card.bytes_recv for name, card in cards.items() if name != "lo")
     return int(sent + (disks.read_bytes + disks.write_bytes if disks else 0))

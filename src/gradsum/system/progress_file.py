@@ -110,7 +110,7 @@ def read_earlier_steps(folder: Path) -> int:
     """Return the steps that the job took before the workers of ``folder`` started."""
     try:
         return max(int(file.name.rpartition("-")[2]) for file in folder.glob(f"{_EARLIER}-*"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -88,7 +88,7 @@ def become_process(request):
     """Take over the state of a request, up to the point at which its command starts."""
     try:
         _inherit_from(request["pid"])
-    except (FileNotFoundError, ProcessLookupError):  # the stand-in was killed
+    except FileNotFoundError, ProcessLookupError:  # the stand-in was killed
         os._exit(1)
     os.chdir(request["folder"])
     os.environ.clear()

@@ -182,6 +182,6 @@ def test_a_table_with_a_wrong_bit_is_refused_or_whole(tmp_path, save):
         try:
             assert verify_table(path) == (5, 7, ("weight", "sum"), "adagrad")
             assert np.array_equal(gradsum.HostedEmbedding.read_weight(path), weight)
-        except (UsageError, MismatchError):
+        except UsageError, MismatchError:
             refused += 1
     assert 200 < refused < 600

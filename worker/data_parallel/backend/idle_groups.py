@@ -78,7 +78,7 @@ class IdleGroups(Resource):
             offers = self._answer(0.0)
         except StallTimeout:  # a rank is late
             return
-        except (GradsumError, SystemExit):  # the job is over
+        except GradsumError, SystemExit:  # the job is over
             offers = {}
         self._answer = None
         own = set(list_all_addresses())

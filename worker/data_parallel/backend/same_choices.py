@@ -23,7 +23,7 @@ def require_same_choice(session: Session, store: Store, key: str, own: str, hint
     """Fail the job unless ``own``, a choice in words, is that of the first rank to get here."""
     try:
         first = store.compare_set(key, "", f"{session.rank} {own}")
-    except (RuntimeError, TypeError):  # a script's own store may lack this method
+    except RuntimeError, TypeError:  # a script's own store may lack this method
         return
     rank, _, value = first.decode().partition(" ")
     if value and value != own:

@@ -29,7 +29,7 @@ def needs_own_store(url: str) -> bool:
         with socket.socket() as probe:  # it does not listen, so it is not in the way of rank 0
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(("", port))
-    except (KeyError, ValueError, OverflowError):  # torch reports an invalid port
+    except KeyError, ValueError, OverflowError:  # torch reports an invalid port
         return False
     except OSError:  # rank 0, the script or a nested torchrun has opened the store
         return False

@@ -61,7 +61,7 @@ def decode_stamp(value: Any) -> Stamp | None:
             number, name, step, epoch = word.split(":")
             history.append(Segment(int(number), name, (int(step), int(epoch))))
         return Stamp(str(value["run"]), int(value["stage"]), tuple(history[-MAX_SEGMENTS:]))
-    except (AttributeError, LookupError, OverflowError, TypeError, ValueError):
+    except AttributeError, LookupError, OverflowError, TypeError, ValueError:
         return None
 
 

@@ -24,7 +24,7 @@ def has_nccl(group: dist.ProcessGroup | None) -> bool:
         return True
     try:
         return "nccl" in str(dist.get_backend_config(group))
-    except (TypeError, ValueError):  # a group that was built by hand is not in torch's registry
+    except TypeError, ValueError:  # a group that was built by hand is not in torch's registry
         return False
 
 
@@ -47,7 +47,7 @@ class _Transfers:
             for name in "send", "recv_":
                 kernel = functools.partial(self._forward, getattr(torch.ops.c10d, name).default)
                 self._library.impl(name, kernel, "BackendSelect", with_keyset=True)
-        except (AttributeError, RuntimeError, TypeError):
+        except AttributeError, RuntimeError, TypeError:
             self.count = None
 
     @untraced

@@ -174,7 +174,7 @@ def _can_clone_lazily(device: torch.device) -> bool:
     with suspend_debugging(device):
         try:
             return _keeps_values() and _shares_until_written(device)
-        except (RuntimeError, UsageError):  # this release or this device lacks a function
+        except RuntimeError, UsageError:  # this release or this device lacks a function
             return False
 
 

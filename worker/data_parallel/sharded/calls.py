@@ -131,7 +131,7 @@ def read_call(
         if method == "allgather_coalesced":  # it has a list for each rank
             full = list(zip(*full, strict=True))
         call = Call(list(_list_pairs(shards, full, rank, size)))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     if len({pair.shard.device for pair in call.pairs}) != 1:
         return None

@@ -196,7 +196,7 @@ def _describe_rank(
         limit = (
             None if memory is None else size.read(int(memory) if type(memory) is float else memory)
         )
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         raise UsageError(f"memory={memory!r} is not {size.allowed}") from None
     device = torch.empty(0, device=device).device  # resolves the index
     return {

@@ -261,7 +261,7 @@ class GroupSampler:
                 self._verification.conclude()
             else:
                 self._verification.wait_for_samples()
-        except (StrictError, StallTimeout):
+        except StrictError, StallTimeout:
             raise
-        except (GradsumError, SystemExit):  # the job has ended for another reason
+        except GradsumError, SystemExit:  # the job has ended for another reason
             pass
