@@ -11,14 +11,12 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Final, TypeVar
+from typing import Final
 
 from gradsum.deploy.terminal_text import cut, printable, supports_ansi, width
 
 DELAY: Final = 2.0
 """Seconds before the progress indicator appears."""
-
-T = TypeVar("T")
 
 
 class Progress:
@@ -55,7 +53,7 @@ class Progress:
         _show("")
 
 
-def counted(items: Iterable[T], count: int, what: str) -> Iterator[T]:
+def counted[T](items: Iterable[T], count: int, what: str) -> Iterator[T]:
     """Yield the items while showing a progress count. Uses no thread, so the producer may fork."""
     start, shown, terminal = time.monotonic(), False, supports_ansi(sys.stderr)
     for number, item in enumerate(items, 1):

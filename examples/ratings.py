@@ -35,10 +35,10 @@ class Ratings(NamedTuple):
     items: Tensor
     values: Tensor
 
-    def select(self, index: Tensor) -> "Ratings":
+    def select(self, index: Tensor) -> Ratings:
         return Ratings(*(column[index] for column in self))
 
-    def to(self, device: torch.device) -> "Ratings":
+    def to(self, device: torch.device) -> Ratings:
         return Ratings(*(column.to(device) for column in self))
 
 

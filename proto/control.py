@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from enum import StrEnum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.codec import pack
@@ -228,7 +228,7 @@ class Firings(NamedTuple):
     counts: dict[int, int]
 
 
-Fingerprint: TypeAlias = tuple[str, str, int, int]
+Fingerprint = tuple[str, str, int, int]  # the codec cannot resolve a `type` alias
 """A parameter's name; its device type, dtype, shape and shard, which a measure may follow
 (rounding.py); its checksum; and, at the end of training, the writes to it since the last step."""
 

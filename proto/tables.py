@@ -8,7 +8,7 @@ from every rank, and a table's *version* is the number of rounds that it has com
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,9 +34,9 @@ FIELDS: Final = {
 }
 """The arrays of a table for each optimizer, named as in torch.optim."""
 
-Positions: TypeAlias = NDArray[np.int64]
-Values: TypeAlias = NDArray[Any]
-Body: TypeAlias = memoryview | None
+type Positions = NDArray[np.int64]
+type Values = NDArray[Any]
+type Body = memoryview | None
 
 
 class TableSpec(NamedTuple):

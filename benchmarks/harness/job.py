@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psutil
 
@@ -26,8 +26,6 @@ from gradsum.proto.transport.keys import generate
 from gradsum.system.parent_death import end_with_parent
 
 WITHIN: Final = 180.0  # seconds for a process to start or end
-
-_T = TypeVar("_T")
 
 
 def preload_modules(specs: Iterable[Spec]) -> None:
@@ -248,7 +246,7 @@ class Job:
             [process], lambda: file.read_text().strip() if file.exists() else ""
         )
 
-    def _await_start(self, processes: list[subprocess.Popen[bytes]], find: Callable[[], _T]) -> _T:
+    def _await_start[T](self, processes: list[subprocess.Popen[bytes]], find: Callable[[], T]) -> T:
         """Wait until ``find`` returns something that the processes create as they start."""
         deadline = time.monotonic() + WITHIN
         while not (created := find()):

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from benchmarks.harness.commands import WITHIN, run
 from benchmarks.harness.errors import Unavailable
@@ -40,8 +40,6 @@ while os.getppid() == int(sys.argv[1]) and not select.select([0], [], [], 1)[0]:
 
 ISOLATED: Final = ("unshare", "--net", *_NEW_USER)
 """The prefix that runs one command without a network. Its loopback interface is down."""
-
-_T = TypeVar("_T")
 
 
 def require_tools(*tools: str) -> None:
@@ -141,7 +139,7 @@ class Namespace:
         """Run commands of ``nft`` in one transaction."""
         self.run_script("nft -f -", stdin="\n".join([*commands, ""]))
 
-    def run_function(self, function: Callable[[], _T]) -> _T:
+    def run_function[T](self, function: Callable[[], T]) -> T:
         """Call a function in this network, where the sockets that it opens stay. Needs root."""
         pool = ThreadPoolExecutor(1, initializer=enter_network, initargs=(self.pid,))
         try:

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Final, TypeVar
+from typing import Final
 
 import psutil
 
@@ -49,8 +49,6 @@ server = LighthouseServer(
 )
 signal.pause()
 """
-
-_T = TypeVar("_T")
 
 
 @dataclass
@@ -188,7 +186,7 @@ class KilledNode(Workload):
                     return child
         return None
 
-    def _wait_for(self, find: Callable[[], _T | None], what: str) -> _T:
+    def _wait_for[T](self, find: Callable[[], T | None], what: str) -> T:
         deadline = time.monotonic() + WITHIN
         while True:
             exited = [process.args for process in self._processes if process.poll() is not None]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -18,7 +18,7 @@ import torch.distributed as dist
 from gradsum.worker.public import api, wrappers
 from gradsum.worker.tensors.compression import Compression, Compressor
 
-Tensors: TypeAlias = Sequence[torch.Tensor]
+type Tensors = Sequence[torch.Tensor]
 
 WIRES: Final[Mapping[str, Compressor]] = MappingProxyType(
     {"fp32": Compression.none, "fp16": Compression.fp16, "bf16": Compression.bf16}

@@ -6,7 +6,7 @@ import argparse
 import math
 import re
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from gradsum.scheduler.estimator.collective_times import STRATEGIES
 from gradsum.scheduler.estimator.link_bytes import PRECISIONS
@@ -20,7 +20,6 @@ MAX_MACHINES: Final = 10_000
 
 _MAX_ROUND_TRIP_MS: Final = 60_000.0
 
-_T = TypeVar("_T")
 
 _COUNTS: Final = {"k": 1e3, "m": 1e6, "b": 1e9, "bn": 1e9, "g": 1e9, "t": 1e12}
 _COUNTS_IN_WORDS: Final = {"million": 1e6, "billion": 1e9, "trillion": 1e12}
@@ -59,9 +58,9 @@ def parse_rates(text: str) -> tuple[float, ...]:
     return _parse_list(text, parse_gbps)
 
 
-def _parse_list(text: str, parse: Callable[[str], _T]) -> tuple[_T, ...]:
+def _parse_list[T](text: str, parse: Callable[[str], T]) -> tuple[T, ...]:
     """Parse values that are separated by commas, where ``3x10`` stands for ``10,10,10``."""
-    values: list[_T] = []
+    values: list[T] = []
     for part in text.split(","):
         count, times, value = part.rpartition("x")
         repeats = parse_count(count) if times else 1

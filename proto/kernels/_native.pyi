@@ -3,9 +3,7 @@
 # While a Pump has payload threads, the idle ones take parts of each large addition or write.
 
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 INSTRUCTIONS: str
 
@@ -162,7 +160,7 @@ class Pump:
     def has_failed(self, index: int, /) -> bool:
         """Return whether a connection that must keep its order has refused a message."""
 
-    def defer_writes(self, function: Callable[..., _T], /, *args: Any) -> _T:
+    def defer_writes[T](self, function: Callable[..., T], /, *args: Any) -> T:
         """Call a function, and queue its calls of ``copy`` and ``divide`` if this pump defers."""
 
     def finish_writes(self) -> bool:

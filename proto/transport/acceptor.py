@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from gradsum.proto.handshake import TICKET_BYTES, Endpoint
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.proto.transport.send_retries import enable_send_retries
-
-Peer = TypeVar("Peer", bound=Hashable)
 
 
 @dataclass(slots=True)
@@ -21,7 +18,7 @@ class _Admission:
     routes: list[bytes] = field(default_factory=list)
 
 
-class Acceptor(Generic[Peer]):
+class Acceptor[Peer: Hashable]:
     """Assigns the connections of a data port to the peers that have tickets for them.
 
     ``guard`` closes the connections that it has not assigned. Not thread-safe.

@@ -6,7 +6,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import zmq
 
@@ -25,7 +25,7 @@ from gradsum.proto.transport.sockets import (
     resolve,
 )
 
-Following: TypeAlias = tuple[Callable[[Any], bool], float]
+type Following = tuple[Callable[[Any], bool], float]
 """Tells whether another reply follows this one, and the seconds within which that must arrive."""
 
 

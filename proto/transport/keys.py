@@ -19,7 +19,7 @@ import re
 import stat
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import zmq
 from zmq.utils import z85
@@ -48,7 +48,7 @@ ENDED: Final = "ended during the handshake"
 
 _KEY: Final = re.compile(rb"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
 _ALLOWED: Final = "allowed"
-_File: TypeAlias = tuple[Path, int, int, int, int]
+type _File = tuple[Path, int, int, int, int]
 
 
 class Keys:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
@@ -29,8 +29,6 @@ from gradsum.scheduler.transfer.savings import Savings
 from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
 from gradsum.scheduler.transfer.window import DEPTH, OVERDUE, compute_window
 
-T = TypeVar("T")
-
 GRANT_DELAY: Final = 0.004  # seconds that a grant waits for a data frame, if none is expected
 RELEASE_DELAY: Final = 0.05  # the same for other grants, and for releases
 STREAM_DELAY: Final = 0.25  # the most for both within a tensor, where frames are further apart
@@ -41,7 +39,7 @@ REFIT: Final = 0.1  # change of the condensing ratio from which the windows are 
 PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
-class Link(Generic[T]):
+class Link[T]:
     """The flow control state of the connection to one peer. ``local`` means shared memory."""
 
     def __init__(self, lane: Lane[T], *, connected: bool, local: bool, condensing: int) -> None:
@@ -62,7 +60,7 @@ class Link(Generic[T]):
         self.latency = math.inf  # the shortest round trip of a message
 
 
-class Links(Generic[T]):
+class Links[T]:
     """The send queues and flow control state for all peers of a process.
 
     Args:

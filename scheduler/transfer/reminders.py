@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container, Iterable
-from typing import Generic, TypeVar
-
-R = TypeVar("R")
 
 
-class Reminders(Generic[R]):
+class Reminders[R]:
     """Follows the open rounds of one group of ranks.
 
     Attributes:

@@ -24,12 +24,10 @@ from collections import deque
 from collections.abc import Iterator
 from enum import Enum, auto
 from heapq import heapify, heappop, heappush
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from gradsum.proto.limits import MAX_IN_FLIGHT
 from gradsum.scheduler.transfer.window import Unanswered
-
-T = TypeVar("T")
 
 LANE_FACTOR: Final = 2  # times its share of the window that one lane may take
 
@@ -52,7 +50,7 @@ class Blocked(Enum):
     """The receiver holds this sender back until slower ones have caught up (F2)."""
 
 
-class Lane(Generic[T]):
+class Lane[T]:
     """The queued items for one destination, and the credit of its current connection."""
 
     def __init__(self, number: int) -> None:
@@ -109,7 +107,7 @@ class Lane(Generic[T]):
         return None
 
 
-class TransferQueue(Generic[T]):
+class TransferQueue[T]:
     """A priority queue of outgoing slices with credit per destination. FIFO unless ``urgent``."""
 
     def __init__(self, *, urgent: bool = True) -> None:

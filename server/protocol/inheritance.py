@@ -7,11 +7,8 @@ that it was owed are owed to the heir. From there on the heir is like a replacem
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from gradsum.server.protocol.slot import Slot
-
-T = TypeVar("T")
 
 
 def replace_peers(slot: Slot, heirs: Mapping[int, int]) -> None:
@@ -23,7 +20,7 @@ def replace_peers(slot: Slot, heirs: Mapping[int, int]) -> None:
     def in_set(peers: set[int]) -> set[int]:
         return {heirs.get(peer, peer) for peer in peers}
 
-    def in_dict(by_peer: dict[int, T]) -> dict[int, T]:
+    def in_dict[T](by_peer: dict[int, T]) -> dict[int, T]:
         return {heirs.get(peer, peer): value for peer, value in by_peer.items()}
 
     slot.deferred = in_dict(slot.deferred)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -17,10 +17,8 @@ from gradsum.worker.session.global_session import default
 
 __all__ = ["LossFreeBalancer", "MoE", "RoutingStats", "balance_loss", "replace", "shard", "stats"]
 
-_Model = TypeVar("_Model", bound=nn.Module)
 
-
-def shard(model: _Model, replicas: int = 1, *, by_machine: bool = False) -> _Model:
+def shard[Model: nn.Module](model: Model, replicas: int = 1, *, by_machine: bool = False) -> Model:
     """Split the experts of a model over all ranks.
 
     Call it on all ranks, before creating the optimizer. Afterwards all ranks must make every
@@ -55,9 +53,9 @@ class MoE(MoELayer):
         return default.client
 
 
-def replace(
-    model: _Model, num_experts: int, predicate: Predicate | None = None, **options: Any
-) -> _Model:
+def replace[Model: nn.Module](
+    model: Model, num_experts: int, predicate: Predicate | None = None, **options: Any
+) -> Model:
     """Replace the feed-forward blocks of a dense model with ``MoE`` layers (upcycling).
 
     Every expert starts as a copy of its block, a token's weights sum to 1, and shared experts start

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch.nn import Module
@@ -38,8 +38,6 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.clip_grad import mark_sparse
 from gradsum.worker.steps.state_entry import observe_state_dicts
 from gradsum.worker.tensors.compression import Compressor, require_compressor
-
-Model = TypeVar("Model", bound=Module)
 
 
 def init_node_group(backend: str | None = None, **options: Any) -> None:
@@ -66,7 +64,7 @@ def init_node_group(backend: str | None = None, **options: Any) -> None:
     plain_groups.require_local_node(default.get())
 
 
-def attach(
+def attach[Model: Module](
     model: Model, compression: Compressor | str | None = None, *, sparse_gradients: bool = False
 ) -> Model:
     """Reduce a model's gradients through the service.

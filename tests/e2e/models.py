@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
 
 import gradsum
 
-M = TypeVar("M", bound=nn.Module)
 Loss = Callable[[nn.Module, int, int], torch.Tensor]
 """(model, rank, step) -> loss of that rank's batch."""
 
@@ -36,7 +35,7 @@ def sgd(*parameters: nn.Parameter, lr: float = 0.1, **how: Any) -> Any:
     return wrapped(torch.optim.SGD(list(parameters), lr=lr, **inner), *named, **how)
 
 
-def seeded(make: Callable[[], M], seed: int = 0) -> M:
+def seeded[M: nn.Module](make: Callable[[], M], seed: int = 0) -> M:
     """A model whose weights depend on the seed only."""
     torch.manual_seed(seed)
     return make()
@@ -82,7 +81,7 @@ def mean_gradients(
         p.grad = None if total is None else total / ranks
 
 
-def train_alone(
+def train_alone[M: nn.Module](
     model: M, optimizer: torch.optim.Optimizer, loss: Loss, ranks: int, steps: Iterable[int]
 ) -> M:
     """The single process: the mean over all ranks' batches, step by step."""
@@ -93,7 +92,7 @@ def train_alone(
     return model
 
 
-def train(model: M, optimizer: Any, loss: Loss, rank: int, steps: Iterable[int]) -> M:
+def train[M: nn.Module](model: M, optimizer: Any, loss: Loss, rank: int, steps: Iterable[int]) -> M:
     """One rank's training."""
     for step in steps:
         optimizer.zero_grad()

@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
@@ -26,7 +26,6 @@ from gradsum.deploy.commands.status import ask
 from gradsum.worker.session.global_session import default
 from tests.support.polling import until
 
-T = TypeVar("T")
 Act = Callable[["Stage"], Any]
 
 DUMP_STACKS = signal.SIGRTMIN
@@ -166,7 +165,7 @@ class Stage:
 
     # -- ranks --------------------------------------------------------------------------------
 
-    def mine(self, *values: T) -> T:
+    def mine[T](self, *values: T) -> T:
         """This rank's of the values."""
         return values[self.rank]
 

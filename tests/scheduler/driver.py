@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsum.proto.control import (
     Heartbeat,
@@ -39,8 +39,6 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
-
-M = TypeVar("M")
 
 
 def spec(
@@ -136,11 +134,11 @@ class CoreDriver:
         """A heartbeat of a member."""
         self.send(peer, Heartbeat(self.tokens.get(peer, b"?"), step, epoch, 0, b"", 0.0, {}))
 
-    def got(self, peer: bytes, kind: type[M]) -> list[M]:
+    def got[M](self, peer: bytes, kind: type[M]) -> list[M]:
         """The messages of one kind that a peer has been sent since the last ``clear``."""
         return [m for m in self.inbox.get(peer, []) if isinstance(m, kind)]
 
-    def last(self, peer: bytes, kind: type[M]) -> M:
+    def last[M](self, peer: bytes, kind: type[M]) -> M:
         """The last message of a kind."""
         found = self.got(peer, kind)
         assert found, f"{peer!r} got no {kind.__name__}: {self.inbox.get(peer)}"

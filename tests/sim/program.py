@@ -15,7 +15,7 @@ from tests.sim.oracle import Box, Oracle, Violation, encoded, payload
 from tests.sim.ports import WorkerPort
 from tests.sim.workload import Job
 
-Program = Generator[float | Callable[[], bool], None, None]
+Program = Generator[float | Callable[[], bool]]
 
 
 class Rank:

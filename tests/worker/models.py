@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import torch
@@ -13,7 +13,6 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed, wrap
 from tests.support.rng_state import SEEDING
 
-M = TypeVar("M", bound=nn.Module)
 both = pytest.mark.parametrize("late", [False, True], ids=["soon", "late"])
 
 
@@ -33,7 +32,7 @@ def sgd(
     return wrap(client, inner, list(named), **how)
 
 
-def seeded(make: Callable[[], M]) -> M:
+def seeded[M: nn.Module](make: Callable[[], M]) -> M:
     with SEEDING:
         torch.manual_seed(0)
         return make()

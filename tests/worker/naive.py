@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -29,7 +29,6 @@ from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 LIMIT = 280.0  # seconds; some ranks run torch.compile, also on a busy machine
 PIECE = 64
-T = TypeVar("T")
 
 
 class NaiveHandle:
@@ -100,7 +99,7 @@ class NaiveCluster:
         self.joined: list[int] = []
         self.last_version: dict[int, int] = {}
 
-    def run(self, work: Callable[[Client], T]) -> list[T]:
+    def run[T](self, work: Callable[[Client], T]) -> list[T]:
         """``work(client)`` on every rank; the results, or the first error."""
         results: dict[int, T] = {}
 

@@ -6,13 +6,11 @@ The functions work on a job's session, through the coordinator, and on a group o
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from gradsum import errors
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.ranges import format_ranges
-
-T = TypeVar("T")
 
 Failure = tuple[str, str, str | None]
 """The class name, message and hint of an error, as other ranks receive it."""
@@ -25,7 +23,7 @@ class Ranks(Protocol):
         """Return every rank's value, by rank. ``tag`` names the call."""
 
 
-def run_on_all(
+def run_on_all[T](
     ranks: Ranks, what: str, call: Callable[[], T], kind: type[GradsumError] | None = None
 ) -> dict[int, T]:
     """Return every rank's result of ``call``, or raise on all ranks if it fails on any.

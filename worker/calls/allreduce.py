@@ -25,7 +25,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 import torch
 
@@ -71,8 +71,6 @@ _MAX_LABEL_LENGTH: Final = 48
 _SMALL_BYTES: Final = 64 << 10  # whose copy takes less time than waking the I/O thread
 _INPUT_PATIENCE: Final = 0.01  # seconds, after which another millisecond matters little
 _INPUT_PAUSE: Final = 0.00005
-
-T = TypeVar("T")
 
 
 class _ThreadState(threading.local):
@@ -273,7 +271,7 @@ def _label_ranks(ranks: tuple[int, ...]) -> str:
     )
 
 
-def future_of_all(
+def future_of_all[T](
     handles: Sequence[Handle], result: Callable[[], T], devices: Sequence[torch.device]
 ) -> torch.futures.Future[T]:
     """Return a future that resolves to ``result()`` when all handles are done, or to their error.

@@ -19,7 +19,7 @@ import hashlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 
@@ -53,7 +53,7 @@ from gradsum.worker.tensors.wire_bytes import (
     wire_bytes,
 )
 
-Named: TypeAlias = Mapping[str, Any] | Iterable[tuple[str, torch.Tensor]]
+type Named = Mapping[str, Any] | Iterable[tuple[str, torch.Tensor]]
 
 BUFFERS: Final = 2
 """Batches in flight: one crosses the network while the other is copied."""

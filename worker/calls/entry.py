@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeAlias
 
 import torch
 
@@ -16,7 +15,7 @@ from gradsum.worker.tensors.host_buffers import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import stage_tensor
 
-Through: TypeAlias = Callable[[TensorSink], Sink]
+type Through = Callable[[TensorSink], Sink]
 
 
 class Sum:

@@ -26,7 +26,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -111,7 +111,7 @@ class Header(NamedTuple):
     pads: bool
 
 
-Stage: TypeAlias = tuple[Sequence[PushPullHandle], Callable[[], Any]]
+type Stage = tuple[Sequence[PushPullHandle], Callable[[], Any]]
 """The sums of a second stage, and the function that returns the result when they are done."""
 
 _NOTHING: Final[Stage] = (), lambda: None

@@ -12,7 +12,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import torch
 
@@ -35,9 +35,9 @@ from gradsum.worker.tensors.wire_bytes import VersionGuard, require_dense, requi
 HIGHEST_PRIORITY: Final = -(2**31)
 """The default priority of a push_pull: before all gradients, since the caller waits for it."""
 
-Tensors: TypeAlias = torch.Tensor | Sequence[torch.Tensor]
-Result: TypeAlias = torch.Tensor | list[torch.Tensor]
-Named: TypeAlias = list[tuple[str, torch.Tensor]]
+type Tensors = torch.Tensor | Sequence[torch.Tensor]
+type Result = torch.Tensor | list[torch.Tensor]
+type Named = list[tuple[str, torch.Tensor]]
 
 
 class _Fusions(dict[tuple[str | None, Compressor], Fusion]):

@@ -7,13 +7,13 @@ classes, eight per power of two, which bounds the number of names.
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from gradsum.proto.limits import MAX_RANKS
 
-Array: TypeAlias = np.ndarray[Any, Any]
+type Array = np.ndarray[Any, Any]
 
 MIN_STEP_BYTES: Final = 1 << 10
 """The smallest difference between two buffer sizes."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 
@@ -28,7 +28,7 @@ from gradsum.worker.tensors.wire_bytes import dtype_name
 CHECK_TIMEOUT: Final = 5.0
 """Seconds to wait for the other ranks' answers before the call continues without them."""
 
-Signature: TypeAlias = tuple[str, str]
+type Signature = tuple[str, str]
 """A tensor's name, and a string (dtype and shape) that must be the same on all ranks."""
 
 _MAX_COMPARED: Final = 4096

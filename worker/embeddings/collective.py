@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from gradsum.worker.calls.agreement import describe_error, rebuild_error
 from gradsum.worker.interfaces import Session
 
-Work: TypeAlias = Generator[None, None, Any]
+type Work = Generator[None, None, Any]
 """A generator that yields whenever it has made progress, and returns msgpack types."""
 
 _REPORT_SECONDS: Final = 2.0

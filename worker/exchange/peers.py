@@ -21,7 +21,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn
 
 from gradsum import errors
 from gradsum.errors import (
@@ -55,8 +55,6 @@ SAME_GROUP_CALLS: Final = (
 )
 _RESET_DELAY: Final = 1.0  # seconds from a message to the reset with which a firewall answers it
 _RESTART: Final = "restart the job from its last checkpoint"
-
-_Record = TypeVar("_Record")
 
 
 class Message(NamedTuple):
@@ -169,7 +167,7 @@ class Peers:
     def _list_dialed(self) -> list[int]:
         return [rank for rank in self.others if self.mailbox.list_lanes(rank)]
 
-    def _gather(self, tag: str, record: _Record) -> dict[int, _Record]:
+    def _gather[Record](self, tag: str, record: Record) -> dict[int, Record]:
         """Return the other ranks' records of the same type."""
         records, read = self.session.gather(tag, record), reader_of(type(record))
         for rank in sorted(set(self.others) - records.keys()):

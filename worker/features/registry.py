@@ -6,7 +6,7 @@ import itertools
 import logging
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
@@ -17,8 +17,6 @@ from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Session
 
 _LOG = logging.getLogger("gradsum.worker")
-
-T = TypeVar("T")
 
 
 class Registry:
@@ -50,13 +48,13 @@ class Registry:
             if (reference := self._references.get(number)) and reference() is member:
                 del self._references[number]
 
-    def select(self, kind: Callable[..., T]) -> list[T]:
+    def select[T](self, kind: Callable[..., T]) -> list[T]:
         """Return the registered instances of a class, in the order of registration."""
         # Not dict.copy(), whose result is corrupt if a collection within it removes an entry.
         members = (reference() for reference in list(self._references.values()))
         return [cast(T, member) for member in members if isinstance(member, cast(type, kind))]
 
-    def keep(self, member: T) -> T:
+    def keep[T](self, member: T) -> T:
         """Register the job's only instance of a class, in the place of an earlier one."""
         if (former := self._singletons.get(type(member))) is not None:
             self.remove(former)
@@ -65,11 +63,11 @@ class Registry:
             self.add(member)
         return member
 
-    def find(self, kind: type[T]) -> T | None:
+    def find[T](self, kind: type[T]) -> T | None:
         """Return the instance of a class that ``keep`` has registered, or None."""
         return self._singletons.get(kind)
 
-    def get(self, kind: type[T]) -> T:
+    def get[T](self, kind: type[T]) -> T:
         """Return the job's only instance of a class, creating it without arguments at first."""
         if (member := self._singletons.get(kind)) is None:
             member = self._singletons.setdefault(kind, kind())  # threads may race

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from numbers import Real
-from typing import Final, TypeAlias
+from typing import Final
 
 from gradsum.integers import index, require_int
 
-Schedule: TypeAlias = str | Sequence[int] | Mapping[int, int] | None
+type Schedule = str | Sequence[int] | Mapping[int, int] | None
 
 MEASURE_EVERY: Final = 10
 """Steps between measurements of the gradient norms, each of which synchronizes the device."""

@@ -11,7 +11,7 @@ import string
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 from torch.nn import Module, ModuleList, Sequential
@@ -19,8 +19,7 @@ from torch.nn import Module, ModuleList, Sequential
 from gradsum.errors import UsageError
 from gradsum.worker.compat.modules import COMPILED_CHILD, get_child_dict
 
-Container: TypeAlias = ModuleList | Sequential
-_Result = TypeVar("_Result")
+type Container = ModuleList | Sequential
 
 _SIDE_BY_SIDE: Final = "experts", "heads"  # lists whose items do not run one after another
 _log = logging.getLogger("gradsum.worker")
@@ -92,7 +91,7 @@ def report_choice(model: Module, path: str, candidates: Candidates) -> None:
         _log.info("%s", message)
 
 
-def try_blocks(model: Module, path: str | None, use: Callable[[str], _Result]) -> _Result:
+def try_blocks[Result](model: Module, path: str | None, use: Callable[[str], Result]) -> Result:
     """Return ``use(path)``, by default for the outermost candidate that ``use`` accepts."""
     if path is not None:
         return use(path)

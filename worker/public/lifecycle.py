@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 from gradsum.errors import Evicted, UsageError
 from gradsum.integers import require_int
@@ -24,12 +24,10 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.progress import start_counting
 from gradsum.worker.steps.setting_checks import start_setting_checks
 
-Result = TypeVar("Result")
-
 log = logging.getLogger("gradsum.worker")
 
 
-def run(train: Callable[[], Result], *, returns: int = 3) -> Result:
+def run[Result](train: Callable[[], Result], *, returns: int = 3) -> Result:
     """Call ``init()``, ``train()`` and ``shutdown()``, and return the result of ``train``.
 
     A process that was stopped or cut off from the network for longer than the setting ``lease`` is

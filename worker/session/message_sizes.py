@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from gradsum.errors import UsageError
 from gradsum.proto import control
 from gradsum.proto.codec import pack
 from gradsum.proto.limits import MAX_CONTROL
-
-T = TypeVar("T")
 
 _MAX_BYTES: Final = MAX_CONTROL - 64  # the I/O thread fills in the number of a request
 _BATCH_BYTES: Final = MAX_CONTROL // 2  # leaves room for the other fields
@@ -39,7 +37,7 @@ def require_sendable(message: Any, what: str) -> None:
         )
 
 
-def split_items(items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
+def split_items[T](items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
     """Yield consecutive parts of a message's list, each of which fits unless it is one item."""
     if len(items) <= 1 or _measure(items) <= _BATCH_BYTES:
         yield items

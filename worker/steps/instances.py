@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import gc
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def find_instances(base: type[T]) -> list[T]:
+def find_instances[T](base: type[T]) -> list[T]:
     """Return the instances of a class and its subclasses, except those that ``gc.freeze()`` hides.
 
     This visits all objects, so it must not run in every step.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -346,7 +346,7 @@ def coder_of(spec: TensorSpec) -> Coder | None:
     return None if form is None else Coder(form, spec.name)
 
 
-Values: TypeAlias = Any
+type Values = Any
 """A numpy array or a tensor. Both support slices and the arithmetic operators."""
 
 
@@ -479,4 +479,4 @@ class DeviceOps:
         self.lanes.copy(host[start : start + len(source)], source)
 
 
-Ops: TypeAlias = HostOps | DeviceOps
+type Ops = HostOps | DeviceOps

@@ -11,7 +11,7 @@ import itertools
 import threading
 import weakref
 from collections.abc import Container, Hashable, Iterable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -20,7 +20,7 @@ from gradsum.worker.compat.modules import get_buffer_dict, get_parameter_dict, p
 from gradsum.worker.compat.tensors import DisableTorchFunction, get_storage_id
 from gradsum.worker.features.conflicts import SPLIT, Use
 
-Named: TypeAlias = list[tuple[str, torch.Tensor]]
+type Named = list[tuple[str, torch.Tensor]]
 
 _ATTRIBUTE: Final = "_gradsum_holders"
 

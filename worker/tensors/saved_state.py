@@ -8,14 +8,14 @@ object, so the loading process need not know the structure in advance.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 KEY: Final = "gradsum"
 SHARED: Final = "shared"
 COMPRESSION: Final = "compression"
 """In an optimizer's entry: the prefix of the states that hold residuals."""
 
-SavedEntry: TypeAlias = dict[str, Any]
+type SavedEntry = dict[str, Any]
 
 
 class SavedState(NamedTuple):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -40,7 +40,7 @@ from gradsum.worker.tensors.large_copies import (
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import WIRE, is_zero_copy, source_bytes, wire_bytes
 
-Target: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]
+type Target = torch.Tensor | Callable[[], torch.Tensor]
 
 
 class PushSource(NamedTuple):

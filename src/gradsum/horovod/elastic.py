@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils.data import Sampler
@@ -23,8 +23,6 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.parts import Stateful
 
 __all__ = ["ElasticSampler", "HostsUpdatedInterrupt", "ObjectState", "TorchState", "run"]
-
-Result = TypeVar("Result")
 
 
 class ElasticSampler(Sampler[int]):
@@ -203,7 +201,7 @@ class TorchState(ObjectState):
         super().__init__(model=model, optimizer=optimizer, **kwargs)
 
 
-def run(func: Callable[..., Result]) -> Callable[..., Result]:
+def run[Result](func: Callable[..., Result]) -> Callable[..., Result]:
     """Decorate a training function whose first argument is the state.
 
     The state is synchronized first. The function is called again whenever ranks have joined or

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+from typing import cast
 
 from gradsum.huggingface.refusals import require_supported_class
 from gradsum.integers import require_int
 
 __all__ = ["elastic"]
 
-_Trainer = TypeVar("_Trainer")
 
-
-def elastic(cls: type[_Trainer], *, workers: int | None = None) -> type[_Trainer]:
+def elastic[Trainer](cls: type[Trainer], *, workers: int | None = None) -> type[Trainer]:
     """Return a subclass of a Trainer that keeps training while nodes fail, leave and join.
 
     Call ``gradsum.torch.init_node_group()`` before creating the ``TrainingArguments``.
@@ -33,4 +31,4 @@ def elastic(cls: type[_Trainer], *, workers: int | None = None) -> type[_Trainer
     size = None if workers is None else require_int(workers, "workers", 1)
     own = () if cls in FullSizeLoss.__bases__ else (cls,)
     bases = own if issubclass(cls, ElasticTrainer) else (ElasticTrainer, *own, LateRotation)
-    return cast(type[_Trainer], type(cls.__name__, bases, {"elastic_workers": size}))
+    return cast(type[Trainer], type(cls.__name__, bases, {"elastic_workers": size}))

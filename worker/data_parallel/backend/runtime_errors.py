@@ -7,15 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from gradsum.errors import GradsumError
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def raises_runtime_errors(function: Callable[P, T]) -> Callable[P, T]:
+def raises_runtime_errors[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that its GradsumErrors are also instances of RuntimeError."""
 
     @wraps(function)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -26,7 +26,7 @@ from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.checksums import can_checksum, count_sections, select_section
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
 
-Key: TypeAlias = tuple[str, str]
+type Key = tuple[str, str]
 """The name of a module in the State, and a key of its state dict."""
 
 MIN_BYTES: Final = 64 << 10

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 
@@ -37,7 +37,7 @@ class SmallGradient(NamedTuple):
     own: OwnGradient
 
 
-Submit: TypeAlias = Callable[[int, int, PushSource, TensorSink, OwnGradient], None]
+type Submit = Callable[[int, int, PushSource, TensorSink, OwnGradient], None]
 """Called for each gradient when its batch is pushed."""
 
 

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
@@ -183,10 +183,7 @@ class Readers(ForwardOrder):
         self._unread = [parameter for parameter in every if id(parameter) not in self._used]
 
 
-R = TypeVar("R", bound=ForwardOrder)
-
-
-class _Hook(Generic[R]):
+class _Hook[R: ForwardOrder]:
     """A module hook with a weak reference to the ForwardOrder that installed it.
 
     In copies and pickles of the model it becomes a no-op from the standard library, so that they

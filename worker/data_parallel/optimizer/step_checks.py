@@ -22,7 +22,7 @@ import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -39,8 +39,8 @@ from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.tensors.checksums import can_checksum
 from gradsum.worker.tensors.sinks import Discard
 
-Groups: TypeAlias = list[dict[str, Any]]
-Array: TypeAlias = np.ndarray[Any, Any]
+type Groups = list[dict[str, Any]]
+type Array = np.ndarray[Any, Any]
 
 _RATE_SLOTS: Final = 16
 """Each slot adds up the rates of some parameters, however a rank has grouped them."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import numpy as np
 
@@ -38,9 +38,6 @@ class Sampled:
         return bool(self.former) and 2 * _find_nearest(self.former, sample)[1] + _NOISE <= distance
 
 
-_Piece = TypeVar("_Piece", bound=Sampled)
-
-
 def draw_sample(data: Bytes, width: int) -> bytes:
     """Return the upper 16 bits of a few numbers."""
     return data.take(_locate_sample(data.size, width)).tobytes()
@@ -68,15 +65,15 @@ def _hash_locally(sample: bytes) -> Bytes:
     return np.packbits(numbers[:-1] > numbers[1:])
 
 
-class Index(Generic[_Piece]):
+class Index[Piece: Sampled]:
     """The ``pieces`` of one kind, whose samples all differ."""
 
     def __init__(self) -> None:
-        self.pieces: list[_Piece] = []
-        self._by_sample: dict[bytes, _Piece] = {}
+        self.pieces: list[Piece] = []
+        self._by_sample: dict[bytes, Piece] = {}
         self._hashes: Bytes = np.empty((NUMBERS // 8, 1), np.uint8)  # a column for each slot
 
-    def find(self, sample: bytes) -> tuple[_Piece | None, int]:
+    def find(self, sample: bytes) -> tuple[Piece | None, int]:
         """Return the piece that is most similar to a sample, if any is, and its distance."""
         if sample in self._by_sample:
             return self._by_sample[sample], 0
@@ -92,7 +89,7 @@ class Index(Generic[_Piece]):
         index, distance = _find_nearest(b"".join([piece.sample for piece in pieces]), sample)
         return (pieces[index], distance) if distance <= _SIMILAR else (None, 0)
 
-    def add(self, piece: _Piece) -> None:
+    def add(self, piece: Piece) -> None:
         """Make a piece findable."""
         piece.slot = len(self.pieces)
         if piece.slot == self._hashes.shape[1]:
@@ -101,7 +98,7 @@ class Index(Generic[_Piece]):
         self._by_sample[piece.sample] = piece
         self.pieces.append(piece)
 
-    def remove(self, piece: _Piece) -> None:
+    def remove(self, piece: Piece) -> None:
         """Forget a piece, and move the last one to its slot."""
         del self._by_sample[piece.sample]
         last = self.pieces.pop()
@@ -109,7 +106,7 @@ class Index(Generic[_Piece]):
             self._hashes[:, piece.slot] = self._hashes[:, last.slot]
             self.pieces[piece.slot], last.slot = last, piece.slot
 
-    def update(self, piece: _Piece, sample: bytes, history: int) -> None:
+    def update(self, piece: Piece, sample: bytes, history: int) -> None:
         """Give a piece a new sample, and keep ``history`` former ones."""
         self.remove(piece)
         piece.former = (piece.former + piece.sample)[-history * len(sample) :]

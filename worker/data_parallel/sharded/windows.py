@@ -11,7 +11,7 @@ the operators of a window do not grow with the ranks. Otherwise they are lists.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,7 +26,7 @@ from gradsum.worker.tensors.wire_bytes import borrow_memory
 SCRATCH_SHARE: Final = 8
 """A window takes at most this part of ``staging_bytes``, on the device and in pinned memory."""
 
-Rows: TypeAlias = Tensor | list[Tensor]
+type Rows = Tensor | list[Tensor]
 
 _full_devices: Final[set[torch.device]] = set()
 

@@ -8,7 +8,7 @@ the dtype of ``hidden``. The index ``num_experts`` marks a dropped assignment. T
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +17,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.model_parallel.moe.kernels import Linear, apply_linear, select_kernel
 
-Activation: TypeAlias = Callable[[Tensor], Tensor]
+type Activation = Callable[[Tensor], Tensor]
 
 
 class Experts(nn.Module):

@@ -10,7 +10,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -25,8 +25,8 @@ _EXPERTS_NAME: Final = re.compile(
 )
 
 
-Forward: TypeAlias = Callable[..., Tensor]
-Dispatch: TypeAlias = Callable[..., Tensor]
+type Forward = Callable[..., Tensor]
+type Dispatch = Callable[..., Tensor]
 """Gives tokens to their experts. It has the arguments of ``run_experts`` from ``forward`` on."""
 
 

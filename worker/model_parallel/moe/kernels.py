@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -15,10 +15,10 @@ from torch.nn import functional
 
 from gradsum.worker.tensors.accelerators import has_streams
 
-Linear: TypeAlias = Callable[[Tensor, Tensor, Tensor | None], Tensor]
+type Linear = Callable[[Tensor, Tensor, Tensor | None], Tensor]
 """Applies a weight of shape ``[experts, in, out]`` and a bias to each expert's rows."""
-Network: TypeAlias = Callable[[Tensor, Linear], Tensor]
-Kernel: TypeAlias = Callable[[Network, Tensor, list[int]], Tensor]
+type Network = Callable[[Tensor, Linear], Tensor]
+type Kernel = Callable[[Network, Tensor, list[int]], Tensor]
 
 _CPU_CALL_COST: Final = 400_000
 """The overhead of one matrix multiplication on a CPU, in multiply-adds."""

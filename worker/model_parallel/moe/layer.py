@@ -6,7 +6,7 @@ import copy
 import math
 from collections.abc import Callable, Iterable
 from fractions import Fraction
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -33,7 +33,7 @@ from gradsum.worker.model_parallel.moe.statistics import (
     record_routing,
 )
 
-ExpertSource: TypeAlias = nn.Module | Callable[[], nn.Module] | Iterable[nn.Module]
+type ExpertSource = nn.Module | Callable[[], nn.Module] | Iterable[nn.Module]
 
 
 class MoELayer(nn.Module):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +17,7 @@ from gradsum.worker.model_parallel.moe.experts import SharedFeedForward
 from gradsum.worker.model_parallel.moe.layer import MoELayer, has_state
 from gradsum.worker.model_parallel.moe.shard import check_unwrapped
 
-Predicate: TypeAlias = Callable[[str, nn.Module], bool]
+type Predicate = Callable[[str, nn.Module], bool]
 
 _LLAMA_LIKE: Final = frozenset(
     f"{family}MLP"

@@ -12,7 +12,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from gradsum.errors import UsageError
 from gradsum.ranges import format_bytes
@@ -24,7 +24,7 @@ from gradsum.worker.model_parallel.pipeline.grouping import (
 from gradsum.worker.model_parallel.pipeline.partition import Layout, check_memory, partition
 from gradsum.worker.model_parallel.pipeline.scaling import ScalableCosts, StepModel
 
-_Group: TypeAlias = tuple[int, ...]
+type _Group = tuple[int, ...]
 
 _MOST_CUTS: Final = 600  # the search ends after cutting the model for so many distinct groups
 _MOST_TRIALS: Final = 50_000  # or after so many changes of a grouping

@@ -10,7 +10,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import torch
 from torch import Tensor
@@ -32,8 +32,8 @@ from gradsum.worker.compat.tensors import tree_flatten, tree_map_only
 from gradsum.worker.model_parallel.blocks import find_blocks
 from gradsum.worker.tensors.stream_copies import upload_overlapped
 
-LossFn: TypeAlias = Callable[..., Tensor]
-Replacement: TypeAlias = tuple[dict[str, Any], str, Any]
+type LossFn = Callable[..., Tensor]
+type Replacement = tuple[dict[str, Any], str, Any]
 
 _FLAG_TYPES: Final = frozenset((bool, int, float))
 _MISSING: Final = object()

@@ -11,7 +11,7 @@ import functools
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -21,10 +21,10 @@ from gradsum.strict import warn_of_result
 from gradsum.worker.compat.tensors import get_function_mode
 from gradsum.worker.model_parallel.pipeline.normalization import COUNT_HINT, Term
 
-Site: TypeAlias = tuple[str, int]
+type Site = tuple[str, int]
 """A kind of reduction, and the number of such calls that precede one in a forward pass."""
 
-Denominator: TypeAlias = tuple[Site, int]
+type Denominator = tuple[Site, int]
 """A site, and the number of calls of its kind in a whole pass, by which it is recognized."""
 
 _MEANS: Final = frozenset((torch.mean, Tensor.mean))

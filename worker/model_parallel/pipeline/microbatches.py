@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -23,7 +23,7 @@ READY_MADE_HINT: Final = (
     "gradsum.Microbatches([batch, ...]) to example=, step() and evaluate(), or set microbatches=1"
 )
 
-Offsets: TypeAlias = Mapping[str, Sequence[int]]
+type Offsets = Mapping[str, Sequence[int]]
 """For tensors without one row per sample: where each sample's rows start, and where all end."""
 
 

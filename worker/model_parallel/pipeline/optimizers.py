@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ from gradsum.worker.steps.tracker import parameters_of
 from gradsum.worker.steps.wrapping import require_unwrapped, require_wrappable
 from gradsum.worker.tensors.saved_state import KEY
 
-OptimizerFactory: TypeAlias = Callable[[list[Any]], Optimizer | Sequence[Optimizer]]
+type OptimizerFactory = Callable[[list[Any]], Optimizer | Sequence[Optimizer]]
 
 
 class _JointState(MutableMapping[Tensor, Any]):
