@@ -148,7 +148,7 @@ def _record(make: Callable[[Any], Any], kinds: tuple[Any, ...], optional: int = 
     def read(value: Any) -> Any:
         if not isinstance(value, tuple) or not least <= len(value) <= len(items):
             raise TypeError(f"not a tuple of {len(items)}")
-        return make(map(operator.call, items, value))
+        return make(map(operator.call, items, value, strict=False))  # optional fields may be absent
 
     return read
 

@@ -126,7 +126,8 @@ def _encode_body(new: NDArray[Any], base: NDArray[Any], copy: Any, width: int) -
     body = b""
     if not np.array_equal(new, base):
         blocks, rest = _split(new, width)
-        body = b"".join([*map(_encode_block, blocks, _split(base, width)[0]), rest.tobytes()])
+        coded = map(_encode_block, blocks, _split(base, width)[0], strict=True)
+        body = b"".join([*coded, rest.tobytes()])
         base[:] = new
     if copy is not None:
         copy[:] = base

@@ -68,7 +68,7 @@ def _compress(form: str, numbers: Any) -> bytes:
         values = dict(numbers)
         keys = sorted(values)
         numbers = [*keys, *map(values.get, keys)]
-    steps = map(operator.sub, numbers, (0, *numbers))
+    steps = map(operator.sub, numbers, (0, *numbers), strict=False)
     raw = struct.pack(f"<{len(numbers)}Q", *[(step << 1) ^ (step >> 63) for step in steps])
     return zlib.compress(b"".join(raw[byte::8] for byte in range(8)))
 

@@ -105,7 +105,7 @@ def _read_sites(args: argparse.Namespace) -> tuple[Site, ...]:
     if args.site_gbps is None:
         raise ConfigError("--sites needs --site-gbps", hint="give the rate between the sites")
     rates = _expand_rates("--site-gbps", args.site_gbps, len(args.sites), "sites")
-    return tuple(map(Site, args.sites, rates))
+    return tuple(map(Site, args.sites, rates, strict=True))
 
 
 def _expand_rates(flag: str, rates: tuple[float, ...], count: int, what: str) -> tuple[float, ...]:

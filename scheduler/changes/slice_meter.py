@@ -99,7 +99,8 @@ class SliceMeter:
         elapsed = end.time - start.time
         pushing = min(self._seconds, elapsed)  # it follows from a rate, which may be understated
         least = SATURATED * max(pushing, MIN_PUSHING * elapsed)
-        members = zip(start.busy, end.busy, map(max, start.loads, end.loads), strict=True)
+        loads = map(max, start.loads, end.loads, strict=True)
+        members = zip(start.busy, end.busy, loads, strict=True)
         return any(
             after - before >= least and load <= IDLE_CORES for before, after, load in members
         )

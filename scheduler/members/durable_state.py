@@ -172,7 +172,7 @@ class DurableState:
                 self.receipts = {}
 
     def _raise(self, *numbers: int) -> None:
-        self.highest = Highest(*map(max, self.highest, numbers))
+        self.highest = Highest(*map(max, self.highest, numbers, strict=True))
 
     def records(self) -> list[Any]:
         """Return a compact list of journal records that reproduces this state."""

@@ -135,7 +135,7 @@ def test_buckets_hold_every_tensor_and_sum_it_in_place(
     tensors = [torch.arange(count).float() + 1000 * i for i, count in enumerate(counts)]
     expected = [2 * tensor for tensor in tensors]
     GlooBuckets(counts).reduce(tensors)
-    assert all(map(torch.equal, tensors, expected))
+    assert all(map(torch.equal, tensors, expected, strict=True))
     assert flats == {1: [350, 200, 400, 300], 2000: [550, 700], 1 << 30: [1250]}[limit]
 
 

@@ -117,11 +117,13 @@ def test_shards_arrive_whole_and_unchanged_ones_cost_nothing(machines, gpus):
     weights = [torch.randn(101, 300).bfloat16(), torch.randn(5).bfloat16()]  # both are padded
     for is_cached in False, False, True:
         links.reset_counts()
-        assert all(map(torch.equal, links.gather_weights(weights), weights))
+        assert all(map(torch.equal, links.gather_weights(weights), weights, strict=True))
         assert (links.sent == 0) is is_cached
     signs = [weight.sign() for weight in weights]
     means = links.average_gradients([[rank * s for s in signs] for rank in range(links.ranks)])
-    assert all(map(torch.equal, means, [(links.ranks - 1) / 2 * sign for sign in signs]))
+    assert all(
+        map(torch.equal, means, [(links.ranks - 1) / 2 * sign for sign in signs], strict=True)
+    )
 
 
 def run_job(folder, size, autocast):

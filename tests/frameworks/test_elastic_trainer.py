@@ -183,7 +183,7 @@ def test_incomplete_checkpoints_are_skipped(node, tmp_path):
         (folder / "trainer_state.json").write_text(text)
     wanted = True, "run/checkpoint-11/", "run/checkpoint-7", False
     lists = [list_candidates("run", each, joins=False) if each else [] for each in wanted]
-    found = list(map(find_checkpoint, lists, wanted))
+    found = list(map(find_checkpoint, lists, wanted, strict=True))
     assert found == ["run/checkpoint-12", "run/checkpoint-10", "run/checkpoint-7", None]
 
 

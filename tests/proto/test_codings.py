@@ -252,7 +252,7 @@ def test_bytes_are_those_of_the_format() -> None:
 def test_the_sum_of_randomk_is_exact_whatever_the_seeds(name, seeds):
     coding = parse(name).coding
     values = np.random.default_rng(5).standard_normal((3, 2, coding.block)).astype("f4")
-    pushes = list(map(coding.encode, values, seeds))
+    pushes = list(map(coding.encode, values, seeds, strict=True))
     total = sum(map(coding.decode, pushes))
     reply = coding.reply(total, pushes[0])
     assert coding.valid_sum(reply, 2)

@@ -46,7 +46,8 @@ class SparseHandle(PushPullHandle):
         host = torch.device("cpu")
         results = [part.sum.result(host).to(part.tensor.device) for part in self._sparse]
         if self._inplace:
-            results = list(map(_overwrite, (part.tensor for part in self._sparse), results))
+            tensors = (part.tensor for part in self._sparse)
+            results = list(map(_overwrite, tensors, results, strict=True))
         self._sparse = []
         return results
 

@@ -227,7 +227,8 @@ def adapt_scheduler_state(
         return state
     if INNER_SCHEDULERS in state:
         inner = getattr(scheduler, INNER_SCHEDULERS)
-        state[INNER_SCHEDULERS] = list(map(adapt_scheduler_state, inner, state[INNER_SCHEDULERS]))
+        saved = state[INNER_SCHEDULERS]  # the script may have had more or fewer when it saved
+        state[INNER_SCHEDULERS] = list(map(adapt_scheduler_state, inner, saved, strict=False))
     return state
 
 

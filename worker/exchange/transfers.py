@@ -332,7 +332,7 @@ class Transfers:
         if transfer.relay is not None:
             self._post(transfer.relay, message)
         try:
-            transfer.payload.write(list(map(open_piece, message.frames, sizes)))
+            transfer.payload.write(list(map(open_piece, message.frames, sizes, strict=True)))
         except ProtocolError as error:
             peer = f"rank {transfer.rank}"
             text = f"{peer} sent an invalid piece in {what or 'send'}: {error.message}"

@@ -163,7 +163,7 @@ class Recording:
             return "it does not return exactly one tensor"
         if first.requires_grad:
             return "its output requires gradients"
-        if not all(map(torch.equal, copies, self.tensors)):
+        if not all(map(torch.equal, copies, self.tensors, strict=True)):
             return "it modifies its arguments"
         return effects[0] if effects else len(output) if type(output) is tuple else 0
 

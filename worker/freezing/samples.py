@@ -53,7 +53,7 @@ class Samples:
         self.spans = [slice(0, length)] * size
         if mask is not None:
             starts, stops = (mask != 0).argmax(1), length - (mask != 0)[:, ::-1].argmax(1)
-            self.spans = list(map(slice, starts.tolist(), stops.tolist()))
+            self.spans = list(map(slice, starts.tolist(), stops.tolist(), strict=True))
         sides = any(s.start for s in self.spans), any(s.stop < length for s in self.spans)
         self.is_padded = any(sides)
         self._axes = ["bs" if self.is_padded else "b", *map(self._infer_axes, self._tensors[1:])]

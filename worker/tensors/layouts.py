@@ -206,7 +206,7 @@ def _match_device(value: Any, own: Any) -> Any:
     if isinstance(value, Tensor) and isinstance(own, Tensor):
         return value.to(own.device)
     if type(value) is tuple and type(own) is tuple and len(value) == len(own):  # Adam's betas
-        return tuple(map(_match_device, value, own))
+        return tuple(map(_match_device, value, own, strict=True))
     return value
 
 

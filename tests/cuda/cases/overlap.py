@@ -43,7 +43,7 @@ def failed_scatter():
     for optimizer in optimizers:
         with pytest.raises(RuntimeError, match="planted"):
             optimizer.step()
-    return all(map(torch.equal, weights, (each.to_local() for each in shards)))
+    return all(map(torch.equal, weights, (each.to_local() for each in shards), strict=True))
 
 
 def different_calls():

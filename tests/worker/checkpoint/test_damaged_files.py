@@ -41,7 +41,7 @@ def loads_right(folder):
     except (UsageError, MismatchError) as error:
         assert not isinstance(error.__cause__, MemoryError)
         return False
-    assert all(map(torch.equal, model.parameters(), SAVED.parameters()))
+    assert all(map(torch.equal, model.parameters(), SAVED.parameters(), strict=True))
     return True
 
 

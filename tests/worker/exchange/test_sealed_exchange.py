@@ -81,7 +81,7 @@ def test_large_sums_are_added_in_the_order_of_the_ranks(monkeypatch, size):
 
     expected = list(map(add, zip(*map(draw, range(size)), strict=True)))
     for found in run(size, work, **KEYS):
-        assert all(map(torch.equal, found, expected))
+        assert all(map(torch.equal, found, expected, strict=True))
 
 
 @pytest.mark.parametrize("settings", [KEYS, {"checksum": True}])

@@ -50,7 +50,7 @@ def warned(monkeypatch):
 
     def warned(*parts):
         assert len(messages) == len(parts), messages
-        assert all(map(str.__contains__, messages, parts)), messages
+        assert all(map(str.__contains__, messages, parts, strict=True)), messages
 
     return warned
 

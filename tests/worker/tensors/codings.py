@@ -54,7 +54,7 @@ def check_order_while_busy(move_to_device):
         assert not torch.cat(hosts).any()
     finally:
         release.set()
-    assert all(map(torch.equal, (each.cpu() for each in coder.state), expected.state))
+    assert all(map(torch.equal, (each.cpu() for each in coder.state), expected.state, strict=True))
     assert torch.equal(coder.gradient, draw(4))
-    assert all(map(torch.equal, hosts, expected_hosts))
+    assert all(map(torch.equal, hosts, expected_hosts, strict=True))
     assert lanes is None or lanes.waits == 0

@@ -36,7 +36,7 @@ def exact(left: Any, right: Any) -> bool:
         pairs = zip(left.items(), right.items(), strict=True)
         return all(exact(a, b) and exact(x, y) for (a, x), (b, y) in pairs)
     if isinstance(left, list | tuple):
-        return len(left) == len(right) and all(map(exact, left, right))
+        return len(left) == len(right) and all(map(exact, left, right, strict=True))
     return bool(left == right)
 
 

@@ -331,7 +331,7 @@ class ShardedCalls(Resource):
 
         def start(outputs: list[Any], inputs: list[Any]) -> CarriedWork:
             shards, fulls = (outputs, inputs) if call.op else (inputs, outputs)
-            pairs = list(map(Pair, shards, fulls))
+            pairs = list(map(Pair, shards, fulls, strict=True))
             return self._submit(call._replace(pairs=pairs, factor=float(call.factor)), timeout)
 
         shards, fulls = zip(*call.detach().pairs, strict=True)

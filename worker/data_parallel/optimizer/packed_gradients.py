@@ -162,7 +162,7 @@ class PackedGradients:
         pushed = (1 << len(positions)) - 1
         if len(grads) < len(positions):
             pushed = sum(1 << position for position in grads)
-        priorities = list(map(self._priorities.get, buffer.indices, buffer.indices))
+        priorities = list(map(self._priorities.get, buffer.indices, buffer.indices, strict=True))
         handle = self._session.submit_packed(
             members,
             pushed,

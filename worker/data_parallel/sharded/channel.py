@@ -175,7 +175,7 @@ class Channel:
             for index in reversed(self._others):
                 factors[index], bodies = self._receive(self.column[index])
                 with self._blame(self.column[index]):
-                    parts[index] = list(map(open_piece, bodies, map(len, own)))
+                    parts[index] = list(map(open_piece, bodies, map(len, own), strict=True))
             batch = [(out[span], tuple(each)) for span, *each in zip(spans, *parts, strict=True)]
             add_pieces(batch, dtype, factors, divisor)
 

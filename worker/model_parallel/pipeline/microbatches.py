@@ -184,7 +184,7 @@ def start_description(batch: Batch) -> Callable[[], str]:
         raw = sample.clone(memory_format=torch.contiguous_format).view(torch.uint8)
         return f"{path}={list(tensors[path].shape)} with checksum {zlib.crc32(raw.numpy().data):x}"
 
-    return lambda: ", ".join(map(describe, tensors, download.wait()))
+    return lambda: ", ".join(map(describe, tensors, download.wait(), strict=True))
 
 
 def join_outputs(outputs: list[Any], weights: list[float]) -> Any:

@@ -161,7 +161,8 @@ class StageLoop:
         what, inputs = f"the {name} pass of micro-batch {index}", None
         if self._previous is not None:
             tensors, flags = self.group.recv(self._previous, self.device, what)
-            inputs = tuple(map(Tensor.requires_grad_, tensors, flags or [True] * len(tensors)))
+            flags = flags or [True] * len(tensors)
+            inputs = tuple(map(Tensor.requires_grad_, tensors, flags, strict=True))
         if self.is_last and self.denominators:
             self._watcher = CountWatcher(self.denominators)
         with self.record(name, index):

@@ -166,7 +166,8 @@ class Transition:
 
     def _receive(self, name: str, source: int) -> _Arrival:
         values, (keys, rest, group, strides) = self._world.recv(source, "cpu", WHAT)
-        value, *arrays = map(apply_strides, values, map(tuple, strides))  # each keeps its layout
+        # Each tensor keeps its layout.
+        value, *arrays = map(apply_strides, values, map(tuple, strides), strict=True)
         index = None if group is None else self._groups.find_group(name, *group)
         return _Arrival(value, rest | dict(zip(keys, arrays, strict=True)), index)
 

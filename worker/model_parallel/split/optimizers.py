@@ -230,7 +230,7 @@ def _compare(
             limit = 1e-4 * wanted.dist(whole[index].weight[rows]) + 1e-6 * wanted.norm()
             if found.dist(wanted) > limit:
                 # The state of the generators would not tell, since other threads may draw too.
-                if not all(map(torch.equal, train(whole), expected)):
+                if not all(map(torch.equal, train(whole), expected, strict=True)):
                     raise InconclusiveTrial("its steps are random")
                 return True
     return False
