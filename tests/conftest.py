@@ -23,7 +23,7 @@ from tests.support.frozen_heap import freezing_imports, frozen_heap
 from tests.support.held_port import held_port
 from tests.support.open_files import list_open_files
 from tests.support.polling import until
-from tests.support.rng_state import SEEDING, read_rng_state
+from tests.support.rng_state import SEEDING
 
 pytest.register_assert_rewrite(  # helpers whose failed assertions should show their values
     "tests.e2e.jobs", "tests.e2e.junk", "tests.e2e.relays", "tests.e2e.table_jobs"
@@ -138,13 +138,6 @@ def _same_random_numbers() -> None:
     """What torch draws must not depend on the run, or on the earlier tests of this process."""
     if (torch := sys.modules.get("torch")) is not None:
         torch.default_generator.manual_seed(7919)
-
-
-@pytest.fixture(autouse=True)
-def _rng_state_for_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Avoid a deadlock in torch; see ``rng_state``."""
-    if (torch := sys.modules.get("torch")) is not None:
-        monkeypatch.setattr(torch, "get_rng_state", lambda: read_rng_state(torch.default_generator))
 
 
 @pytest.fixture(autouse=True)

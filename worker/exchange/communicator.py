@@ -158,7 +158,7 @@ class Communicator:
             try:
                 thread.start()
                 self._aborting = thread
-            except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+            except RuntimeError:  # no thread starts during finalization
                 end()
 
     def abort(self) -> None:

@@ -67,7 +67,7 @@ def make_room(device: torch.device) -> None:
     thread = threading.Thread(target=drain, name="gradsum-drain", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+    except RuntimeError:  # no thread starts during finalization
         return
     thread.join(DRAIN_TIMEOUT)
     if not thread.is_alive():
@@ -151,7 +151,7 @@ def _end_in_time(
     thread = threading.Thread(target=end, args=(backend, device), name="gradsum-end", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+    except RuntimeError:  # no thread starts during finalization
         abort(backend, device)
         return True
     thread.join(END_TIMEOUT)

@@ -110,9 +110,9 @@ def _await_parent(flag: Any, init: Callable[[int], object] | None, worker: int) 
 def shield_spawned(loader: Any) -> Iterator[None]:
     """Make the processes that ``loader`` starts without a fork ignore SIGTERM until this one exits.
 
-    They are spawned even if the start method is ``forkserver``, which is the default from Python
-    3.14 on. That server would die with the signal. It cannot be shielded, because the script's
-    other processes would inherit its blocked signal.
+    They are spawned even if the start method is ``forkserver``, which is the default. That server
+    would die with the signal. It cannot be shielded, because the script's other processes would
+    inherit its blocked signal.
     """
     if not getattr(loader, "num_workers", 0):
         yield

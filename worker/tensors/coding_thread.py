@@ -120,7 +120,7 @@ class _CodingThread:
         thread = threading.Thread(target=self._serve, name=CODING_THREAD, daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # exit handlers cannot start threads
+        except RuntimeError:  # no thread starts during finalization
             self._stopped = True
         else:
             self._thread = thread

@@ -10,7 +10,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import logging
 import os
@@ -48,8 +47,6 @@ WRITE_TIMEOUT: Final = 1.0
 FRAMES: Final = 20  # innermost stack frames recorded per thread
 
 log = logging.getLogger("gradsum.flight")
-
-_STACKS_LOCK: Final = threading.RLock()
 
 
 def default_folder() -> Path:
@@ -185,23 +182,14 @@ class FlightRecorder:
 def _stacks() -> dict[str, tuple[str, ...]]:
     """Return the stacks of the other threads, innermost frame last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    # Python 3.11 can collect garbage while it creates a frame object. A finalizer may then let the
-    # frame's thread run on, which crashes or deadlocks the interpreter.
-    with _STACKS_LOCK:
-        collecting = gc.isenabled()
-        gc.disable()
-        try:
-            return {
-                names.get(ident, str(ident)): tuple(
-                    f"{each.f_code.co_filename}:{line} {each.f_code.co_name}"
-                    for each, line in reversed(list(traceback.walk_stack(frame))[:FRAMES])  # noqa: TID251
-                )
-                for ident, frame in sys._current_frames().items()
-                if ident != threading.get_ident()
-            }
-        finally:
-            if collecting:
-                gc.enable()
+    return {
+        names.get(ident, str(ident)): tuple(
+            f"{each.f_code.co_filename}:{line} {each.f_code.co_name}"
+            for each, line in reversed(list(traceback.walk_stack(frame))[:FRAMES])  # noqa: TID251
+        )
+        for ident, frame in sys._current_frames().items()
+        if ident != threading.get_ident()
+    }
 
 
 def _private_directory(folder: Path) -> Path:

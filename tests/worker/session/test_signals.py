@@ -51,7 +51,7 @@ kill = lambda: os.kill(os.getpid(), signal.SIGUSR1)
 
 def run_program(act: str) -> None:
     """Run a program that is asked for its record; it fails by an assertion, or by the signal."""
-    forks = "-Wignore:This process:DeprecationWarning"  # since Python 3.12, if it has threads
+    forks = "-Wignore:This process:DeprecationWarning"  # a fork warns if there are threads
     words = [sys.executable, forks, "-c", PROGRAM + act]
     done = subprocess.run(words, capture_output=True, text=True, timeout=PROCESS_LIMIT, check=False)
     assert (done.returncode, done.stderr) == (0, "")

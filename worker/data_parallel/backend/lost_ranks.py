@@ -60,7 +60,7 @@ class WatchedGroup:
             thread = threading.Thread(
                 target=gloo.disconnect, args=(self._plain,), name="gradsum-disconnect", daemon=True
             )
-            with suppress(RuntimeError):  # Python 3.12 starts no thread in an exit handler
+            with suppress(RuntimeError):  # no thread starts during finalization
                 thread.start()
                 thread.join(_CLOSE_SECONDS)  # a backend that connects on demand may block
 

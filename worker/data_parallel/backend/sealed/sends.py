@@ -82,7 +82,7 @@ class Sends:
         if self._has_work.is_set():
             return
         self._has_work.set()
-        with self._lock, suppress(RuntimeError):  # Python starts no thread in an exit handler
+        with self._lock, suppress(RuntimeError):  # no thread starts during finalization
             if self._thread is None:
                 thread = threading.Thread(target=self._serve, name=TRANSFER_THREAD, daemon=True)
                 thread.start()
