@@ -114,7 +114,7 @@ def _remove_zero_rows(view: memoryview, most: int) -> Body | None:
     runs = np.diff(edges, prepend=0).reshape(-1, 2)  # rows to skip, and rows to store
     while (too_long := np.flatnonzero(runs.max(axis=1) > MAX_RUN)).size:
         index = int(too_long[0])
-        skipped, stored = runs[index]
+        skipped, stored = map(int, runs[index])
         first = (MAX_RUN, 0) if skipped > MAX_RUN else (skipped, MAX_RUN)
         runs[index] = skipped - first[0], stored - first[1]
         runs = np.insert(runs, index, first, axis=0)

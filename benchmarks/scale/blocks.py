@@ -89,7 +89,7 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor) -> Any:
         y = nn.functional.linear(x, self.weight, self.bias)
-        return x + _Compute.apply(y, self._passes)  # type: ignore[no-untyped-call]
+        return x + _Compute.apply(y, self._passes)
 
 
 class ExpertBlock(nn.Module):
@@ -101,4 +101,4 @@ class ExpertBlock(nn.Module):
         self.layer = gradsum.moe.MoE(width, 2, top_k=2, intermediate_size=8)
 
     def forward(self, x: Tensor) -> Any:
-        return x + _Compute.apply(self.layer(x), self._passes)  # type: ignore[no-untyped-call]
+        return x + _Compute.apply(self.layer(x), self._passes)

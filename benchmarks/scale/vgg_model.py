@@ -94,7 +94,7 @@ class Layer(nn.Module):
         self.bias = nn.Parameter(torch.zeros_like(self.gradients[1]))
 
     def forward(self, x: Tensor) -> Any:
-        return _Compute.apply(x, self.weight, self.bias, self)  # type: ignore[no-untyped-call]
+        return _Compute.apply(x, self.weight, self.bias, self)
 
 
 def create_layers(passes: Passes, machine: int) -> list[Layer]:

@@ -24,7 +24,7 @@ class _NormalizedBlock(nn.Module):
 
     def forward(self, x: Tensor) -> Any:
         y = self.norm(nn.functional.linear(x, self.weight)).tanh()
-        return x + Compute.apply(y, self.seconds)  # type: ignore[no-untyped-call]
+        return x + Compute.apply(y, self.seconds)
 
 
 @dataclass
@@ -67,8 +67,8 @@ class _FusedBlock(nn.Module):
         self.weight = nn.Parameter(0.02 * torch.randn(WIDTH, WIDTH, dtype=torch.bfloat16))
 
     def forward(self, x: Tensor) -> Any:
-        y = _Accumulate.apply(x, self.weight)  # type: ignore[no-untyped-call]
-        return x + Compute.apply(y, self.seconds)  # type: ignore[no-untyped-call]
+        y = _Accumulate.apply(x, self.weight)
+        return x + Compute.apply(y, self.seconds)
 
 
 def _import_megatron(name: str) -> Any:

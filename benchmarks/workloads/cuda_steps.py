@@ -60,7 +60,7 @@ class _Block(nn.Module):
 
     def forward(self, x: Tensor) -> Any:
         y = nn.functional.linear(x, self.weight, self.bias)
-        return x + Compute.apply(y, self.seconds)  # type: ignore[no-untyped-call]
+        return x + Compute.apply(y, self.seconds)
 
 
 def _count_nccl_bytes() -> int:

@@ -1,13 +1,19 @@
 """A communication hook of DDP over Gloo that sends one copy of the gradients out of each site."""
 
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 BUCKET_MB: Final = 1  # small buckets keep all three stages and the backward pass busy at once
+
+
+def _create_subgroup(partition: list[list[int]]) -> dist.ProcessGroup:
+    """Create a group for each part of all ranks, and return this rank's."""
+    own, _ = dist.new_subgroups_by_enumeration(partition)
+    return cast(dist.ProcessGroup, own)
 
 
 class SiteHook:
@@ -22,9 +28,9 @@ class SiteHook:
         """Create the process groups. All ranks must call this, with the ranks of each site."""
         self._size = len(sites[0])
         counterparts = [list(ranks) for ranks in zip(*sites, strict=True)]
-        self._scattering, _ = dist.new_subgroups_by_enumeration(sites)
-        self._crossing, _ = dist.new_subgroups_by_enumeration(counterparts)
-        self._gathering, _ = dist.new_subgroups_by_enumeration(sites)
+        self._scattering = _create_subgroup(sites)
+        self._crossing = _create_subgroup(counterparts)
+        self._gathering = _create_subgroup(sites)
         # One thread for each group starts its collectives in the same order on all ranks.
         self._sender, self._receiver = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
 

@@ -84,7 +84,7 @@ class SleepingLayer(nn.Module):
         self.places = [draw_gradient(count, count) for count in shape.tensors]
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        out: torch.Tensor = _Busy.apply(x, self, *self.parameters())  # type: ignore[no-untyped-call]
+        out: torch.Tensor = _Busy.apply(x, self, *self.parameters())
         return out
 
     def count_wrong(self, total: float) -> int:

@@ -11,7 +11,7 @@ import importlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
@@ -185,10 +185,11 @@ def _check_hsdp(trial: PathTrial) -> None:
     fsdp = importlib.import_module("torch.distributed.fsdp")
     layout = torch.arange(trial.size).view(2, -1)
     with trial.divide_gpus(2):
-        groups = [
+        own = [
             dist.new_subgroups_by_enumeration(ranks.tolist(), backend=backend)[0]
             for ranks, backend in ((layout.t(), "gradsum"), (layout, "nccl"))
         ]
+    groups = cast(list[dist.ProcessGroup], own)  # the layout has every rank
     names = ("replicate", "shard")
     mesh = dist.device_mesh.DeviceMesh.from_group(groups, "cuda", layout, mesh_dim_names=names)
     model = _Model().to(trial.device)
@@ -198,7 +199,7 @@ def _check_hsdp(trial: PathTrial) -> None:
 
 
 def _check_capture(trial: PathTrial) -> None:
-    group = dist.new_group(backend="gradsum")
+    group = cast(dist.ProcessGroup, dist.new_group(backend="gradsum"))  # it has every rank
     values = _make_values(trial.rank).to(trial.device)
     dist.broadcast(values.clone(), 0, group)  # NCCL cannot connect during a capture
     cuda: Any = torch.cuda

@@ -46,7 +46,8 @@ def _create_group(trial: PathTrial) -> Any:
     def create_for_gpus(*args: Any, **options: Any) -> Any:
         # NCCL refuses ranks that share a GPU, which would select plain host copies. But the calls
         # of a rank that is alone on its machine never use NCCL, so they can take their usual path.
-        return create(*args, **options | {"has_nccl": True})
+        options["has_nccl"] = True
+        return create(*args, **options)
 
     with ExitStack() as stack:
         stack.enter_context(trial.divide_gpus(2))

@@ -91,7 +91,8 @@ class InnerLayout(Layout):
     ) -> None:
         owners = (shards[stripe % len(shards)] for stripe in range(stripes))
         self._shards = tuple(_ShardPool(list_heirs(shards, owner)) for owner in owners)
-        super().__init__(table, stripes=stripes, **options | {"weights": (1.0,), "lost": ()})
+        options |= {"weights": (1.0,), "lost": ()}
+        super().__init__(table, stripes=stripes, **options)
 
     def _choose_pools(self, spec: TensorSpec, nbytes: int) -> tuple[Pool, ...]:
         return self._shards

@@ -42,7 +42,8 @@ _SIGN, _MAGNITUDE, _DIGITS = map(_constant, (0x8000, 0x7FFF, 0x8FFFE000))
 def _float16() -> Array:
     """Return a lookup table of ``widen`` for every float16, including infinities and NaNs."""
     with np.errstate(all="ignore"):
-        return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(2.0**-112)
+        halves = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
+        return halves.astype(np.float32) * np.float32(2.0**-112)
 
 
 class HalfConverter:

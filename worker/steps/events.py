@@ -210,7 +210,6 @@ class _Record:
 
     def find_unscaler(self) -> GradScaler | None:
         """Return the scaler that has unscaled the gradients of the coming step, if any."""
-        scaler: GradScaler
         for scaler in _list_alive(_active_scalers):
             if has_unscaled(scaler, self.scaler_key):
                 return scaler
@@ -228,7 +227,7 @@ _active_scalers: weakref.WeakValueDictionary[int, GradScaler] = weakref.WeakValu
 """Scalers between ``scale()`` and ``update()``, the most recently used last."""
 
 
-def _list_alive(table: weakref.WeakValueDictionary[int, Any]) -> list[Any]:
+def _list_alive[T](table: weakref.WeakValueDictionary[int, T]) -> list[T]:
     """Return a thread-safe snapshot of the live values of a weak dictionary."""
     return [value for reference in table.valuerefs() if (value := reference()) is not None]
 

@@ -213,8 +213,10 @@ def observe_state_dicts(optimizer: Optimizer | None = None) -> None:
     """
     if optimizer is not None:
         prepare_dcp_loading()  # a refusal at the first checkpoint would lose work
-    methods: dict[Any, Callable[..., Any]]
-    methods = {patches.OPTIMIZER_SAVE: _state_dict, patches.OPTIMIZER_LOAD: _load_state_dict}
+    methods: dict[Any, Callable[..., Any]] = {
+        patches.OPTIMIZER_SAVE: _state_dict,
+        patches.OPTIMIZER_LOAD: _load_state_dict,
+    }
     for patch, around in methods.items():
         patch.install(around)
         if optimizer is not None and hasattr(type(optimizer), patch.name):

@@ -293,7 +293,8 @@ def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) ->
 def _float16_table() -> np.ndarray[Any, Any]:
     """Return a float16-to-float32 lookup table. Multiplying quiets NaNs, like a hardware cast."""
     with np.errstate(invalid="ignore"):
-        return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(1)
+        halves = np.arange(1 << 16, dtype=np.uint16).view(np.float16)
+        return halves.astype(np.float32) * np.float32(1)
 
 
 def write_widened(out: np.ndarray[Any, Any], payload: memoryview, wire: str, divisor: int) -> None:

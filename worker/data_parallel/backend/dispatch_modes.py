@@ -280,7 +280,7 @@ class _WorkSource(ProcessGroup):
     """Gives a Work to torch, which keeps its Python part alive only if a group has returned it."""
 
     def __init__(self, work: Any) -> None:
-        super().__init__(0, 1)  # type: ignore[call-arg]
+        super().__init__(0, 1)
         self._work = work
 
     def barrier(self, *args: Any, **kwargs: Any) -> Any:

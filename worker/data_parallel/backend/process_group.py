@@ -922,7 +922,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Forward a collective whose tensors may differ in size."""
         if len(args) < 2 or not isinstance(args[1], list | tuple) or not call.uses_gloo:
             return self._forward(call, name, *args, **kwargs)
-        outputs, inputs, opts = (*args, kwargs.get("opts"))[:3]
+        outputs, inputs = args[:2]
+        opts = args[2] if len(args) > 2 else kwargs.get("opts")
         start = partial(self._forward, call, _ALL_TO_ALL)
         if name == "alltoall":  # a rank cannot know whether the sizes on other ranks are equal
             return exchange_uneven(start, outputs, inputs, opts)

@@ -162,7 +162,8 @@ def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
 
 def _save_zero(optimizer: Optimizer, shard: Optimizer) -> dict[str, Any]:
     """Return this rank's ZeRO state by global parameter index, so that DCP can reshard it."""
-    rest = Optimizer.state_dict(optimizer) | {"state": {}}  # ZeRO's own needs a consolidation
+    rest = Optimizer.state_dict(optimizer)  # ZeRO's own needs a consolidation
+    rest = {**rest, "state": {}}
     saved = {KEY: rest.pop(KEY)} if KEY in rest else {}
     owned = _index_shard(optimizer, shard)
     saved["state"] = {index: (_to_cpu(shard.state.get(p, {})),) for index, p in owned.items()}

@@ -162,7 +162,7 @@ class Snapshot:
         with self._hide_local_steps():
             if (shard := self._find_zero_shard(name)) is None:
                 return self._parts.save_shared(name)
-            outer = Optimizer.state_dict(unwrap_optimizer(self._parts[name])) | {"state": {}}
+            outer = {**Optimizer.state_dict(unwrap_optimizer(self._parts[name])), "state": {}}
             return without_local(outer), without_local(shard.state_dict())
 
     def _load_part(self, name: str, state: Any) -> None:

@@ -73,7 +73,7 @@ class _Replicas:
         self.rates.is_check = True
         self.weights.is_check = True
         self._sizes: list[int] | None = None
-        self._counts = np.empty(0)  # of each group's parameters in each slot
+        self._counts: Array = np.empty((0, _RATE_SLOTS))  # of each group's parameters in each slot
 
     def fold_rates(self, groups: Groups) -> Array:
         """Return the sum of the parameters' learning rates in each slot."""
@@ -85,7 +85,8 @@ class _Replicas:
             for position, tracked in enumerate(self.members):
                 if (number := numbers.get(id(tracked.parameter))) is not None:
                     self._counts[number, position % _RATE_SLOTS] += 1
-        return np.array([_read_rate(group) for group in groups]) @ self._counts
+        sums: Array = np.array([_read_rate(group) for group in groups]) @ self._counts
+        return sums
 
 
 class StepChecks:

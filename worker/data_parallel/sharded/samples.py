@@ -40,7 +40,8 @@ class Sampled:
 
 def draw_sample(data: Bytes, width: int) -> bytes:
     """Return the upper 16 bits of a few numbers."""
-    return data.take(_locate_sample(data.size, width)).tobytes()
+    sample: Bytes = data.take(_locate_sample(data.size, width))
+    return sample.tobytes()
 
 
 @functools.lru_cache(256)

@@ -174,8 +174,8 @@ class MoELayer(nn.Module):
             self.history.add(ForwardRecord(routing, shape, mask, torch.is_grad_enabled()), output)
         if self.shared_experts is not None:
             output = output + self.shared_experts(tokens)
-        output = self.dropout(output)
-        return output.to(hidden.dtype).reshape(hidden.shape)
+        dropped: Tensor = self.dropout(output)
+        return dropped.to(hidden.dtype).reshape(hidden.shape)
 
     def _limit(self, wanted: Tensor, drops: Tensor, factor: float) -> Tensor:
         """Mark ``drops`` and the assignments beyond each expert's capacity as dropped."""

@@ -86,7 +86,7 @@ class ParamGroups:
                 tensor=name,
                 hint="create the same groups and schedulers on all stages; groups may be empty",
             )
-        group = self._groups[0] | {"params": []}
+        group: dict[str, Any] = self._groups[0] | {"params": []}
         for key, data in options.items():
             value, own = decode(data), group.get(key)
             are_tensors = isinstance(value, Tensor) and isinstance(own, Tensor)
