@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
-from tests.device.build import build_library
+from tests.device.build import build_libraries
 from tests.support import ROOT, forks
 from tests.support.polling import until
 from tests.support.processes import Processes
@@ -68,7 +68,7 @@ class Job(NamedTuple):
 
 def run_job(folder, launcher, gpus, cases, limit=500.0, *, encrypts=True):
     """Run ``cases`` under a launcher on each machine, for at most ``limit`` seconds."""
-    build_library()
+    build_libraries()
     folder.mkdir(parents=True)
     generate(folder / "keys")
     path = [Path(__file__).with_name("site"), ROOT, os.environ.get("PYTHONPATH")]
