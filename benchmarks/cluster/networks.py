@@ -29,6 +29,7 @@ from benchmarks.harness.job import read_cpu_time
 from benchmarks.harness.workload import read_peak_memory
 from gradsum.proto.address import parse_address
 from gradsum.proto.control import CONTROL
+from gradsum.proto.shm import memfd
 from gradsum.proto.transport import keys, liveness, sockets
 from gradsum.scheduler.coordinator import daemon, monitoring
 from gradsum.scheduler.journal.file import JournalFile
@@ -140,7 +141,7 @@ class Network(ABC):
 
 def _create_journal(stack: ExitStack) -> Path:
     """Return a journal in memory, as launchers create it."""
-    descriptor = os.memfd_create("journal")
+    descriptor = memfd.create()
     stack.callback(os.close, descriptor)
     return Path(f"/proc/{os.getpid()}/fd/{descriptor}")
 

@@ -15,6 +15,7 @@ from gradsum.errors import ConfigError, PeerLost, ProtocolError
 from gradsum.proto import control
 from gradsum.proto.address import parse_address
 from gradsum.proto.memory_reference import MemoryRef, decode_reference, encode_reference
+from gradsum.proto.shm import memfd
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.client import request
 from tests.e2e.plain_worker import Array, Plain, members, outcomes
@@ -87,7 +88,7 @@ def test_memory_that_is_taken_again_and_again_stays_bounded(service: Daemons) ->
 
 
 def unsealed(place: MemoryRef) -> MemoryRef:
-    fd = os.memfd_create("naked", os.MFD_ALLOW_SEALING)  # stays open until the process ends
+    fd = memfd.create()  # stays open until the process ends
     os.ftruncate(fd, 1 << 20)
     known = os.fstat(fd)
     return MemoryRef(place.pid, fd, known.st_dev, known.st_ino, 0)

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from gradsum.errors import ProtocolError
 from gradsum.proto.limits import MAX_INT
 from gradsum.proto.memory_reference import MemoryRef, decode_reference, encode_reference
-from gradsum.proto.shm import segment
+from gradsum.proto.shm import memfd, segment
 from gradsum.proto.shm.mapping import CHECK_READS, Mappings
 from gradsum.proto.shm.segment import PAGE, Arena, home
 from tests.proto.strategies import junk
@@ -292,13 +292,16 @@ def refused(place: MemoryRef, why: str, length: int = 1) -> None:
         Mappings().view(place, length)
 
 
+ADD_SEALS, SEAL_SHRINK, SEAL_GROW = 1033, 0x2, 0x4  # conda-forge's Python does not have them
+
+
 def test_a_segment_without_seals_is_refused() -> None:
-    fd = os.memfd_create("naked", os.MFD_ALLOW_SEALING)
+    fd = memfd.create()
     os.ftruncate(fd, PAGE)
     refused(own(fd), "not sealed against shrinking")
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+    fcntl.fcntl(fd, ADD_SEALS, SEAL_GROW)
     refused(own(fd), "not sealed against shrinking")
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+    fcntl.fcntl(fd, ADD_SEALS, SEAL_SHRINK)
     assert bytes(Mappings().view(own(fd), 1)) == b"\0"
     os.close(fd)
 
@@ -321,8 +324,8 @@ def test_descriptors_that_are_no_segment_are_refused(tmp_path: Path) -> None:
         os.close(reading)
         os.close(writing)
         refused(own(null.fileno())._replace(fd=9999), "cannot be opened")
-    empty = os.memfd_create("empty", os.MFD_ALLOW_SEALING)
-    fcntl.fcntl(empty, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+    empty = memfd.create()
+    fcntl.fcntl(empty, ADD_SEALS, SEAL_SHRINK)
     refused(own(empty), "cannot be mapped")
     os.close(empty)
 
@@ -407,7 +410,7 @@ def test_segments_cannot_be_executed_where_the_kernel_knows_of_it(
     monkeypatch: pytest.MonkeyPatch, known: bool
 ) -> None:
     """Some systems refuse memory that could be (vm.memfd_noexec=2); older ones refuse the flag."""
-    honest, noexec = os.memfd_create, 0x8
+    honest, noexec = memfd._call_libc, 0x8
 
     def create(name: str, flags: int) -> int:
         if known and not flags & noexec:
@@ -416,7 +419,7 @@ def test_segments_cannot_be_executed_where_the_kernel_knows_of_it(
             raise OSError(errno.EINVAL, "an unknown flag")
         return honest(name, flags & ~noexec)
 
-    monkeypatch.setattr(os, "memfd_create", create)
+    monkeypatch.setattr(os, "memfd_create", create, raising=False)
     arena = Arena(1 << 20, 1 << 20)
     block = arena.take(100)
     assert block is not None
