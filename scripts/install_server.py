@@ -67,8 +67,8 @@ def main() -> None:
         "--wheel", type=Path, metavar="FILE", help="install this wheel of the same release"
     )
     args = parser.parse_args()
-    if sys.version_info < (3, 11):  # noqa: UP036
-        parser.error("gradsum needs Python 3.11 or newer: run this script with such a Python")
+    if sys.version_info < (3, 15):
+        parser.error("gradsum needs Python 3.15 or newer: run this script with such a Python")
     if args.wheel and not args.wheel.is_file():
         parser.error(f"--wheel {args.wheel} is not a file")
     # The requirements are this clone's, and a wrong wheel would replace a working installation.

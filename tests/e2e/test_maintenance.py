@@ -247,6 +247,16 @@ def test_a_wheel_of_another_release_is_refused_before_anything_is_installed(tmp_
     assert not (tmp_path / "opt").exists()
 
 
+def test_an_older_python_is_refused_before_anything_is_installed(tmp_path):
+    script = str(ROOT / "scripts/install_server.py")
+    code = f"import runpy, sys; sys.version_info = 3, 14; runpy.run_path({script!r})['main']()"
+    words = [sys.executable, "-c", code, "opt"]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 2
+    assert "needs Python 3.15 or newer" in done.stderr
+    assert not (tmp_path / "opt").exists()
+
+
 def test_a_coordinator_with_keys_reports_a_port_that_is_taken(service):
     generate(service.folder / "keys")
     with socket.create_server(("127.0.0.1", 0)) as taken:
