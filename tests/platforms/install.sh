@@ -18,7 +18,7 @@ mapfile -t versions < <(sed -nE 's/.*Python :: (3\.[0-9]+)",/\1/p' pyproject.tom
 for version in "${versions[@]}"; do
     create "$version" "python=$version" pip
 done
-create free-threaded python-freethreading pip
+create free-threaded "python-freethreading>=${versions[0]}" pip
 create aarch64 --platform linux-aarch64 "python=${versions[0]}"
 
 pip=(-m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt)

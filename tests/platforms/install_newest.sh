@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Creates the environment $1 with conda-forge's newest Python for which pip finds torch, or with the
-# Python $2, such as 3.12. It installs gradsum as a user does: without constraints.txt.
+# Python $2, such as 3.15. It installs gradsum as a user does: without constraints.txt.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 command -v micromamba >/dev/null || { echo "install micromamba, which fetches the Python" >&2; exit 1; }

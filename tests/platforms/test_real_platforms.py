@@ -98,10 +98,11 @@ for name in list_ciphers("auto"):
 def test_a_wheel_of_each_python_sums_on_the_oldest(version, tmp_path):
     oldest = VERSIONS[0]
     assert sys.version.startswith(oldest), f"in a fresh clone, run make PYTHON=python{oldest}"
-    assert "-cp311-abi3-" in unpack_wheel(version, tmp_path)
+    assert "-cp315-abi3-" in unpack_wheel(version, tmp_path)
     variables = {"PYTHONPATH": str(tmp_path), "GRADSUM_TRANSPORT": "tcp"}
     log = run_sums(tmp_path, sys.executable, 1, 100_000, 4, **variables)
-    assert f"summed by {tmp_path}/gradsum/proto/kernels/_native.abi3.so on {oldest}" in log
+    library = tmp_path / "gradsum/proto/kernels/_native.abi3-x86_64-linux-gnu.so"
+    assert f"summed by {library} on {oldest}" in log
 
 
 def test_free_threaded_python_builds_a_wheel_without_the_extension(tmp_path):
