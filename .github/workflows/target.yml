@@ -30,7 +30,7 @@ jobs:
     # The tests install Debian's packages as root; Ubuntu has Chromium only as a snap. The container's
     # network namespace also keeps their bridges clear of the runner's firewall, which drops forwarded packets.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # Network namespaces need privileges, orphans an init process, and shared memory more than 64 MB.
       options: --privileged --init --shm-size 8g --sysctl net.ipv6.conf.all.disable_ipv6=0
       volumes:
@@ -43,7 +43,7 @@ jobs:
       TARGET: ${{ inputs.target }}
       TARGET_ARGS: ${{ inputs.args }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
 
@@ -51,9 +51,14 @@ jobs:
         if: contains(fromJSON('["test-long", "test-torch", "test-latest", "test-cuda", "test-cuda-long", "test-finetune"]'), inputs.target)
         run: find /unused -mindepth 2 -delete
 
-      - name: Install the tools for emulated networks and the live page
+      # Some tests run the script of the live page.
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
+
+      - name: Install the tools for emulated networks
         run: |
-          tests/support/install_debian.sh iproute2 nftables procps nodejs
+          tests/support/install_debian.sh iproute2 nftables procps
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
 
       # Otherwise the tests that need them would be skipped, and the job would pass.

@@ -5,12 +5,12 @@
 # a torch for NVIDIA GPUs, as the base of a training image.
 
 # The full image has a compiler for the C kernels.
-FROM docker.io/library/python:3.13 AS build
+FROM docker.io/library/python:3.15 AS build
 WORKDIR /source
 COPY . .
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
 
-FROM docker.io/library/python:3.13-slim AS base
+FROM docker.io/library/python:3.15-slim AS base
 COPY --from=build /source/constraints.txt /wheels/
 COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil cryptography \

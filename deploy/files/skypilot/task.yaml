@@ -30,7 +30,7 @@ setup: |
   chmod 600 ~/gradsum-keys/*.secret  # a copy through a bucket loses the mode
   export PATH=~/.local/bin:$PATH  # where SkyPilot installs uv
   # The image's Python may be too old, or lack the headers for gradsum's C extension.
-  uv venv --allow-existing --managed-python --python 3.12 ~/train-env
+  uv venv --allow-existing --managed-python --python 3.15 ~/train-env
   source ~/train-env/bin/activate
   if [ -f requirements.txt ]; then uv pip install -r requirements.txt; fi
   uv pip install "$PACKAGE"
