@@ -11,7 +11,7 @@ ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
 KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 NATIVE  = $(firstword $(wildcard proto/kernels/_native.abi3*.so))
 
-OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
+OLDEST  = $(subst >=,==,$(call requirements,dependencies))
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py
 
 # tests/support/stages.py says which tests each target has.
@@ -53,14 +53,14 @@ help:
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
 	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT; programs written for 0.4.0"
 	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
-	@echo "make test-cuda  torch 2.14.1's CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
+	@echo "make test-cuda  torch $(NEWEST)'s CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
 	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
 	@echo
 	@echo "Longer tests, for a release:"
-	@echo "make test-cuda-long  also failures, frameworks and distilgpt2 on torch $(NEWEST), and plain torch on 2.15.0 and 2.9.1: 20 GB of disk"
-	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
+	@echo "make test-cuda-long  also failures, frameworks and distilgpt2 on torch $(NEWEST), and plain torch on 2.15.0: 14 GB of disk"
+	@echo "make test-platforms  emulated processors and conda-forge's Pythons: installs them, needs root and micromamba"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
-	@echo "make test-torch the front ends with torch 2.4.0, 2.15.0 and $(NEWEST), and DeepSpeed: 18 GB of disk"
+	@echo "make test-torch the front ends with the oldest supported libraries and with torch $(NEWEST), and DeepSpeed: 12 GB of disk"
 	@echo "make test-latest  the front ends and emulated GPUs with the newest release of torch, whichever that is: 6 GB of disk"
 	@echo "make test-python  installation and real jobs on the newest Python that has torch; needs micromamba and 6 GB of disk; VERSION= chooses another, ARGS= tests"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
@@ -127,7 +127,7 @@ device-library: $(VENV)/.installed-test
 test-cuda: fake-cuda
 	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest --costs 10 -q -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
 
-test-cuda-long: test-cuda-long-$(NEWEST) test-cuda-long-2.15.0 test-cuda-long-2.9.1
+test-cuda-long: test-cuda-long-$(NEWEST) test-cuda-long-2.15.0
 
 test-cuda-long-$(NEWEST): .venv-cuda-$(NEWEST)/.installed-frameworks
 	$(MAKE) test-cuda TORCH=$(NEWEST) CUDA_TESTS="-m ''"
@@ -147,7 +147,7 @@ test-rates: $(VENV)/.installed-test
 test-finetune: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py tests/frameworks/test_sharded_smollm.py
 
-test-torch: .venv-torch-oldest test-torch-2.15.0 test-torch-$(NEWEST) .venv-torch-libraries .venv-torch-deepspeed
+test-torch: .venv-torch-oldest test-torch-$(NEWEST) .venv-torch-libraries .venv-torch-deepspeed
 
 define test_front_ends
 $(1)/bin/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
@@ -173,7 +173,7 @@ test-python:
 
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
-	$(BIN)/python -m pytest -q -m deploy tests/deploy_real
+	$(BIN)/python -m pytest -q -rfEs -m deploy tests/deploy_real
 
 # Without root and Debian the installation fails, and the test that needs it is skipped.
 test-compile: $(VENV)/.installed-test
@@ -264,14 +264,19 @@ $(VENV)/.installed-frameworks: $(VENV)/.installed-test
 	@touch $@
 
 # The peers have an environment of their own, so that they do not change that of the tests.
-# TorchRec asks for the CUDA build of FBGEMM; peers.txt has its other needs.
+# torchft and FBGEMM have no wheels for Python 3.15 yet, and the benchmarks name each peer that they omit.
+# TorchRec asks for the CUDA build of FBGEMM, so its needs are listed here. FBGEMM must match the version of torch.
+PAPER_PIP := $(PAPER)/bin/python $(INSTALL) --only-binary torchft,fbgemm-gpu-cpu
 $(PAPER)/.installed: pyproject.toml constraints.txt benchmarks/peers.txt $(KERNELS) | $(PAPER)/bin/python
 	@echo "installing into $(PAPER) (torch is large)"
-	@$(PAPER)/bin/python $(INSTALL) -e '.[test-frameworks,plot]' -r benchmarks/peers.txt
-	@$(PAPER)/bin/python $(INSTALL) --no-deps torchrec==1.8.0
+	@$(PAPER_PIP) -e '.[test-frameworks,plot]' -r benchmarks/peers.txt
+	@$(PAPER_PIP) 'torchft>=0.2' || echo "torchft cannot be installed, so the benchmarks omit it"
+	@$(PAPER_PIP) 'fbgemm-gpu-cpu>=1.9' pyre-extensions tensordict torchmetrics==1.0.3 && \
+	  $(PAPER)/bin/python -c 'import fbgemm_gpu' && $(PAPER_PIP) --no-deps torchrec==1.9.2 || \
+	  echo "TorchRec or its FBGEMM cannot be installed, so the benchmarks omit TorchRec"
 	@touch $@
 
-# Unlike ==, === does not match a build such as 2.14.1+cpu.
+# Unlike ==, === does not match a build such as 2.16.0+cpu.
 CUDA_PIP = $(@D)/bin/python -m pip install -qq --disable-pip-version-check --no-compile -c $(@D)/constraints.txt
 .venv-cuda-%/.installed-torch: pyproject.toml constraints.txt | .venv-cuda-%/bin/python
 	@echo "installing into $(@D) (torch's CUDA build is very large)"
@@ -289,14 +294,12 @@ CUDA_PIP = $(@D)/bin/python -m pip install -qq --disable-pip-version-check --no-
 	@DS_BUILD_OPS=0 $(CUDA_PIP) -r tests/cuda/frameworks.txt
 	@touch $@
 
-# No constraints.txt, which names another torch and numpy.
-# No forks, since gradsum must intercept the import of a torch that has no entry points.
+# The minimums of pyproject.toml, so without constraints.txt.
 .PHONY: .venv-torch-oldest
-.venv-torch-oldest: export TEST_FORKS := 0
 .venv-torch-oldest:
 	$(PYTHON) -m venv $@
 	$@/bin/python -m pip install -qq --disable-pip-version-check --upgrade $(OLDEST) \
-	  -e '.[examples]' pytest pytest-timeout hypothesis prometheus-client
+	  -e '.[examples]' pytest pytest-timeout hypothesis expecttest prometheus-client
 	$(call test_front_ends,$@)
 
 # The minimums of docs/compatibility.md, in front of the usual environment, whose plugins need newer ones.

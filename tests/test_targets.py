@@ -3,9 +3,11 @@
 import os
 import re
 import runpy
+import shlex
 import shutil
 import subprocess
 import sys
+import tomllib
 from types import SimpleNamespace
 
 import pytest
@@ -127,10 +129,11 @@ def test_make_quick_passes_on_its_arguments_and_the_number_of_workers():
 @pytest.mark.parametrize(
     ("words", "versions"),
     [
-        ("test-cuda", ["2.14.1"]),
+        ("test-cuda", ["2.16.0"]),
         ("test-cuda TORCH=2.15.0", ["2.15.0"]),
-        ("test-cuda-long", ["2.16.0", "2.15.0", "2.9.1"]),
-        ("test-torch", ["2.15.0", "2.16.0"]),
+        ("test-cuda-long", ["2.16.0", "2.15.0"]),
+        ("test-torch", ["2.16.0"]),
+        ("test-torch-2.15.0", ["2.15.0"]),
         ("oracle", []),
         ("oracle TORCH=2.16.0", ["2.16.0"]),
     ],
@@ -140,6 +143,13 @@ def test_targets_install_and_test_exact_versions_of_torch(words, versions):
     assert set(re.findall(r"torch===([\d.]+)", commands)) == set(versions)
     tested = re.findall(r"venv-cuda-([\d.]+)/bin/python -m (?:pytest|tests.oracle)", commands)
     assert tested == versions
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_the_oldest_environment_has_the_minimum_of_each_dependency():
+    words = shlex.split(run("make", "--dry-run", ".venv-torch-oldest"))
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert all(each.replace(">=", "==") in words for each in project["dependencies"])
 
 
 def test_the_tests_of_the_cuda_build_are_collected_only_on_request():
