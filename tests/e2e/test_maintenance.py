@@ -257,6 +257,21 @@ def test_an_older_python_is_refused_before_anything_is_installed(tmp_path):
     assert not (tmp_path / "opt").exists()
 
 
+def test_an_environment_of_an_older_python_is_left_alone(tmp_path):
+    (tmp_path / "bin").mkdir()
+    for name in ("pyvenv.cfg", "bin/pip"):
+        (tmp_path / name).touch()
+    python = tmp_path / "bin/python"
+    python.write_text(
+        f"#!{sys.executable} -I\nimport sys\nsys.version_info = 3, 14\nexec(sys.argv[-1])\n"
+    )
+    python.chmod(0o755)
+    words = [sys.executable, ROOT / "scripts/install_server.py", tmp_path]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"cannot use {tmp_path}") and "too old" in done.stderr
+
+
 def test_a_coordinator_with_keys_reports_a_port_that_is_taken(service):
     generate(service.folder / "keys")
     with socket.create_server(("127.0.0.1", 0)) as taken:
