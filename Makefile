@@ -245,7 +245,7 @@ requirements = $(shell $(PYTHON) -c 'import shlex, tomllib; project = tomllib.lo
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
 	  { echo "gradsum needs Python 3.15 or newer: make PYTHON=/path/to/python3.15 ..."; exit 1; }
 	@$(PYTHON) -m venv $* || \
-	  { rm -rf $*; echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
+	  { rm -rf $*; echo "no venv module: install python3.15-venv, or set PYTHON"; exit 1; }
 	@$@ $(INSTALL) --no-compile pip || { rm -rf $*; exit 1; }
 
 $(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
