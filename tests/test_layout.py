@@ -15,9 +15,9 @@ import pytest
 ROOT = Path(__file__).parent.parent
 SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
 TOP_LEVEL = """
-.ci .github .gitignore .importlinter CHANGELOG.md CONTRIBUTING.md LICENSE MANIFEST.in Makefile
-README.md SECURITY.md benchmarks constraints.txt deploy docs examples proto pyproject.toml scheduler
-scripts server setup.py src tests worker
+.ci .github .gitignore .importlinter .python-version CHANGELOG.md CONTRIBUTING.md LICENSE
+MANIFEST.in Makefile README.md SECURITY.md benchmarks constraints.txt deploy docs examples proto
+pyproject.toml scheduler scripts server setup.py src tests worker
 """
 
 
