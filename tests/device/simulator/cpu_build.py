@@ -14,7 +14,7 @@ class _HideCuda:
             sys.modules["torch.version"].cuda = None
         if name == "torch.distributed.distributed_c10d":
             bindings = vars(sys.modules["torch._C._distributed_c10d"])
-            for each in [each for each in bindings if "NCCL" in each]:
+            for each in [each for each in bindings if "NCCL" in each or "nvshmem" in each]:
                 del bindings[each]
 
 
