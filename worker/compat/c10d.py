@@ -40,7 +40,7 @@ WORK_QUERIES: Final = tuple(
 FLAT_COLLECTIVES: Final = ("_allgather_base", "_reduce_scatter_base")
 get_all_gather, get_reduce_scatter = map(attrgetter, FLAT_COLLECTIVES)
 get_default_store = resolve_private(lambda: distributed_c10d._get_default_store)
-create_native_work = resolve_private(lambda: torch._C._distributed_c10d._create_work_from_future)  # type: ignore[attr-defined]  # noqa: TID251
+create_native_work = resolve_private(lambda: torch._C._distributed_c10d._create_work_from_future)  # noqa: TID251
 
 
 class GroupRequest:
@@ -124,7 +124,7 @@ def create_unregistered_group(
 
 def find_hook_operation(name: str) -> Any:
     """Return the value by which the hooks of a process group know an operation."""
-    return getattr(torch._C._distributed_c10d.HookOpName, name)  # type: ignore[attr-defined]  # noqa: TID251
+    return getattr(torch._C._distributed_c10d.HookOpName, name)  # noqa: TID251
 
 
 def find_backend_creator(name: str) -> Callable[[Any, Any], Any] | None:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import torch
 
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.tensors import TorchDispatchMode, disable_modes
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _native: Final[Any] = torch._C  # noqa: TID251
 
@@ -57,7 +54,7 @@ def redispatch_below(key: str, operator: Any, keys: Any, args: tuple[Any, ...]) 
     return operator.redispatch(keys & below, *args)
 
 
-def hidden_from_modes(function: Callable[P, T]) -> Callable[P, T]:
+def hidden_from_modes[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Hide a function's operators from dispatch modes, and the function from ``torch.compile``.
 
     A tracer would otherwise record how a result is copied to its tensor, and repeat that copy.

@@ -10,31 +10,29 @@ import functools
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def untraced(function: F) -> F:
+def untraced[F: Callable[..., Any]](function: F) -> F:
     """Exclude the decorated function and everything it calls from ``torch.compile``."""
     return _exclude(function, recursive=True)
 
 
-def untraced_frame(function: F) -> F:
+def untraced_frame[F: Callable[..., Any]](function: F) -> F:
     """Exclude the decorated function, but not the functions it calls, from ``torch.compile``."""
     return _exclude(function, recursive=False)
 
 
-def _exclude(function: F, *, recursive: bool) -> F:
+def _exclude[F: Callable[..., Any]](function: F, *, recursive: bool) -> F:
     try:
         return _mark_code(function, recursive)
     except AttributeError:  # the public way is only slower
         return cast(F, torch.compiler.disable(function, recursive=recursive))
 
 
-def _mark_code(function: F, recursive: bool) -> F:
+def _mark_code[F: Callable[..., Any]](function: F, recursive: bool) -> F:
     frames: Any = torch._C._dynamo.eval_frame  # noqa: TID251
     if hasattr(frames, "set_code_exec_strategy"):
         skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -11,7 +11,7 @@ _MEAN: Final = 1  # at::Reduction::Mean
 _LINEAR: Final = ("AddBackward", "SubBackward", "NegBackward", "ToCopyBackward")
 _ELEMENTWISE_LOSSES: Final = ("MseLoss", "SmoothL1Loss", "HuberLoss", "BinaryCrossEntropy")
 
-Factors: TypeAlias = tuple[tuple[Any, int], ...]
+type Factors = tuple[tuple[Any, int], ...]
 """Scalars with their exponents. They stay on the device until the end of the step."""
 
 

@@ -8,12 +8,9 @@ import sys
 import traceback
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 from gradsum.errors import UsageError
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _LOG: Final = logging.getLogger("gradsum")
 
@@ -44,7 +41,7 @@ def _find_running_call() -> str:
     return call
 
 
-def resolve_private(read: Callable[[], T]) -> T:
+def resolve_private[T](read: Callable[[], T]) -> T:
     """Return the function or class of torch that ``read`` returns.
 
     If it is missing, return a class that raises UsageError when it or a subclass
@@ -62,7 +59,7 @@ def resolve_private(read: Callable[[], T]) -> T:
     return cast(T, kind(name, (), {"__new__": refuse}))
 
 
-def report_missing_names(
+def report_missing_names[**P, T](
     library: str, feature: str = ""
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that turns a failed import or attribute lookup into a UsageError."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from torch.nn import Module
 from torch.nn.modules import batchnorm
@@ -16,7 +16,7 @@ from gradsum.worker.compat.missing import (
     resolve_private,
 )
 
-_Getter: TypeAlias = Callable[[Module], dict[Any, Any]]
+type _Getter = Callable[[Module], dict[Any, Any]]
 _EXAMPLE: Final = Module()
 
 BatchNorm = resolve_private(lambda: batchnorm._BatchNorm)

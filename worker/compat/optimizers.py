@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
@@ -16,7 +16,7 @@ from gradsum.worker.compat.missing import (
     resolve_private,
 )
 
-_Hooks: TypeAlias = Callable[[Optimizer], dict[int, Any]]
+type _Hooks = Callable[[Optimizer], dict[int, Any]]
 
 STEP_CALLED: Final = "_opt_called"  # of an optimizer; schedulers warn without it
 SETS_STEP_CALLED: Final = "_wrapped_by_lr_sched"  # of its step()

@@ -17,10 +17,10 @@ from gradsum.worker.compat.missing import (
 get_version: Callable[[Tensor], int] = make_getter("_version", Tensor)  # counts writes in place
 get_storage_id: Callable[[torch.UntypedStorage], int] = make_getter("_cdata", torch.UntypedStorage)
 count_storage_users = resolve_private(lambda: torch._C._storage_Use_Count)  # noqa: TID251
-count_tensor_users = resolve_private(lambda: Tensor._use_count)  # type: ignore[attr-defined]
+count_tensor_users = resolve_private(lambda: Tensor._use_count)
 get_storage_address = resolve_private(lambda: torch._C._data_address)  # type: ignore[attr-defined]  # noqa: TID251
 lazy_clone = resolve_private(lambda: torch._lazy_clone)  # shares memory until either is written
-is_copy_on_write = resolve_private(lambda: torch._C._is_cow_tensor)  # type: ignore[attr-defined]  # noqa: TID251
+is_copy_on_write = resolve_private(lambda: torch._C._is_cow_tensor)  # noqa: TID251
 has_storage = resolve_private(lambda: torch._C._has_storage)  # noqa: TID251
 is_view = resolve_private(lambda: Tensor._is_view)
 toggle_negation = resolve_private(lambda: torch._neg_view)
