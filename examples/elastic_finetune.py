@@ -19,6 +19,7 @@ from pydoc_data.topics import topics
 import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -45,8 +46,6 @@ def parse_args() -> argparse.Namespace:
 
 def shard(model: torch.nn.Module, device: torch.device) -> torch.nn.Module:
     """Apply FSDP2 to each block and to the rest, over the ranks of this machine."""
-    from torch.distributed.fsdp import fully_shard  # torch 2.6 or later
-
     mesh = dist.init_device_mesh(device.type, (dist.get_world_size(),))
     for block in [m for m in model.modules() if type(m).__name__ in model._no_split_modules]:
         fully_shard(block, mesh=mesh)

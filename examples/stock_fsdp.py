@@ -3,7 +3,7 @@
 gradsum run --nproc-per-node 2 examples/stock_fsdp.py
 
 It shards four layers over all ranks, and trains them on random data in bfloat16, on GPUs if there
-are any. gradsum carries the shards only between machines. Requires torch 2.6.
+are any. gradsum carries the shards only between machines.
 """
 
 import argparse

@@ -45,9 +45,8 @@ def _lacks_avx() -> bool:
     """
     if platform.machine() != "x86_64" or kernels.native is not None:  # the kernels need AVX2
         return False
-    core = "numpy.core" if np.__version__.startswith("1.") else "numpy._core"
     try:
-        return not import_module(f"{core}._multiarray_umath").__cpu_features__["AVX"]
+        return not import_module("numpy._core._multiarray_umath").__cpu_features__["AVX"]
     except ImportError, AttributeError, KeyError:
         return True
 

@@ -72,9 +72,6 @@ def _find_obstacle(name: str, gpus: int, has_nccl: bool) -> str:
         return "NCCL needs two GPUs"
     if name in ("two-machines", "hsdp") and count_workers(gpus) % 2:
         return "an odd number of GPUs cannot act as two machines"
-    if name in ("hsdp", "fsdp2"):
-        if not hasattr(importlib.import_module("torch.distributed.fsdp"), "fully_shard"):
-            return "FSDP2 needs torch 2.6 or newer"
     return ""
 
 

@@ -1,15 +1,14 @@
 """Scripts that do not use gradsum: ``--override-backend``, and the note that no worker has joined.
 
-The workers' side is ``_gradsum_autoload``. Torch loads it as an entry point since 2.5, unless that
-is disabled. A ``sitecustomize`` module covers the other cases, but not a wrapper script that
-replaces PYTHONPATH, so both are used. ``--preload`` starts from the same module.
+The workers' side is ``_gradsum_autoload``. Torch loads it as an entry point, unless that is
+disabled. A ``sitecustomize`` module covers that case, but not a wrapper script that replaces
+PYTHONPATH, so both are used. ``--preload`` starts from the same module.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
@@ -51,12 +50,8 @@ def prepare_site(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def _has_autoload(env: Mapping[str, str]) -> bool:
-    """Return whether torch will load its entry points, if workers have this process's torch."""
-    try:
-        is_old = version("torch").startswith("2.4.")
-    except PackageNotFoundError:
-        is_old = False
-    return not is_old and env.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") == "1"
+    """Return whether torch will load its entry points."""
+    return env.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") == "1"
 
 
 def describe_unused_service(

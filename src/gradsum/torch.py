@@ -5,8 +5,8 @@ the service sum the gradients of a DistributedDataParallel model. For an FSDP2 m
 within each node, it sums them between the nodes.
 
 ``init_process_group("gradsum")`` joins the job, ``destroy_process_group()`` leaves it, and
-all-reduces go through the service. Since 2.5 torch finds this backend through an entry point;
-importing this module registers it in any version.
+all-reduces go through the service. Torch finds this backend through an entry point. If those are
+disabled, importing this module registers it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Under ``gradsum run``, a script may choose the port of torch's store."""
 
 from gradsum.proto.transport.ports import find_lasting_port
-from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6
 from tests.support.daemons import START, Daemons
 
 SCRIPT = """
@@ -23,12 +22,10 @@ for port, method in (first, None), (agent, url), (third, None), (agent, None):
 
 def test_ranks_meet_on_any_port_and_torchruns_store_stays(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    port, master, *ports = (str(find_lasting_port()) for _ in range(5))
-    # Older versions of torchrun share their store only in a static rendezvous.
-    form = f"--master-addr 127.0.0.1 --master-port {master}" if BEFORE_TORCH_2_6 else "--standalone"
+    port, *ports = (str(find_lasting_port()) for _ in range(4))
     job = Daemons(tmp_path, GLOO_SOCKET_IFNAME="lo")
     try:
-        words = f"run {form} --nproc-per-node 2 --coordinator 127.0.0.1:{port} train.py"
+        words = f"run --standalone --nproc-per-node 2 --coordinator 127.0.0.1:{port} train.py"
         launcher = job.gradsum(*words.split(), *ports)
         assert launcher.wait(2 * START) == 0, launcher.tail
         assert launcher.out.count("gradsum 2.0") == 8

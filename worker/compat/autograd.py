@@ -30,8 +30,7 @@ def is_in_backward() -> bool:
 @report_missing_names("torch")
 def will_accumulate(parameter: torch.Tensor) -> bool:
     """Return whether the running backward pass adds to ``.grad``; autograd.grad() does not."""
-    with torch.enable_grad():  # before 2.5 torch finds no edge without
-        node = torch.autograd.graph.get_gradient_edge(parameter).node
+    node = torch.autograd.graph.get_gradient_edge(parameter).node
     try:
         return bool(torch._C._will_engine_execute_node(node))  # noqa: TID251
     except RuntimeError:  # torch raises it for torch.autograd.grad()
@@ -56,7 +55,7 @@ def run_backward(output: torch.Tensor, gradient: torch.Tensor) -> None:
 def protect_hook(handle: RemovableHandle) -> RemovableHandle:
     """Shield a tensor's hooks from the garbage collector while the returned handle lives.
 
-    Old torch shows them to the collector only while no C++ object refers to the tensor. If an
+    Torch may show them to the collector only while no C++ object refers to the tensor. If an
     operator changes that during another thread's collection, they look like garbage. Python then
     clears the weak references that they hold, and the one that ``handle.remove()`` needs.
     The parameters of DDP are safe, because its reducer always refers to them.

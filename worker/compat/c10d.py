@@ -23,15 +23,6 @@ from torch.distributed import ProcessGroup, distributed_c10d
 
 from gradsum.worker.compat.missing import report_missing_names, resolve_private
 
-BEFORE_TORCH_2_6: Final = not hasattr(ProcessGroup, "_set_default_backend")
-"""Before torch 2.6 the default backend is an argument of the constructor, not set afterwards."""
-
-_NEEDS_SEQUENCE_NUMBER: Final = hasattr(ProcessGroup, "_set_sequence_number_for_group")
-"""Before torch 2.14 the sequence numbers of a group must be initialized; since then that warns."""
-
-DECLARES_ASYNC_CALLS: Final = hasattr(dist.AllreduceOptions(), "asyncOp")
-"""Whether a process group learns ``async_op``. In older versions, all calls seem asynchronous."""
-
 WORK_QUERIES: Final = tuple(
     filter(re.compile(r"result|timeout|_get_\w+").fullmatch, vars(dist.Work))
 )
@@ -52,9 +43,7 @@ class GroupRequest:
         signature = inspect.signature(function)
         self.function = function
         self.arguments = given = signature.bind(*args, **kwargs).arguments
-        is_renamed = "backend_options" in signature.parameters
-        self.options_name = "backend_options" if is_renamed else "pg_options"
-        self.options = given.get(self.options_name)
+        self.options = given.get("backend_options")
         self.backend = str(given["backend"]).lower()
         self.backends = {pair.rpartition(":")[2] for pair in self.backend.split(",")}
         self.name = str(given["group_name"])
@@ -78,7 +67,7 @@ class GroupRequest:
 
     def create(self, backend: str, options: Any) -> Any:
         """Make the call with another backend and options. Return the group and its store."""
-        changed = {"backend": dist.Backend(backend), self.options_name: options}
+        changed = {"backend": dist.Backend(backend), "backend_options": options}
         return self.function(**(self.arguments | changed))
 
 
@@ -128,34 +117,18 @@ def find_hook_operation(name: str) -> Any:
 
 
 def find_backend_creator(name: str) -> Callable[[Any, Any], Any] | None:
-    """Return the function with which torch creates a backend, or None before torch 2.14."""
+    """Return the function with which torch creates a backend, or None if it has none."""
     backends: Any = dist.Backend
-    if hasattr(backends, "_ensure_backend_registered"):
-        backends._ensure_backend_registered(name)
+    backends._ensure_backend_registered(name)
     return getattr(backends._plugins.get(name.upper()), "creator_fn", None)
-
-
-@report_missing_names("torch")
-def list_group_arguments(store: Store, rank: int, size: int) -> tuple[Any, ...]:
-    """Return the arguments of a ``ProcessGroup`` whose default backend is Gloo."""
-    if BEFORE_TORCH_2_6:
-        return store, rank, size, ProcessGroup.Options("gloo")  # type: ignore[attr-defined]
-    return store, rank, size
-
-
-def start_sequence_numbers(backend: Any) -> None:
-    """Initialize the sequence numbers of a new backend, as torch does."""
-    if _NEEDS_SEQUENCE_NUMBER:
-        backend._set_sequence_number_for_group()
 
 
 @report_missing_names("torch")
 def register_backends(group: Any, gloo: Any, nccl: Any, other_device: str | None) -> None:
     """Give a process group NCCL for CUDA, unless that is None, and otherwise Gloo."""
     kinds = ProcessGroup.BackendType
-    if not BEFORE_TORCH_2_6:
-        group._set_default_backend(kinds.GLOO)
-    # Gloo must outlive the group. Older torch frees a group with the GIL held, and would then wait
+    group._set_default_backend(kinds.GLOO)
+    # Gloo must outlive the group. If torch freed both with the GIL held, it would wait
     # for a thread of Gloo that needs the GIL to free the tensors of its last collective.
     weakref.finalize(group, lambda backend: None, gloo).atexit = False
     group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
@@ -184,7 +157,7 @@ def create_gloo_options(host: str, timeout: timedelta) -> Any:
 def create_lazy_gloo_options(interfaces: list[str], timeout: timedelta) -> Any:
     """Return options with which Gloo connects two ranks at their first message.
 
-    Return None before torch 2.8. Without ``interfaces``, Gloo uses the address of the host name.
+    Return None if torch cannot. Without ``interfaces``, Gloo uses the address of the host name.
     """
     kind: Any = dist.ProcessGroupGloo
     try:
@@ -234,13 +207,8 @@ def unwrap_result(tensor: torch.Tensor) -> torch.Tensor:
     return wrapper.wait(tensor) if isinstance(tensor, wrapper) else tensor
 
 
-def end_nccl(backend: Any, method: str) -> None:
-    """Call ``abort`` or ``shutdown``, which were one method before torch 2.6 and 2.7."""
-    getattr(backend, method if hasattr(backend, method) else "_shutdown")()
-
-
 def is_nccl2(kind: type) -> bool:
-    """Return whether a class is the NCCL backend that "nccl" names since torch 2.15."""
+    """Return whether a class is the NCCL backend that "nccl" names."""
     return kind.__name__ == "ProcessGroupNCCL2"
 
 

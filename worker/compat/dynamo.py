@@ -1,12 +1,11 @@
 """Keeps torch.compile out of gradsum's code.
 
 ``torch.compiler.disable`` imports Dynamo, which takes seconds, and adds microseconds to each call.
-Since torch 2.7, marking a function's code has the same effect without either cost.
+Marking a function's code has the same effect without either cost.
 """
 
 from __future__ import annotations
 
-import functools
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -34,19 +33,9 @@ def _exclude[F: Callable[..., Any]](function: F, *, recursive: bool) -> F:
 
 def _mark_code[F: Callable[..., Any]](function: F, recursive: bool) -> F:
     frames: Any = torch._C._dynamo.eval_frame  # noqa: TID251
-    if hasattr(frames, "set_code_exec_strategy"):
-        skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
-        strategy = frames._FrameExecStrategy(skip, skip if recursive else default)
-        frames.set_code_exec_strategy(function.__code__, strategy)
-    else:
-        plain, disabled = function, torch._compile._disable_dynamo(function, recursive)
-
-        @functools.wraps(plain)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            return (disabled if "torch._dynamo" in sys.modules else plain)(*args, **kwargs)
-
-        function = cast(F, call)
-        frames.skip_code(function.__code__)
+    skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
+    strategy = frames._FrameExecStrategy(skip, skip if recursive else default)
+    frames.set_code_exec_strategy(function.__code__, strategy)
     vars(function)["_torchdynamo_disable"] = True
     return function
 
@@ -54,5 +43,5 @@ def _mark_code[F: Callable[..., Any]](function: F, recursive: bool) -> F:
 def disable_compiled_autograd() -> AbstractContextManager[Any]:
     """Return a context in which a backward pass runs eagerly, whatever the script has enabled."""
     module = sys.modules.get("torch._dynamo.compiled_autograd")
-    disable: Any = getattr(module, "_disable", None) or getattr(module, "disable", nullcontext)
+    disable: Any = getattr(module, "_disable", nullcontext)
     return cast(AbstractContextManager[Any], disable())

@@ -53,10 +53,7 @@ def _list_records(owner: Any) -> list[Any]:
 
 
 def _list_state_records(state: Any) -> list[Any]:
-    groups = getattr(state, "_fsdp_param_groups", None) or [
-        getattr(state, "_fsdp_param_group", None)  # before torch 2.13
-    ]
-    return _list_group_records(groups)
+    return _list_group_records(getattr(state, "_fsdp_param_groups", []))
 
 
 def _list_group_records(groups: list[Any]) -> list[Any]:

@@ -12,19 +12,18 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gradsum.worker.compat.fsdp import get_local_shard, shard_like
-from gradsum.worker.compat.library_versions import is_older
 from gradsum.worker.compat.stack import FSDP_COLLECTIVES, Conversion, find_frame
 
 _FUNCTION: Final = "foreach_reduce"
 NO_FUNCTION: Final = f"the function {_FUNCTION}()"
-_VARIABLES: Final = {  # with the release that has introduced each
-    "fsdp_params": "2.4",
-    "postdivide_factor": "2.4",
-    "reduce_dtype": "2.4",
-    "all_reduce_group": "2.4",
-    "all_reduce_hook": "2.7",
-    "reduce_scatter_comm": "2.9",
-}
+_VARIABLES: Final = (
+    "fsdp_params",
+    "postdivide_factor",
+    "reduce_dtype",
+    "all_reduce_group",
+    "all_reduce_hook",
+    "reduce_scatter_comm",
+)
 
 
 def find_fsdp_conversion() -> Conversion:
@@ -32,23 +31,19 @@ def find_fsdp_conversion() -> Conversion:
     if (frame := find_frame(_FUNCTION)) is None:
         return Conversion(missing=NO_FUNCTION)
     values = frame.f_locals
-    for name, release in _VARIABLES.items():
-        if name not in values and not is_older("torch", release):
+    for name in _VARIABLES:
+        if name not in values:
             return Conversion(missing=f"the variable {name} of {_FUNCTION}()")
     records = tuple(values["fsdp_params"])
-    if "orig_dtype" in values:
-        dtypes = [values["orig_dtype"]] * len(records)
-    elif all(hasattr(record, "sharded_grad_dtype") for record in records):  # since torch 2.15
-        dtypes = [record.sharded_grad_dtype for record in records]
-    else:
-        return Conversion(missing=f"the variable orig_dtype of {_FUNCTION}()")
-    scatter = values.get("reduce_scatter_comm")
-    is_stock = scatter is None or type(scatter).__module__.endswith(FSDP_COLLECTIVES)
+    if not all(hasattr(record, "sharded_grad_dtype") for record in records):
+        return Conversion(missing="the attribute sharded_grad_dtype of its parameters")
+    dtypes = [record.sharded_grad_dtype for record in records]
+    is_stock = type(values["reduce_scatter_comm"]).__module__.endswith(FSDP_COLLECTIVES)
     return Conversion(
         values["postdivide_factor"] or 1,
         records,
         tuple(None if dtype == values["reduce_dtype"] else dtype for dtype in dtypes),
-        has_hook=values.get("all_reduce_hook") is not None,
+        has_hook=values["all_reduce_hook"] is not None,
         has_all_reduce=values["all_reduce_group"] is not None,
         is_custom=not is_stock,
     )
@@ -82,7 +77,7 @@ class ReduceCall(NamedTuple):
             UnknownArgument: Before the call, if it might have effects on more than the stand-ins.
         """
         given = self.arguments
-        has_hook = given.get("all_reduce_hook") is not None
+        has_hook = given["all_reduce_hook"] is not None
         has_all_reduce = given["all_reduce_group"] is not None
         scatter = _Collective(Tensor.zero_ if has_hook or has_all_reduce else deliver)
         all_reduce = _Collective(Tensor.zero_ if has_hook else deliver)
@@ -100,7 +95,6 @@ class ReduceCall(NamedTuple):
             "all_reduce_comm": all_reduce,
             "all_reduce_hook": deliver if has_hook else None,
             "partial_reduce_output": None,
-            "allocate_memory_from_process_group": False,  # torch 2.8
             "prepare_reduce_scatter_inputs": scope.get("_default_reduce_scatter_input_fn"),
         }
         for name, value in given.items():
@@ -141,8 +135,7 @@ def _shrink_record(record: Any, size: int) -> Any:
         padded_sharded_param_size=torch.Size([size]),
         needs_nonzero_dim_padding=False,
     )
-    if hasattr(record, "fsdp_placement"):  # since torch 2.6
-        stand_in.fsdp_placement = type(record.fsdp_placement)(0)
+    stand_in.fsdp_placement = type(record.fsdp_placement)(0)
     return stand_in
 
 

@@ -43,8 +43,7 @@ get_unsaved_buffers: Callable[[Module], set[str]] = make_getter(
 get_plain_call: Callable[[Module], Any] = make_getter("_call_impl", _EXAMPLE)
 get_compiled_call: Callable[[Module], Any] = make_getter("_compiled_call_impl", _EXAMPLE)
 
-# The public methods are missing in torch 2.4.
-register_save_hook: Callable[..., Any] = resolve_private(lambda: Module._register_state_dict_hook)
+# Unlike the public method, this does not pass the module to the hook.
 register_load_pre_hook: Callable[..., Any] = resolve_private(
     lambda: Module._register_load_state_dict_pre_hook
 )

@@ -68,7 +68,6 @@ GROUP_DEFAULT_DEVICE = Patch(
     f"{_C10D}:_get_pg_default_device {_FSDP}._optim_utils:_get_pg_default_device",
     On.NCCL,
     "the added Gloo backend would make checkpoints load meta tensors onto the CPU",
-    since="2.4",
     dispensable="loading meta tensors onto the GPU of an NCCL group",
 )
 
@@ -76,7 +75,6 @@ SYNCHRONIZE = Patch(
     "torch._C:_cuda_synchronize|_accelerator_synchronizeDevice",
     On.ORDER,
     "must wait for sums too, also if `synchronize` was imported by name or is compiled",
-    since="2.6",  # earlier builds without CUDA have neither
 )
 
 TORCHRUN_RENDEZVOUS = Patch(
@@ -145,11 +143,9 @@ UPDATE_AVERAGE = Patch(
 )
 
 _REFUSES = "refuses split tensors"
-_GROUP = "_fsdp_param_group:FSDPParamGroup.__init__"
 FSDP_INITS = (
     Patch(f"{_FSDP}._flat_param:FlatParamHandle.__init__", On.SPLIT, _REFUSES),
-    Patch(f"{_FSDP}._fully_shard.{_GROUP}", On.SPLIT, _REFUSES, since="2.6"),
-    Patch(f"torch.distributed._composable.fsdp.{_GROUP}", On.SPLIT, _REFUSES, before="2.6"),
+    Patch(f"{_FSDP}._fully_shard._fsdp_param_group:FSDPParamGroup.__init__", On.SPLIT, _REFUSES),
 )
 TORCH_SAVE = Patch(
     "torch:save", On.SPLIT, "warns of one rank's part, or refuses it if no job could load it"

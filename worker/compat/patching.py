@@ -28,7 +28,6 @@ class Patch(NamedTuple):
         trigger: What installs the patch. Patches with different triggers may share a target.
         reason: What the patch is for, in the words of the manual.
         since: The first release that is known to have the target. Earlier ones do not need it.
-        before: The first release that no longer has or needs it.
         dispensable: What is lost without the target, if that cannot change a result. It is then
             disabled with a warning. By default, a missing target refuses the trigger.
     """
@@ -37,7 +36,6 @@ class Patch(NamedTuple):
     trigger: Enum
     reason: str
     since: str = ""
-    before: str = ""
     dispensable: str = ""
 
     @property
@@ -110,7 +108,7 @@ class Patch(NamedTuple):
         module = sys.modules[library]
         if not (hasattr(module, "__path__") and hasattr(module, "__version__")):
             return  # a script's own file or package of the same name
-        if is_older(library, self.since) or (self.before and not is_older(library, self.before)):
+        if is_older(library, self.since):
             return
         if not self.dispensable:
             raise describe_missing_name(library, name, self.trigger.value)

@@ -71,7 +71,6 @@ class Origin(NamedTuple):
 NO_CONVERSION: Final = Conversion()
 
 C10D: Final = "torch.distributed.distributed_c10d"
-OPERATORS: Final = "torch._ops"
 POWERSGD: Final = "torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook"
 DEFAULT_HOOKS: Final = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
 JOIN: Final = "torch.distributed.algorithms.join"
@@ -134,7 +133,6 @@ _GATHER_LIBRARIES: Final = (
 _FSDP1_SCHEDULERS: Final = ("_pre_backward_hook", "_pre_forward_unshard", "_prefetch_handle")
 _GATHER_SCHEDULERS: Final = (
     "torch.distributed.fsdp._fully_shard._fsdp_state",
-    "torch.distributed._composable.fsdp._fsdp_state",  # before torch 2.6
     "deepspeed.runtime.zero.partitioned_param_coordinator",
 )
 

@@ -23,7 +23,7 @@ from gradsum.settings.table import Settings
 from gradsum.system.private_directory import has_room, restore
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore
-from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, FileStore, HashStore, Store
+from gradsum.worker.compat.c10d import FileStore, HashStore, Store
 from gradsum.worker.exchange.default_device import set_default_device
 from gradsum.worker.exchange.fallbacks import warn_missing_nccl
 from gradsum.worker.features.nodes import Node
@@ -65,7 +65,7 @@ def init_node_group(client: Client, backend: str | None, options: dict[str, Any]
     chosen = _add_gloo(backend)
     dist.init_process_group(chosen, store=store, rank=node.local_rank, world_size=size, **options)
     device = chosen.partition(",")[2].partition(":")[0]
-    if device and chosen != backend and (backend or not BEFORE_TORCH_2_6):
+    if device and chosen != backend:
         set_default_device(dist.group.WORLD, device)
     if not (backend or device or node.local_rank) and find_accelerator_type() == "cuda":
         warn_missing_nccl()

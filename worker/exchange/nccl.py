@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import torch
 
-from gradsum.worker.compat.c10d import create_nccl_backend, create_nccl_options, end_nccl, is_nccl2
+from gradsum.worker.compat.c10d import create_nccl_backend, create_nccl_options, is_nccl2
 from gradsum.worker.tensors.accelerators import synchronize_device
 
 log = logging.getLogger(__name__)
@@ -161,7 +161,7 @@ def _end_in_time(
 def _finalize(backend: Any, device: torch.device) -> None:
     try:
         torch.cuda.set_device(device)
-        end_nccl(backend, "shutdown")
+        backend.shutdown()
     except RuntimeError as error:
         log.warning("could not shut down an NCCL process group: %s", error)
 
@@ -170,6 +170,6 @@ def abort(backend: Any, device: torch.device) -> None:
     """Abort the backend's kernels, which would otherwise wait for a failed rank."""
     try:
         torch.cuda.set_device(device)  # a new thread would use device 0
-        end_nccl(backend, "abort")
+        backend.abort()
     except RuntimeError as error:
         log.warning("could not abort an NCCL process group: %s", error)

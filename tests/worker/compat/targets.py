@@ -21,7 +21,7 @@ def check_target(target, patch):
     module, _, path = target.replace("*", "mixtral").partition(":")
     import_module(library := module.partition(".")[0])
     is_early = patch.since and is_older(library, patch.since)
-    if not is_early and (not patch.before or is_older(library, patch.before)):
+    if not is_early:
         *parents, names = path.split(".")
         owner = reduce(getattr, parents, import_module(module))
         assert any(hasattr(owner, name) for name in names.split("|")), f"{target} does not exist"

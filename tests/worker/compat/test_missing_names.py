@@ -68,7 +68,7 @@ def import_target(target, absent):
 def test_each_name_class_and_module_of_the_table_may_vanish(
     library, caplog, target, patch, absent, is_imported
 ):
-    patch = patch._replace(targets=target, before="")
+    patch = patch._replace(targets=target)
     write_release(library, [target], absent)
     steps = [partial(patch.install, print), partial(import_target, target, absent)]
     first, second = reversed(steps) if is_imported else steps

@@ -21,28 +21,23 @@ def test_the_target_exists(target, patch):
 
 def test_the_functions_on_the_stack_exist():
     for variable in (each for each in vars(stack).values() if type(each) is stack.Variable):
-        if variable != stack.FSDP_GROUP or torch.__version__ >= "2.6":
-            words = {*variable.function.split("."), variable.name} - {"<locals>"}
-            assert words <= targets.read_words(variable.module), variable
-    for module in (stack.OPERATORS, stack.POWERSGD, stack.CLIPPING):
+        words = {*variable.function.split("."), variable.name} - {"<locals>"}
+        assert words <= targets.read_words(variable.module), variable
+    for module in (stack.POWERSGD, stack.CLIPPING):
         import_module(module)
 
 
-FSDP, FULLY_SHARD = "distributed.fsdp._fully_shard", "_fully_shard"
-if torch.__version__ < "2.6":
-    FSDP, FULLY_SHARD = "distributed._composable.fsdp", "fully_shard"
+FSDP = "distributed.fsdp._fully_shard"
 SOURCES = {  # the modules of torch that define a file's names, besides its native classes
-    "autograd": "distributed._tensor.api"
-    if torch.__version__ < "2.5"
-    else "distributed.tensor._api",
+    "autograd": "distributed.tensor._api",
     "c10d": "distributed.distributed_c10d cuda",
     "dcp": "distributed.checkpoint.filesystem serialization",
     "ddp": "nn.parallel.distributed",
     "dispatch": "",
-    "dynamo": "_compile _dynamo.eval_frame _dynamo.compiled_autograd",
+    "dynamo": "_dynamo.eval_frame _dynamo.compiled_autograd",
     "fsdp": f"{FSDP}._fsdp_state {FSDP}._fsdp_param distributed.fsdp._flat_param "
     "distributed.fsdp.fully_sharded_data_parallel distributed.fsdp._common_utils "
-    f"distributed.fsdp._dynamo_utils {FSDP}.{FULLY_SHARD}",
+    f"distributed.fsdp._dynamo_utils {FSDP}._fully_shard",
     "fsdp_reduce": f"{FSDP}._fsdp_collectives",
     "host_allocator": "cuda.graphs",
     "loss_graph": "",
@@ -56,16 +51,9 @@ SOURCES = {  # the modules of torch that define a file's names, besides its nati
 }
 EXEMPT = {"_hooks", "_foreach_"}  # parts of names
 EXEMPT |= {"_tensors", "_write"}  # attributes of fsdp_reduce.py's own classes
-EXEMPT |= {"_hp_mapping", "_shutdown"}  # DeepSpeed's and NCCL's
+EXEMPT |= {"_hp_mapping"}  # DeepSpeed's
 if torch.__version__ < "2.16":
     EXEMPT |= {"_default_reduce_scatter_input_fn"}
-if torch.__version__ < "2.14":
-    EXEMPT |= {"_ensure_backend_registered"}
-if torch.__version__ < "2.13":  # compat has a fallback for each
-    EXEMPT |= {"_set_default_backend", "_FrameAction", "_FrameExecStrategy", "_fsdp_param_groups"}
-    EXEMPT |= {"_host_emptyCache", "_disable"}
-else:
-    EXEMPT |= {"_fsdp_param_group"}
 
 
 @pytest.mark.parametrize("file", SOURCES)
@@ -126,9 +114,8 @@ def test_a_renamed_target_is_found_by_whichever_name_exists():
     assert patch.name == "unscale_"
 
 
-def test_only_a_target_of_other_releases_may_be_missing(caplog):
+def test_only_a_target_of_later_releases_may_be_missing(caplog):
     patch = patches.Patch("torch:moved_away", patches.On.SPLIT, "a test")
-    patch._replace(before="2.0").install(print)
     patch._replace(since="99.0").install(print)
     assert not caplog.messages
     with pytest.raises(UsageError, match=r"a split model needs torch\.moved_away"):
@@ -137,4 +124,4 @@ def test_only_a_target_of_other_releases_may_be_missing(caplog):
 
 
 def test_the_number_of_patches_is_capped():
-    assert len(targets.PATCHES) <= 63, "use a public hook, or remove another patch"
+    assert len(targets.PATCHES) <= 62, "use a public hook, or remove another patch"

@@ -23,7 +23,7 @@ def choose_group(ddp, size):
     session = SimpleNamespace(rank=0, settings=SimpleNamespace(divide_last=True))
     features = SimpleNamespace(find=lambda kind: None)
     client = SimpleNamespace(session=session, features=features, turn=lambda what: next(turns))
-    division = late_division.LateDivision(client, dist.HashStore(), size)
+    division = late_division.LateDivision(client, size)
     return {division._choose_group(ddp) is None for _ in range(2)}
 
 
@@ -68,4 +68,4 @@ def test_the_check_passes_under_compiled_autograd():
     from torch._dynamo import compiled_autograd
 
     with compiled_autograd._enable(lambda graph: graph):
-        assert late_division._computes_mean(torch.distributed.HashStore(), 3)
+        assert late_division._computes_mean(3)

@@ -14,17 +14,13 @@ import torch
 import torch.distributed as dist
 
 from gradsum.errors import PeerLost, UsageError
-from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, create_lazy_gloo_options
+from gradsum.worker.compat.c10d import create_lazy_gloo_options
 from gradsum.worker.exchange import gloo
 from tests.worker.data_parallel.bare_groups import create_bare_group
 
 TIMEOUT = timedelta(seconds=60)
 SIZE = 24
 DISTANCE = 7  # the barrier at the start connects only distances that are powers of two
-
-needs_lazy_gloo = pytest.mark.skipif(
-    create_lazy_gloo_options(["lo"], TIMEOUT) is None, reason="this torch connects Gloo at once"
-)
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +67,6 @@ def count_unconnected(groups):
     return max(count_files() - before, 0) // 2
 
 
-@needs_lazy_gloo
 @pytest.mark.parametrize("interfaces", ["lo", "lo,lo"])
 def test_collectives_connect_what_they_need_without_the_store(monkeypatch, interfaces):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", interfaces)
@@ -88,18 +83,17 @@ def test_collectives_connect_what_they_need_without_the_store(monkeypatch, inter
     assert count_unconnected(groups) >= SIZE * (SIZE - 1 - 10) // 2
 
 
-@pytest.mark.parametrize("case", ["small", "no nccl", "disabled", "one old torch"])
+@pytest.mark.parametrize("case", ["small", "no nccl", "disabled", "one rank cannot"])
 def test_other_groups_connect_at_once(monkeypatch, case):
     monkeypatch.setattr(gloo, "MOST_EAGER", 7 if case == "small" else 2)
     if case == "disabled":
         monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "0")
-    if case == "one old torch":
+    if case == "one rank cannot":
         makers = [create_lazy_gloo_options] * 6 + [lambda *args: None]
         monkeypatch.setattr(gloo, "create_lazy_gloo_options", lambda *args: makers.pop()(*args))
     assert count_unconnected(create_groups(7, has_nccl=case != "no nccl")) == 0
 
 
-@needs_lazy_gloo
 def test_sends_and_receives_return_before_a_late_peer_calls_and_keep_their_order():
     groups = create_groups()
     for early in range(SIZE):  # either side of a connection may be the one that waits
@@ -118,7 +112,6 @@ def test_sends_and_receives_return_before_a_late_peer_calls_and_keep_their_order
         assert received.flatten().tolist() == [1, 2, 3, 4, 5]
 
 
-@needs_lazy_gloo
 def test_a_receive_from_any_rank_does_not_overtake_an_earlier_one():
     groups, received = create_groups(), torch.zeros(2, 1)
     works = [groups[0].recv([received[0]], DISTANCE, 0)]
@@ -128,7 +121,6 @@ def test_a_receive_from_any_rank_does_not_overtake_an_earlier_one():
     assert received.flatten().tolist() == [1, 2]
 
 
-@needs_lazy_gloo
 def test_a_wait_for_a_connection_ends_at_its_timeout_or_with_the_job():
     check = Mock()
     groups = create_groups(check_job=check)
@@ -158,7 +150,7 @@ for _ in range(300):
 """
 
 
-@pytest.mark.skipif(not BEFORE_TORCH_2_6, reason="only the oldest torch is known to deadlock")
+@pytest.mark.long
 def test_a_group_can_be_freed_while_gloo_frees_its_last_tensors():
     assert subprocess.run([sys.executable, "-c", FREE_AT_ONCE], timeout=300).returncode == 0
 

@@ -107,18 +107,16 @@ def test_on_gpus_all_ranks_begin_with_early_pushes_at_the_same_hook(waits: bool)
     assert early == ([0, 3, 3] if waits else [0, 0, 1])
 
 
-@pytest.mark.parametrize("method", ["abort", "_shutdown"])
 def test_the_process_group_of_a_gpu_ends_after_the_job_is_left(
-    monkeypatch: pytest.MonkeyPatch, method: str
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its method has another name in old releases of torch."""
     done: list[Any] = []
     monkeypatch.setattr(torch.cuda, "synchronize", done.append)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     machine: Any = Collectives.__new__(Collectives)
     machine.device = torch.device("cuda:1")
     machine._sums = Communicator((0,), 0, machine.device, done.append)
-    group = type("Group", (), {method: lambda _: done.append(client.session.closed)})
+    group = type("Group", (), {"abort": lambda _: done.append(client.session.closed)})
     machine._sums.backend = group()
     client = Client(LocalSession(load({}, {})))
     client.features.add(machine)

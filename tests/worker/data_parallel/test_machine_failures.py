@@ -36,10 +36,9 @@ def test_a_timeout_names_the_stalled_level(machine, ran, blamed):
         started.wait(0.0)
 
 
-@pytest.mark.parametrize("method", ["abort", "_shutdown"])
 @pytest.mark.parametrize("failed", ["sum", "job"])
-def test_the_group_is_aborted_once_after_a_failure(machine, method, failed):
-    machine._sums.backend = Mock([method])
+def test_the_group_is_aborted_once_after_a_failure(machine, failed):
+    machine._sums.backend = Mock(["abort"])
     client = Client(LocalSession(load({}, {})))
     client.features.add(machine)
     if failed == "sum":
@@ -47,7 +46,7 @@ def test_the_group_is_aborted_once_after_a_failure(machine, method, failed):
     else:
         client.session.check = Mock(side_effect=PeerLost("rank 1"))
     client.close()
-    getattr(machine._sums.backend, method).assert_called_once_with()
+    machine._sums.backend.abort.assert_called_once_with()
     assert client.session.closed
 
 

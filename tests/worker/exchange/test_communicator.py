@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from gradsum.errors import PeerLost, StallTimeout
-from gradsum.worker.compat.c10d import create_gloo_options, list_group_arguments, register_backends
+from gradsum.worker.compat.c10d import create_gloo_options, register_backends
 from gradsum.worker.data_parallel.hierarchical.communicators import connect_machine
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.exchange import communicator, gloo, nccl
@@ -146,7 +146,7 @@ def test_disconnecting_gloo_ends_a_running_call(is_group):
         backends = list(pool.map(connect, range(2)))
     own = backends[0]
     if is_group:
-        own = dist.ProcessGroup(*list_group_arguments(store, 0, 2))
+        own = dist.ProcessGroup(store, 0, 2)
         register_backends(own, backends[0], None, None)
     work = own.allreduce([torch.ones(1)])
     gloo.disconnect(own)

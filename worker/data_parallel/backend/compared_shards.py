@@ -24,7 +24,7 @@ from gradsum.worker.data_parallel.backend.comparison_core import Path
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.open_calls import OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.sharded_calls import ShardedCalls
-from gradsum.worker.data_parallel.backend.work import ChainedWork, HandledWork, adapt_work
+from gradsum.worker.data_parallel.backend.work import ChainedWork, HandledWork
 from gradsum.worker.data_parallel.sharded.calls import Call, Pair
 from gradsum.worker.data_parallel.sharded.levels import make_dense
 from gradsum.worker.tensors.wire_bytes import reals
@@ -89,7 +89,7 @@ class ShardRoutes:
             outputs = _locate_tensors(call.outputs)
             self._unfinished[outputs] = work
             work.get_future().add_done_callback(lambda _: self._unfinished.pop(outputs))
-        return adapt_work(work), False
+        return work, False
 
     def _find_kind(self, call: Call) -> str:
         return "cuda" if self._has_nccl and call.device.type == "cuda" else "cpu"

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from gradsum.worker.data_parallel.backend.comparison import Route
 from gradsum.worker.data_parallel.backend.comparison_core import Path
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
-from gradsum.worker.data_parallel.backend.work import ChainedWork, adapt_work
+from gradsum.worker.data_parallel.backend.work import ChainedWork
 
 _FLOATS: Final = frozenset((torch.float16, torch.bfloat16, torch.float32, torch.float64))
 BACKEND_DTYPES: Final = _FLOATS | {torch.uint8, torch.int8, torch.int32, torch.int64}
@@ -69,4 +69,4 @@ def start_adapted_sum(
         work = run_on_host(start, "allreduce", (sums, options), {})
     else:
         work = start(sums, options)
-    return adapt_work(ChainedWork(work, finish))
+    return ChainedWork(work, finish)

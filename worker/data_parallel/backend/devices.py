@@ -113,7 +113,7 @@ def create_nccl(
 ) -> tuple[Any, torch.device | None]:
     """Create an NCCL backend as torch does. Return it, and the GPU that it is bound to, if any.
 
-    Since torch 2.15, "nccl" connects here, by default on the GPU of the local rank.
+    "nccl" connects here, by default on the GPU of the local rank.
 
     Args:
         options: The group's store, rank, size and timeout, as passed by torch.

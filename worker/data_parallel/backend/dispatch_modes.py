@@ -35,7 +35,6 @@ from gradsum.worker.compat.c10d import (
     FLAT_COLLECTIVES,
     AllgatherOptions,
     HashStore,
-    list_group_arguments,
     unwrap_result,
 )
 from gradsum.worker.compat.dispatch import (
@@ -50,7 +49,7 @@ from gradsum.worker.compat.missing import describe_missing_name
 from gradsum.worker.compat.stack import call_from_frame, find_calling_frame
 from gradsum.worker.compat.tensors import disable_modes, get_schema, tree_leaves
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.work import KEPT_BY_TORCH, HandledWork
+from gradsum.worker.data_parallel.backend.work import HandledWork
 
 log = logging.getLogger(__name__)
 
@@ -155,8 +154,6 @@ def dispatch_call(group: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
 @cache
 def _load_kernels() -> torch.library.Library | None:
     """Register the kernels, and return what keeps them registered, or None if they do not work."""
-    if not KEPT_BY_TORCH:
-        return None
     try:
         with disable_modes():
             library = _register_kernels()
@@ -170,7 +167,7 @@ class _DoublingGroup:
     """A group that does not communicate. It sums as if a second rank had this rank's values."""
 
     def __init__(self) -> None:
-        self.stand_in = ProcessGroup(*list_group_arguments(HashStore(), 0, 1))
+        self.stand_in = ProcessGroup(HashStore(), 0, 1)
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> HandledWork:
         if options.reduceOp == ReduceOp.SUM:

@@ -19,12 +19,10 @@ from torch.distributed import ProcessGroup
 
 from gradsum.errors import UsageError
 from gradsum.worker.compat.c10d import (
-    BEFORE_TORCH_2_6,
     PrefixStore,
     Store,
     create_unregistered_group,
     find_hook_operation,
-    list_group_arguments,
 )
 from gradsum.worker.compat.stack import is_called_by_split_group
 from gradsum.worker.data_parallel.backend.devices import NAME
@@ -43,13 +41,12 @@ class GroupBase(ProcessGroup):
     _backend: Any  # NCCL, or Gloo in a group without it
 
     def __init__(self, store: Store, rank: int, size: int, device: torch.device | None) -> None:
-        arguments = list_group_arguments(store, rank, size)
-        super().__init__(*(arguments if BEFORE_TORCH_2_6 else (rank, size)))
+        super().__init__(rank, size)
         self.device = device
         self._store = store
-        self._plain: Any = ProcessGroup(*arguments)
-        self._gloo: Any = ProcessGroup(*arguments)
-        self.stand_in: Any = ProcessGroup(*arguments)
+        self._plain: Any = ProcessGroup(store, rank, size)
+        self._gloo: Any = ProcessGroup(store, rank, size)
+        self.stand_in: Any = ProcessGroup(store, rank, size)
         self._splits = itertools.count()
         self._hook_ids = itertools.count(-1, -1)  # torch counts upward
         self._pre_hooks: dict[int, Callable[[Any], None]] = {}
@@ -67,7 +64,7 @@ class GroupBase(ProcessGroup):
 
         Otherwise torch would split NCCL's communicator for each new group, and run barriers on it.
         """
-        if hasattr(ProcessGroup, "split_group") and is_called_by_split_group():
+        if is_called_by_split_group():
             return self.device
         return super().bound_device_id
 

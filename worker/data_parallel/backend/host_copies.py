@@ -8,7 +8,7 @@ from typing import Any, Final
 import torch
 
 from gradsum.worker.data_parallel.backend.devices import BACKENDS
-from gradsum.worker.data_parallel.backend.work import HostWork, adapt_work
+from gradsum.worker.data_parallel.backend.work import HostWork
 
 _ACCEPTED: Final = frozenset((*BACKENDS, "meta"))
 
@@ -45,4 +45,4 @@ def run_on_host(
     work = HostWork(start(*first, *rest, **named), outputs)
     if name not in ("send", "recv", "recv_anysource"):
         work.wait()
-    return adapt_work(work)
+    return work

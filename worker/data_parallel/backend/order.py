@@ -37,7 +37,6 @@ from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_e
 from gradsum.worker.data_parallel.backend.stalls import ORDER_HINT, StallMonitor
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
 from gradsum.worker.data_parallel.backend.work import (
-    KEPT_BY_TORCH,
     NO_TIMEOUT,
     BackgroundWork,
     HandledWork,
@@ -45,7 +44,6 @@ from gradsum.worker.data_parallel.backend.work import (
     QueuedWork,
     TransferWork,
     WrappedWork,
-    adapt_work,
     is_own_thread,
 )
 from gradsum.worker.interfaces import Session
@@ -129,9 +127,7 @@ class CallOrder:
         if work is None:
             self.wait_for_earlier(call)
             return None
-        if call.is_nccl and not KEPT_BY_TORCH and not self.list_calls(before=call):
-            return work  # adapting it would cost functional collectives their overlap
-        return adapt_work(OrderedWork(self, call, work))
+        return OrderedWork(self, call, work)
 
     def begin_transfer(self, transfer: OpenCall, arguments: Any, *, is_nccl: bool) -> None:
         """Wait for the calls whose memory a send or receive shares, unless NCCL runs both."""

@@ -38,7 +38,6 @@ from gradsum.settings.table import Settings
 from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import (
-    BEFORE_TORCH_2_6,
     GroupRequest,
     find_backend_creator,
     rename_backend,
@@ -295,8 +294,7 @@ def _create_replacement(request: GroupRequest, leave: Callable[[], None] | None)
         name = request.backend
         without_nccl = name.replace(find_nccl_name(name) or "nccl", "gloo")
         rename_backend(group, name if group.has_nccl else without_nccl)
-        has_cpu = "cpu" in name or (name == "undefined" and BEFORE_TORCH_2_6)
-        if group.has_nccl and not has_cpu:
+        if group.has_nccl and "cpu" not in name:
             set_default_device(group, "cuda")
     return group, store
 

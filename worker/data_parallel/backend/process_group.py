@@ -52,12 +52,10 @@ from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.c10d import (
-    DECLARES_ASYNC_CALLS,
     FLAT_COLLECTIVES,
     Store,
     register_backends,
     share_name,
-    start_sequence_numbers,
 )
 from gradsum.worker.compat.ddp import find_hook_group, get_comm_hooks, is_inside_join
 from gradsum.worker.compat.dynamo import untraced
@@ -105,7 +103,6 @@ from gradsum.worker.data_parallel.backend.work import (
     ChainedWork,
     HandledWork,
     SumWork,
-    adapt_work,
 )
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks, watch_forwards
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
@@ -293,8 +290,6 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         gloo = parts.links.backend
         nccl = parts.nccl
         self._backend = gloo if nccl is None else nccl
-        for backend in (gloo,) if nccl is None else (gloo, nccl):
-            start_sequence_numbers(backend)
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
             register_backends(group, gloo, cuda, find_accelerator_type())
         share_name(self.stand_in, gloo)
@@ -618,8 +613,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if caller is not None and self.parts.models is not None:
             series = self.parts.models.find_series(caller, tensors[0], limit)
         if isinstance(sums, MachineAllReduce) and caller is None and request.is_async:
-            if DECLARES_ASYNC_CALLS:
-                explain_group(self.parts.client, tensors)
+            explain_group(self.parts.client, tensors)
         if not isinstance(series, GpuSums) or series.is_spread:
             traffic.count_served(tensors)
         if self.parts.sampler is not None:
@@ -644,7 +638,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         elif call.sampled:
             call.sampled.follow_work(work)
         self._warm_up(work, tensors[0].device)
-        return adapt_work(work)
+        return work
 
     def _sum_samples(self, samples: torch.Tensor) -> Any:
         """Start an all-reduce of ``--verify`` without the servers, unseen by the script's hooks."""
@@ -1020,4 +1014,4 @@ def exchange_uneven(
         return list(outputs)
 
     work = start(received, sent, sizes, [part.numel() for part in inputs], options)
-    return adapt_work(ChainedWork(work, unpack))
+    return ChainedWork(work, unpack)

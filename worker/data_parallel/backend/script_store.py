@@ -12,7 +12,6 @@ from typing import Any, Final
 from urllib.parse import urlparse
 
 from _gradsum_autoload import STORE_PORT_VARIABLE
-from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, PrefixStore
 
 _USES_AGENT: Final = "TORCHELASTIC_USE_AGENT_STORE"
 
@@ -40,10 +39,8 @@ def open_own_store(stores: Iterator[Any]) -> Iterator[Any]:
     """Yield the results of a rendezvous as if torchrun had no store."""
     os.environ[_USES_AGENT] = "False"
     try:
-        store, rank, size = next(stores)
+        first = next(stores)
     finally:
         os.environ[_USES_AGENT] = "True"
-    if BEFORE_TORCH_2_6:  # a rank that finds the port taken gets this prefix from torch
-        store = PrefixStore(f"/worker/attempt_{os.environ['TORCHELASTIC_RESTART_COUNT']}", store)
-    yield store, rank, size
+    yield first
     yield from stores

@@ -23,7 +23,7 @@ from gradsum.ranges import format_ranges
 from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
-from gradsum.worker.compat.c10d import DECLARES_ASYNC_CALLS, Store
+from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.stack import find_origin, is_scheduled_gather
 from gradsum.worker.data_parallel.backend.async_scatters import AsyncScatters, ScatterWork
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
@@ -35,7 +35,7 @@ from gradsum.worker.data_parallel.backend.early_gathers import (
 from gradsum.worker.data_parallel.backend.host_copies import run_on_host
 from gradsum.worker.data_parallel.backend.open_calls import OpenCalls
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork, adapt_work
+from gradsum.worker.data_parallel.backend.work import CarriedWork, HandledWork
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.fsdp.obstacles import describe_scatter
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
@@ -188,7 +188,7 @@ class ShardedCalls(Resource):
             self._levels[device] = TwoLevels(job, machines, ranks, f"{name} {device}")
         if self._has_nccl and self.methods & SCATTERS:
             self._levels["cuda"].scatters.thread.start()
-            if self._overlaps_scatters and DECLARES_ASYNC_CALLS:
+            if self._overlaps_scatters:
                 finish = partial(self._finish_scatter, self._levels["cuda"])
                 explain = partial(explain_blocking, self._client)
                 self._async = AsyncScatters(job.meter, finish, explain)
@@ -244,12 +244,12 @@ class ShardedCalls(Resource):
             if call.op and call.is_async:  # as with Gloo, the script may reuse the input at once
                 pairs = [Pair(out, [it.data.clone() for it in full]) for out, full in call.pairs]
                 call = call._replace(pairs=pairs)
-            return adapt_work(self._submit(call, timeout))
+            return self._submit(call, timeout)
         if not is_batched:
             if call.op and (handled := self._overlap_scatter(levels, call, timeout, group)):
                 return handled
             if not call.op and (launched := self._overlap_gather(levels, call, timeout, group)):
-                return adapt_work(launched)
+                return launched
         work: CarriedWork | ScatterWork | None = self._create_async_work(call)
         if work is None:
             work = CarriedWork(call.describe_pair(0), call.outputs)
@@ -260,11 +260,11 @@ class ShardedCalls(Resource):
             batch.works.append(work)
             return work if isinstance(work, ScatterWork) else HandledWork()
         run()
-        return adapt_work(work)
+        return work
 
     def _create_async_work(self, call: Call) -> ScatterWork | None:
         """Return the Work of a call that need not block. Explain why an asynchronous one must."""
-        if not call.is_async or not DECLARES_ASYNC_CALLS:
+        if not call.is_async:
             return None
         lanes = lanes_of(call.device)
         is_gradient = bool(call.op) and is_in_backward()

@@ -17,11 +17,11 @@ import torch.distributed as dist
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.calls.allreduce import future_of_all
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.compat.c10d import WORK_QUERIES, create_native_work
+from gradsum.worker.compat.c10d import WORK_QUERIES
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
-from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module, is_called_for_reducer
+from gradsum.worker.compat.stack import is_called_for_reducer
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.sharded.meter import Meter
@@ -32,9 +32,6 @@ from gradsum.worker.tensors.wire_bytes import is_zero_copy, wire_bytes
 
 NO_TIMEOUT: Final = timedelta(0)
 _SUCCESS, _COMM_ERROR = 0, 2  # of torch's WorkResult
-
-KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
-"""Since torch 2.7, C++ callers keep a Work that is written in Python alive."""
 
 
 def is_own_thread() -> bool:
@@ -482,21 +479,3 @@ class HostWork(PythonWork):
         future: torch.futures.Future[Any] = torch.futures.Future()
         future.set_result(self.result())
         return future
-
-
-def adapt_work(work: dist.Work) -> Any:
-    """Return a Work handle of the type that the caller needs in this version of torch.
-
-    Before torch 2.7, C++ callers accept only a native Work, which reports errors through its future
-    but not through ``wait``. So that no error is lost, the functions of torch.distributed get the
-    Python Work, and functional collectives block until they complete. A lost error of a CarriedWork
-    would leave stale weights, so scripts get that Work too, and all other callers in torch block.
-    """
-    if KEPT_BY_TORCH or (caller := calling_module()) == C10D:
-        return work
-    is_carried = isinstance(work, CarriedWork)
-    if is_carried and caller and not caller.startswith("torch."):
-        return work
-    if is_carried or caller == OPERATORS:
-        work.wait()
-    return create_native_work(work.get_future())

@@ -8,7 +8,7 @@ the ranks that have it.
   a node that joins continues at the job's version.
 - The first module of a backward pass is the fence point, where the plan may change: none of the
   model's sums are in flight there.
-- Names that are missing in older versions of torch are imported only for sharded models.
+- FSDP and DTensor are slow to import, so they are imported only for sharded models.
 """
 
 from __future__ import annotations
@@ -59,11 +59,6 @@ if TYPE_CHECKING:
 def attach(client: Client, model: torch.nn.Module) -> None:
     """Register hooks that average the model's gradient shards across nodes. Collective."""
     client.session.check()
-    if not hasattr(model, "set_all_reduce_hook"):
-        raise UsageError(
-            f"attach() of a sharded model needs torch 2.7 or newer, this is {torch.__version__}",
-            hint="install a newer torch; DistributedDataParallel works with this version",
-        )
     require_compatible(FSDP, client.features)
     check_model_gpu(client.session, model.parameters(), TORCH_LOCAL_RANK)
     if client.session.settings.compression != "none":

@@ -19,7 +19,6 @@ from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.windows import Window, copy_rows
-from gradsum.worker.tensors.wire_bytes import borrow_memory
 
 
 class Neighbors:
@@ -72,9 +71,6 @@ class Neighbors:
     def _run(self, start: Callable[[Any, Tensor, Tensor], Any], padded: Tensor) -> None:
         """Run a collective in place among this machine's ranks, which have just met."""
         whole = padded.view(-1)
-        if whole.is_cpu and whole.is_inference():
-            with torch.inference_mode(False):  # in torch 2.4, Gloo's threads cannot write it
-                whole = borrow_memory(whole)
         length = len(whole) // len(self._here)
         own = whole.narrow(0, self._position * length, length)
         self._backends.run(

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat.modules import get_save_pre_hooks, register_load_pre_hook
+from gradsum.worker.compat.modules import get_save_pre_hooks
 from gradsum.worker.data_parallel.local_sgd.replicas import copy_to_host
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.optimizer_wrappers import map_groups
@@ -37,7 +37,7 @@ class WaveState(StepListener):
         for module in modules:
             if _require_unlocked not in get_save_pre_hooks(module).values():
                 module.register_state_dict_pre_hook(_require_unlocked)
-                register_load_pre_hook(module, _require_unlocked, with_module=True)
+                module.register_load_state_dict_pre_hook(_require_unlocked)
         optimizer.register_state_dict_pre_hook(_require_unlocked)
         optimizer.register_load_state_dict_pre_hook(_require_unlocked)
 

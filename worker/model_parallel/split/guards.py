@@ -21,8 +21,6 @@ from gradsum.worker.compat.modules import (
     get_parameter_dict,
     get_save_hooks,
     get_unsaved_buffers,
-    register_load_pre_hook,
-    register_save_hook,
 )
 from gradsum.worker.compat.stack import Variable, calling_module, read_variables
 from gradsum.worker.steps.split_jobs import find_split_client
@@ -58,9 +56,9 @@ def guard_state_dicts(model: Module, rank: int) -> None:
         if any(list_split_tensors(module)):
             split_modules.add(module)
             if _record_rows not in get_save_hooks(module).values():
-                register_save_hook(module, _record_rows)
+                module.register_state_dict_post_hook(_record_rows)
                 hook = functools.partial(_select_rows, rank)
-                register_load_pre_hook(module, hook, with_module=True)
+                module.register_load_state_dict_pre_hook(hook)
     observe_state_dicts()
     _guard_saving()
 

@@ -32,7 +32,7 @@ from gradsum.worker.data_parallel.backend.sealed.requests import (
     refuse_arguments,
 )
 from gradsum.worker.data_parallel.backend.timeouts import BackendTimeout
-from gradsum.worker.data_parallel.backend.work import HandledWork, adapt_work
+from gradsum.worker.data_parallel.backend.work import HandledWork
 from gradsum.worker.exchange.collectives import SMALL_BYTES, Parts
 from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import is_capturing
@@ -103,7 +103,7 @@ class SealedRoute:
         )
         if request.device.type == "cpu":
             work.create_script_future = self._order.callbacks.create_future
-        return adapt_work(work)
+        return work
 
     def _start_call(self, call: OpenCall, request: Request, may_return: bool) -> Any:
         timeout = self._get_timeout(call).choose_limits(request.options.timeout)[0].total_seconds()
@@ -179,7 +179,7 @@ class SealedRoute:
         if tensors[0].is_cuda:
             self._order.add_transfer(tensors[0].device, work)
         if batch is None:
-            return adapt_work(work)
+            return work
         batch.transfers.append(work)
         return work
 
