@@ -71,10 +71,7 @@ def train(model, optimizer=None, before_step=lambda: None):
 
 
 def shard(model):
-    try:
-        from torch.distributed.fsdp import fully_shard
-    except ImportError:
-        from torch.distributed._composable.fsdp import fully_shard
+    from torch.distributed.fsdp import fully_shard
 
     mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
     for module in *model, model:

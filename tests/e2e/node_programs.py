@@ -5,6 +5,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.utils.checkpoint import checkpoint
 
 import gradsum
@@ -30,8 +31,6 @@ def train_with_recomputation(model, loss):
 
 
 def train_shards(loop):
-    from torch.distributed.fsdp import fully_shard  # since torch 2.6
-
     model = make_blocks()
     mesh = init_device_mesh("cpu", (1,))
     for module in (*model, model):

@@ -1,13 +1,10 @@
 """FSDP2 on nodes equals one process in unusual loops, and a node can create its group again."""
 
 import pytest
-import torch
 
 from tests.e2e import node_programs
 from tests.promises.models import compute_mean_loss, flatten, make_blocks
 from tests.promises.results import assert_close, run_programs
-
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.7", reason="attach() of FSDP2 needs 2.7")
 
 LOOPS = {
     "two_views": node_programs.train_with_two_views,

@@ -58,8 +58,6 @@ def run_ranks(folder, mode):
 
 @pytest.mark.parametrize("mode", ["gather", "all"])
 def test_carried_calls_give_the_weights_of_stock_fsdp(tmp_path, mode):
-    if not hasattr(pytest.importorskip("torch.distributed.fsdp"), "fully_shard"):
-        pytest.skip("needs FSDP2")
     from tests.gpu.sharded_checks import TOLERANCES
 
     for rank in run_ranks(tmp_path, mode):

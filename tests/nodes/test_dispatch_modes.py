@@ -1,12 +1,8 @@
 """Dispatch modes see carried calls, and neither they nor traced graphs send them to Gloo."""
 
-import pytest
-import torch
-
 from tests.support.cluster import Cluster
 
 
-@pytest.mark.skipif(torch.__version__ < "2.7", reason="torch cannot keep a Work of Python")
 def test_every_carried_call_is_right_under_every_mode(tmp_path):
     with Cluster(tmp_path) as cluster:
         cluster.launch_all("gradsum", ["-m", "tests.nodes.modes_worker"])

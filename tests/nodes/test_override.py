@@ -51,8 +51,7 @@ def daemons(tmp_path):
 
 @pytest.mark.fresh
 def test_every_way_to_ask_for_a_group_sums_on_the_servers(tmp_path):
-    replace_path = f"PYTHONPATH={PATH} " if torch.__version__ >= "2.5" else ""
-    (tmp_path / "run.sh").write_text(f"{replace_path}{sys.executable} {WORKER} || exit 1\n")
+    (tmp_path / "run.sh").write_text(f"PYTHONPATH={PATH} {sys.executable} {WORKER} || exit 1\n")
     options = ("--standalone", "--nproc-per-node", 2, FLAG, "--trace", tmp_path)
     code, out, err = launch(tmp_path, *options, "--", "sh", "run.sh")
     assert code == 0 and NOTE not in err, out + err

@@ -8,17 +8,13 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps import progress
-
-try:
-    from torch.distributed.fsdp import fully_shard
-except ImportError:
-    from torch.distributed._composable.fsdp import fully_shard
 
 STEPS = 6
 

@@ -56,9 +56,6 @@ def test_diloco_resumes_with_a_fused_outer_optimizer():
 
 @pytest.mark.parametrize("kind", ["Adam", "Adafactor"])
 def test_a_parameter_with_gaps_gets_dense_state_and_other_shapes_stay(kind):
-    if not hasattr(torch.optim, kind):
-        pytest.skip(f"this torch has no {kind}")
-
     def run_steps(optimizer, parameter, steps):
         for step in steps:
             parameter.grad = torch.arange(12.0).view(3, 4).add(step).sin()

@@ -2,11 +2,10 @@
 
 import torch
 
-from tests.cuda.cases.common import DEVICE, needs_torch
+from tests.cuda.cases.common import DEVICE
 from tests.support import aborts
 
 
-@needs_torch("2.7")
 def every_wait():
     torch.cuda.set_device(DEVICE)
     for wait in aborts.WAITS:

@@ -269,7 +269,6 @@ def profiler():
     return any("all_reduce" in event.name for event in recording.events())
 
 
-@needs_torch("2.14")
 def hooks():
     world, seen = dist.group.WORLD, []
     world.register_pre_hook(7, lambda it: seen.append([it.name.name, it.input_tensors[0].tolist()]))
@@ -282,7 +281,6 @@ def hooks():
     return seen
 
 
-@needs_torch("2.15")  # the earlier NCCL backend refuses this allocator on the fake GPUs
 def memory_of_nccl():
     backend = dist.group.WORLD._get_backend(DEVICE)
     pool = torch.cuda.MemPool(backend.mem_allocator)

@@ -70,7 +70,7 @@ def _run_without_memory(call, ranks):
         dist.all_reduce(torch.ones(1))  # the other machine may have completed that call
     finally:
         tensors.clear()
-        torch.cuda.empty_cache()  # since torch 2.15, the next case's new_group connects at once
+        torch.cuda.empty_cache()  # the next case's new_group connects at once
 
 
 def gather():

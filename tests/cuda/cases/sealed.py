@@ -8,7 +8,7 @@ from torch.distributed import ReduceOp
 from torch.distributed import distributed_c10d as c10d
 
 from tests.cuda.cases.calls import CYCLES_PER_SECOND
-from tests.cuda.cases.common import DEVICE, RANK, SIZE, count_crossing_bytes, needs_torch
+from tests.cuda.cases.common import DEVICE, RANK, SIZE, count_crossing_bytes
 from tests.support import general_calls
 from tests.support.general_calls import LENGTHS
 
@@ -112,7 +112,6 @@ def a_batch_of_two_ranks_follows_a_gather():
     dist.barrier()
 
 
-@needs_torch("2.14")
 def hooks():
     world, seen = dist.group.WORLD, []
 

@@ -24,7 +24,6 @@ from tests.cuda.cases.common import (
     SIZE,
     WIDTH,
     make_model,
-    needs_torch,
     train,
     within,
 )
@@ -155,7 +154,6 @@ def tensor_parallel():
     return [result, torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).full_tensor().item()]
 
 
-@needs_torch("2.14")  # 2.9.1 sends 8 bytes to a receive of 4, which the fake NCCL cannot match
 def pipeline():
     model = make_model()
     stage = PipelineStage(model, RANK, SIZE, DEVICE)

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from tests.cuda.cases import calls, order
-from tests.cuda.cases.common import DEVICE, LOCAL, RANK, SIZE, make_model, needs_torch
+from tests.cuda.cases.common import DEVICE, LOCAL, RANK, SIZE, make_model
 
 
 @contextmanager
@@ -29,17 +29,14 @@ def _use(backend):
         return [*values, calls.ring(), calls.sums_of_a_split_group()]
 
 
-@needs_torch("2.14")
 def nccl2():
     return _use("nccl2")
 
 
-@needs_torch("2.14")
 def nccl_legacy():
     return _use("nccl-legacy")
 
 
-@needs_torch("2.14")
 def nccl_lazy():
     return _use("nccl-lazy")
 
@@ -48,7 +45,6 @@ def beside_gloo():
     return _use("cpu:gloo,cuda:nccl")
 
 
-@needs_torch("2.14")
 def subgroup_with_another_name():
     """The subgroups lie within machines, since a job with keys refuses any other."""
     with _default_group("nccl", device=None):  # torch 2.14 cannot split one class from another
@@ -79,7 +75,7 @@ def aborts():
 
 
 def gpus_in_reverse_order():
-    """Since torch 2.15, a backend that is not told its GPU takes that of the local rank."""
+    """A backend that is not told its GPU takes that of the local rank."""
     device = torch.device("cuda", torch.cuda.device_count() - 1 - LOCAL)
     with _default_group("cuda:nccl", device):
         model = DistributedDataParallel(make_model(width=8).to(device), device_ids=[device])

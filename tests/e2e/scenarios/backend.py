@@ -20,7 +20,6 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum.torch
 from gradsum.errors import UsageError
 from tests.e2e.models import batch, mlp, seeded, train_alone, weights
-from tests.e2e.scenarios import EARLY
 from tests.e2e.scenarios.training import FEW, STEPS, Digits, _cnn
 from tests.e2e.stage import Stage, close, equal, scenario
 from tests.support.process_groups import process_group
@@ -178,8 +177,7 @@ def what_is_no_sum_goes_over_gloo(stage: Stage) -> None:
         dist.all_gather_object(objects, {"rank": stage.rank})
         equal(objects, [{"rank": rank} for rank in everyone])
         dist.barrier()
-        if hasattr(tensors, "distribute_tensor"):  # since torch 2.5
-            _shards_of_a_tensor(stage)
+        _shards_of_a_tensor(stage)
 
 
 @scenario(ranks=(2, 3))
@@ -232,8 +230,6 @@ def _one_to_all_and_back(stage: Stage) -> None:
     turned = torch.empty(stage.size)
     dist.all_to_all_single(turned, torch.arange(float(stage.size)) + 10 * rank)
     equal(turned, 10 * torch.arange(float(stage.size)) + rank)
-    if EARLY:
-        return  # its Gloo has no more
     parts = torch.empty(2)
     dist.reduce_scatter(parts, [torch.ones(2) * (rank + number) for number in everyone])
     equal(parts, torch.ones(2) * (sum(everyone) + stage.size * rank))

@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-import gradsum.torch  # noqa: F401  (torch 2.4 does not load the backend by itself)
+import gradsum.torch  # noqa: F401  (registers the backend)
 from tests.e2e.stage import Stage, equal, scenario
 from tests.support.process_groups import process_group
 

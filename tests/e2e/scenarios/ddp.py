@@ -20,7 +20,6 @@ import gradsum
 import gradsum.torch
 from gradsum.errors import UsageError
 from tests.e2e.models import batch, mlp, seeded, square_loss, train, train_alone, weights
-from tests.e2e.scenarios import EARLY
 from tests.e2e.scenarios.api_semantics import equal_models
 from tests.e2e.scenarios.backend import group
 from tests.e2e.scenarios.training import FEW, STEPS, Digits, _cnn
@@ -273,8 +272,7 @@ def ddp_refusals_name_the_reason(stage: Stage) -> None:
         pair = dist.new_group([0, 1])
         _refused(TypeError, "wrap the model first", lambda: gradsum.torch.attach(mlp()))
         if stage.rank < 2:
-            how = {} if EARLY else {"init_sync": False}
-            alone = DistributedDataParallel(mlp(), process_group=pair, **how)
+            alone = DistributedDataParallel(mlp(), process_group=pair, init_sync=False)
             _refused(
                 UsageError, "rank . of 2, gradsum has . of 3", lambda: gradsum.torch.attach(alone)
             )

@@ -94,8 +94,8 @@ def sharded_experts_train_under_every_wrapper(stage):
 
 @scenario(long=True, limit=60.0)
 def other_kinds_of_sharding_refuse_sharded_experts(stage):
-    from torch.distributed._composable.fsdp import fully_shard
     from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
     gradsum.moe.shard(model := make_model())

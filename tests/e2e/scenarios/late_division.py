@@ -100,9 +100,8 @@ def divide_last_with_all_kinds_of_gradients(stage: Stage) -> None:
         halves = DDP(Weights(torch.float16))
         tiny = torch.full((WIDTH,), 2.0**-23)  # a quarter would round to zero
         equal(compute_gradients(halves, tiny)[0].unique().tolist(), [3 * 2.0**-24])
-        if torch.__version__ >= "2.13":  # the Gloo of old releases broadcasts no complex numbers
-            both = DDP(Weights(torch.float32, torch.complex64))
-            equal(compute_gradients(both, draw(stage.rank))[1].real, add(range(3)) / 3)
+        both = DDP(Weights(torch.float32, torch.complex64))
+        equal(compute_gradients(both, draw(stage.rank))[1].real, add(range(3)) / 3)
         table = DDP(nn.Embedding(2, WIDTH, sparse=True))
         (table(torch.tensor([stage.rank % 2])) * draw(stage.rank)).sum().backward()
         equal(table.module.weight.grad.to_dense(), torch.stack([add([0, 2]), add([1])]) / 3)

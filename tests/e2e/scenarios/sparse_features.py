@@ -231,7 +231,7 @@ def an_unused_sparse_table_with_attach_is_an_error(stage: Stage) -> None:
 
 @scenario(services=("keys",), limit=40.0, long=True)
 def sparse_gradients_refuse_split_and_sharded_models(stage: Stage) -> None:
-    from torch.distributed.fsdp import fully_shard  # older versions of torch lack it
+    from torch.distributed.fsdp import fully_shard
 
     refused = partial(pytest.raises, UsageError)
     with gloo(stage):

@@ -131,7 +131,6 @@ def test_tensors_of_a_stream_reach_loader_processes_without_descriptors():
     assert not rows.is_shared()
 
 
-@pytest.mark.skipif(not hasattr(torch.serialization, "safe_globals"), reason="needs torch 2.5")
 @pytest.mark.parametrize("array", [np.array([1, "a"], object), np.ones(2, [("count", "i4")])])
 def test_arrays_that_the_script_has_allowed_keep_their_type(tmp_path, array):
     model, allowed = torch.nn.Linear(1, 1), [array.__reduce__()[0], type(array.dtype)]

@@ -16,7 +16,6 @@ from gradsum.worker.compat.stack import NO_CONVERSION
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from tests.support.backward_hooks import HOOKS, tensor_hook
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.7", reason="FSDP2 has no all-reduce hook")
 OTHERS = 100.0  # what the other machines add to each element
 
 

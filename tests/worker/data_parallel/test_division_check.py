@@ -63,7 +63,6 @@ def test_another_reducer_keeps_its_group(ddp, change, caplog):
     assert "has not given the mean" in line
 
 
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="the context has had other names")
 def test_the_check_passes_under_compiled_autograd():
     from torch._dynamo import compiled_autograd
 

@@ -20,7 +20,6 @@ from gradsum.worker.data_parallel.fsdp.guarded_gradients import peek_shard
 from gradsum.worker.data_parallel.fsdp.obstacles import describe_hook
 from tests.support.fsdp_edits import edit_fsdp
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="FSDP2 lacks these options")
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 PATHS = ["scatter", "all_reduce", "hook"]
 FORMS = {  # the dtypes of the parameters and of the sums, and the divisor

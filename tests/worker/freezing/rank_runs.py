@@ -32,13 +32,11 @@ def run_ranks(script, model=None, cluster=None):
 def make_gloo_group(store, rank):
     options = dist.ProcessGroupGloo._Options()
     options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-    legacy = [dist.ProcessGroup.Options("gloo")] if hasattr(dist.ProcessGroup, "Options") else []
-    group, kind = dist.ProcessGroup(store, rank, 2, *legacy), dist.ProcessGroup.BackendType.GLOO
+    group, kind = dist.ProcessGroup(store, rank, 2), dist.ProcessGroup.BackendType.GLOO
     group._register_backend(
         torch.device("cpu"), kind, dist.ProcessGroupGloo(store, rank, 2, options)
     )
-    if not legacy:
-        group._set_default_backend(kind)
+    group._set_default_backend(kind)
     KEPT.append(group)
     return group
 

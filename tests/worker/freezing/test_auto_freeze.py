@@ -428,7 +428,7 @@ def test_unsupported_ddp_features_are_refused(gloo):
 
 @pytest.mark.long
 def test_zero_and_fsdp_are_refused(gloo):
-    from torch.distributed._composable.fsdp import fully_shard
+    from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
     model = Encoder()

@@ -177,7 +177,7 @@ def test_all_ranks_skip_an_overflow_of_one(layout, fused):
 
 
 def test_the_collector_finds_gradient_hooks_without_their_parameters():
-    """With torch 2.4, a parameter can hide them in the middle of a collection."""
+    """A parameter might hide them in the middle of a collection."""
 
     def work(client):
         model = Model(OVERLAPPING, client)

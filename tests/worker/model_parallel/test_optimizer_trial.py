@@ -128,9 +128,8 @@ RIGHT = {
     "a subclass": partial(Prodigy, eps=1e-3),
     "clipping that is off": partial(make_clipping(Adagrad), limit=None, eps=1e-3),
     "an optimizer for one stage": lambda p: [SGD(p[:-2]), Remembering(p[-2:])],
+    "statistics of each tensor": torch.optim.Adafactor,
 }
-if hasattr(torch.optim, "Adafactor"):
-    RIGHT["statistics of each tensor"] = torch.optim.Adafactor
 
 
 @pytest.mark.parametrize("name", WRONG)

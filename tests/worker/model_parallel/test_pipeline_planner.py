@@ -66,7 +66,7 @@ def test_the_memory_of_a_cut_by_hand(monkeypatch):
 
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adagrad", "RMSprop", "Adafactor"])
 def test_the_estimate_equals_the_real_optimizer_state(name):
-    kind = getattr(optim, name, None) or pytest.skip(f"this torch has no {name}")
+    kind = getattr(optim, name)
     parameters = [nn.Parameter(torch.ones(s)) for s in [(300, 100), (200,), (80, 90, 3, 3)]]
     estimate = measure.estimate_state_bytes(parameters, kind)
     optimizer = kind(parameters)

@@ -17,14 +17,12 @@ SCRIPT = """
 import sys, torch, torch.distributed as dist
 assert "gradsum" not in sys.modules
 dist.init_process_group("cpu:gloo", store=dist.HashStore(), rank=0, world_size=1)
-if torch.__version__ >= "2.6":
-    assert dist.group.WORLD.name() == "gloo", "the entry point has changed another backend"
+assert dist.group.WORLD.name() == "gloo", "the entry point has changed another backend"
 print(dist.new_group(backend="gradsum").name())
 dist.destroy_process_group()
 """
 
 
-@pytest.mark.skipif(torch.__version__ < "2.5", reason="this torch loads no entry points")
 def test_the_backend_needs_no_import_and_leaves_others_alone(tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     target = project["entry-points"]["torch.backends"]["gradsum"]
