@@ -1,4 +1,4 @@
-# gradsum: the whole work flow. Needs Python 3.15+ (PYTHON=... chooses one) and a package index.
+# gradsum: the whole work flow. Needs Python 3.14+ (PYTHON=... chooses one) and a package index.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -242,10 +242,10 @@ requirements = $(shell $(PYTHON) -c 'import shlex, tomllib; project = tomllib.lo
 # A stamp is as old as the files it depends on: change one of them and the next make installs anew.
 .PRECIOUS: %/bin/python .venv-cuda-%/.installed-torch .venv-cuda-%/.installed-test
 %/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
-	  { echo "gradsum needs Python 3.15 or newer: make PYTHON=/path/to/python3.15 ..."; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+	  { echo "gradsum needs Python 3.14 or newer: make PYTHON=/path/to/python3.15 ..."; exit 1; }
 	@$(PYTHON) -m venv $* || \
-	  { rm -rf $*; echo "no venv module: install python3.15-venv, or set PYTHON"; exit 1; }
+	  { rm -rf $*; echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
 	@$@ $(INSTALL) --no-compile pip || { rm -rf $*; exit 1; }
 
 $(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
@@ -264,7 +264,7 @@ $(VENV)/.installed-frameworks: $(VENV)/.installed-test
 	@touch $@
 
 # The peers have an environment of their own, so that they do not change that of the tests.
-# torchft and FBGEMM have no wheels for Python 3.15 yet, and the benchmarks name each peer that they omit.
+# torchft and FBGEMM lack wheels for some Pythons, and the benchmarks name each peer that they omit.
 # TorchRec asks for the CUDA build of FBGEMM, so its needs are listed here. FBGEMM must match the version of torch.
 PAPER_PIP := $(PAPER)/bin/python $(INSTALL) --only-binary torchft,fbgemm-gpu-cpu
 $(PAPER)/.installed: pyproject.toml constraints.txt benchmarks/peers.txt $(KERNELS) | $(PAPER)/bin/python

@@ -25,5 +25,5 @@ else:
     setup(
         packages=PACKAGES,
         ext_modules=[KERNELS],
-        options={"bdist_wheel": {"py_limited_api": "cp315"}},
+        options={"bdist_wheel": {"py_limited_api": "cp314"}},
     )

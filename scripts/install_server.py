@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
-OLDEST_PYTHON = (3, 15)
+OLDEST_PYTHON = (3, 14)
 TIMEOUT = 1800  # seconds for each step
 DAEMONS = (
     "gradsum.scheduler.coordinator.daemon, gradsum.server.daemon, gradsum.server.tables.daemon"
@@ -47,7 +47,7 @@ def install(folder: Path, source: Path) -> None:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             sys.exit(f"{folder} is not a virtual environment\n  hint: choose a new directory")
     if not (folder / "bin" / "pip").exists():
-        hint = "choose a writable directory; on Debian, install python3.15-venv"
+        hint = "choose a writable directory; on Debian, install python3-venv"
         run(f"create {folder}", hint, sys.executable, "-m", "venv", folder)
     # Otherwise pip could change an older Python's working installation before it refuses gradsum.
     check = f"import sys; sys.exit(sys.version_info < {OLDEST_PYTHON})"
@@ -73,7 +73,7 @@ def main() -> None:
     )
     args = parser.parse_args()
     if sys.version_info < OLDEST_PYTHON:
-        parser.error("gradsum needs Python 3.15 or newer: run this script with such a Python")
+        parser.error("gradsum needs Python 3.14 or newer: run this script with such a Python")
     if args.wheel and not args.wheel.is_file():
         parser.error(f"--wheel {args.wheel} is not a file")
     # The requirements are this clone's, and a wrong wheel would replace a working installation.

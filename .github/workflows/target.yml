@@ -30,7 +30,7 @@ jobs:
     # The tests install Debian's packages as root; Ubuntu has Chromium only as a snap. The container's
     # network namespace also keeps their bridges clear of the runner's firewall, which drops forwarded packets.
     container:
-      image: python:3.15-bookworm
+      image: python:3.14-bookworm
       # Network namespaces need privileges, orphans an init process, and shared memory more than 64 MB.
       options: --privileged --init --shm-size 8g --sysctl net.ipv6.conf.all.disable_ipv6=0
       volumes:

@@ -1,6 +1,6 @@
 /* The Python interface of the kernels: checks arguments and calls loops.h. See _native.pyi. */
 #define PY_SSIZE_T_CLEAN
-#define Py_LIMITED_API 0x030F0000
+#define Py_LIMITED_API 0x030E0000
 #include <Python.h>
 #include <dlfcn.h>
 #include <stdlib.h>

@@ -6,15 +6,12 @@ cd "$(dirname "$0")/../.."
 python=$(realpath --no-symlinks "${1:?usage: install.sh PYTHON}")
 
 debian=(slurm-wlm systemd strace iproute2 prometheus chromium chromium-driver)
-pypi=(kubernetes-validate kubeflow-trainer-api)
+pypi=("ray[train]" kubernetes-validate kubeflow-trainer-api)
 
 tests/support/install_debian.sh "${debian[@]}"
 
 [ -x .venv-deploy/bin/python ] || "$python" -m venv .venv-deploy
 .venv-deploy/bin/python -m pip install -qq --disable-pip-version-check "${pypi[@]}"
-# Ray has no wheel for Python 3.15 yet.
-.venv-deploy/bin/python -m pip install -qq --disable-pip-version-check "ray[train]" ||
-    echo "Ray cannot be installed, so tests/deploy_real/test_ray.py is skipped" >&2
 site=$(.venv-deploy/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 "$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))' > "$site/project.pth"
 

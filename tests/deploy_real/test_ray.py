@@ -18,9 +18,6 @@ EQUAL = "equal to the single-process reference, bit for bit"
 
 def run(way: str, folder: Path) -> tuple[str, str]:
     """The output of ray_digits.py, after the checks that are the same for all ways."""
-    packages = ROOT.glob(".venv-deploy/lib/*/site-packages")
-    if not (next(packages) / "ray").exists():
-        pytest.skip("install.sh could not install Ray")
     processes = Processes(folder)
     script = Path(__file__).with_name("ray_digits.py")
     program = f"ip link set lo up && exec {ROOT}/.venv-deploy/bin/python {script} {way}"

@@ -249,11 +249,11 @@ def test_a_wheel_of_another_release_is_refused_before_anything_is_installed(tmp_
 
 def test_an_older_python_is_refused_before_anything_is_installed(tmp_path):
     script = str(ROOT / "scripts/install_server.py")
-    code = f"import runpy, sys; sys.version_info = 3, 14; runpy.run_path({script!r})['main']()"
+    code = f"import runpy, sys; sys.version_info = 3, 13; runpy.run_path({script!r})['main']()"
     words = [sys.executable, "-c", code, "opt"]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=500)
     assert done.returncode == 2
-    assert "needs Python 3.15 or newer" in done.stderr
+    assert "needs Python 3.14 or newer" in done.stderr
     assert not (tmp_path / "opt").exists()
 
 
@@ -263,7 +263,7 @@ def test_an_environment_of_an_older_python_is_left_alone(tmp_path):
         (tmp_path / name).touch()
     python = tmp_path / "bin/python"
     python.write_text(
-        f"#!{sys.executable} -I\nimport sys\nsys.version_info = 3, 14\nexec(sys.argv[-1])\n"
+        f"#!{sys.executable} -I\nimport sys\nsys.version_info = 3, 13\nexec(sys.argv[-1])\n"
     )
     python.chmod(0o755)
     words = [sys.executable, ROOT / "scripts/install_server.py", tmp_path]

@@ -98,7 +98,7 @@ for name in list_ciphers("auto"):
 def test_a_wheel_of_each_python_sums_on_the_oldest(version, tmp_path):
     oldest = VERSIONS[0]
     assert sys.version.startswith(oldest), f"in a fresh clone, run make PYTHON=python{oldest}"
-    assert "-cp315-abi3-" in unpack_wheel(version, tmp_path)
+    assert "-cp314-abi3-" in unpack_wheel(version, tmp_path)
     variables = {"PYTHONPATH": str(tmp_path), "GRADSUM_TRANSPORT": "tcp"}
     log = run_sums(tmp_path, sys.executable, 1, 100_000, 4, **variables)
     library = tmp_path / "gradsum/proto/kernels/_native.abi3-x86_64-linux-gnu.so"
