@@ -37,6 +37,7 @@ from gradsum.worker.checkpoint.index_files import find_index, get_save_id, list_
 from gradsum.worker.checkpoint.lora_layout import interleave_columns, is_other_layout, stack_columns
 from gradsum.worker.checkpoint.state_dict import Rows, find_missing_row, get_full_shape
 from gradsum.worker.compat.dcp import StorageInfo
+from gradsum.worker.compat.fsdp import upgrade_meshes
 from gradsum.worker.compat.tensors import tree_leaves, tree_map_only
 from gradsum.worker.tensors.serialization import decode, encode
 
@@ -135,6 +136,7 @@ def _deserialize(file: Any) -> Any:
         return decode(bytes.fromhex(text[len(_ARRAY) :])) if text.startswith(_ARRAY) else text
 
     value = torch.load(file, map_location="cpu", weights_only=True)  # noqa: TID251
+    upgrade_meshes(value)
     has_arrays = any(isinstance(x, str) and x.startswith(_ARRAY) for x in tree_leaves(value))
     return tree_map_only(str, restore_array, value) if has_arrays else value
 

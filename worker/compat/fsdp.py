@@ -15,6 +15,7 @@ from gradsum.worker.compat.missing import (
 )
 from gradsum.worker.compat.modules import get_child_dict, plain_name
 from gradsum.worker.compat.stack import Conversion
+from gradsum.worker.compat.tensors import tree_leaves
 
 LOCAL_SHARD: Final = "_local_tensor"  # the attribute of a DTensor
 
@@ -132,3 +133,20 @@ def shard_like(local: Tensor, like: Any) -> Any:
     if not hasattr(like, "device_mesh"):
         return local
     return type(like)(local, like._spec, requires_grad=False)
+
+
+@report_missing_names("torch")
+def upgrade_meshes(saved: Any) -> None:
+    """Give the meshes of unpickled DTensors the attributes that torch has added since the save."""
+    for leaf in tree_leaves(saved):
+        if isinstance(leaf, Tensor) and hasattr(leaf, "device_mesh"):
+            _upgrade_mesh(leaf.device_mesh)
+
+
+def _upgrade_mesh(mesh: Any) -> None:
+    new = type(mesh)(mesh.device_type, [0], _init_backend=False, _rank=0)
+    root = mesh._root_mesh or mesh
+    for each in (mesh, root, *root._flatten_mapping.values()):
+        for name, default in vars(new).items():
+            vars(each).setdefault(name, default)
+        each._hash = None  # the process that saved it hashed strings differently

@@ -15,6 +15,7 @@ import torch
 from torch.optim import Optimizer
 
 from gradsum.errors import UsageError
+from gradsum.worker.compat.fsdp import upgrade_meshes
 from gradsum.worker.compat.optimizers import create_optimizer_state
 from gradsum.worker.compat.tensors import tree_map_only
 from gradsum.worker.features.nodes import Node
@@ -80,6 +81,7 @@ def load_parts(
     named: dict[str, Any], saved: dict[str, Any], rank: int, node: Node | None = None
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Load a checkpoint into a State's components; return its plain values and per-rank state."""
+    upgrade_meshes(saved)  # the script may have loaded it with torch.load
     parts = Parts(named)
     shared, local = unpack_entry(saved.get(KEY, {}), rank)
     if shared.get("names") != sorted(parts):
