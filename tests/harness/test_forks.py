@@ -223,7 +223,9 @@ def test_a_held_sigterm_is_pending_until_it_is_released(processes, way):
 @each_way
 def test_a_process_that_a_fork_leaves_behind_is_found(tmp_path, way):
     processes = Processes(tmp_path)
-    script = "import os, time\nif not os.fork(): os.closerange(0, 3); time.sleep(600)"
+    script = "import os, time, warnings\n"
+    script += "warnings.filterwarnings('ignore', 'This process')\n"  # torch has a pool of threads
+    script += "if not os.fork(): os.closerange(0, 3); time.sleep(600)"
     assert run(processes, WAYS[way], ["-c", IS_FORKED + script]) == (True, (0, "", []))
     with pytest.raises(AssertionError, match="processes left behind"):
         processes.close()

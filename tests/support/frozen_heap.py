@@ -4,6 +4,7 @@ With torch loaded, a full collection takes several tenths of a second, and in a 
 copies the whole heap. Objects created after the block are collected as usual.
 """
 
+import atexit
 import contextlib
 import gc
 import sys
@@ -20,6 +21,7 @@ def frozen_heap():
     finally:
         gc.freeze()
         gc.enable()
+        atexit.register(gc.unfreeze)  # or Triton reports its frozen objects as leaks
 
 
 @contextlib.contextmanager

@@ -183,6 +183,8 @@ def main(folder, *names):
     os.environ.update(AT_IMPORT)
     for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
         del sys.modules[name]  # a script must find them on its own path
+    if "cuda" not in names and not os.path.exists("/dev/nvidiactl"):
+        sys.modules["triton"] = None  # it needs a GPU, and reports its frozen objects as leaks
     gc.disable()  # collections would take a quarter of the time of the imports
     with refusals.record_read_variables() as read_variables:
         modules = import_sets(names)
