@@ -178,6 +178,12 @@ GROUP_GRADIENTS = Patch(
 CLIP_GRAD_NORM = Patch(
     "torch.nn.utils:clip_grad_norm_", On.CLIPPING, "needs the norm of the whole model"
 )
+ACCELERATE_CLIP = Patch(
+    "accelerate.accelerator:Accelerator._clip_grad_norm_dtensor_aware",
+    On.CLIPPING,
+    "needs the norm of the whole model, but does not call `clip_grad_norm_`",
+    since="1.15",
+)
 ZERO_GRAD = Patch(
     f"{_OPTIMIZER}.zero_grad {_MODULE}.zero_grad", On.TABLE, "must reset the rows' gradients"
 )

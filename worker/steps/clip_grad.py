@@ -31,10 +31,16 @@ sparse_tables: Any = WeakIdKeyDictionary()
 
 
 def mark_sparse(client: Client, tables: Iterable[Tensor]) -> None:
-    """Make torch's ``clip_grad_norm_``, which frameworks call, accept these tables' gradients."""
+    """Make the clipping functions that frameworks call accept these tables' gradients."""
     for table in tables:
         sparse_tables[table] = weakref.ref(client)
-    patches.CLIP_GRAD_NORM.install(redirect_clipping)
+    redirect_clipping()
+
+
+def redirect_clipping() -> None:
+    """Make the clipping of torch and of accelerate use the norm of the whole model."""
+    patches.CLIP_GRAD_NORM.install(_clip_for_torch)
+    patches.ACCELERATE_CLIP.install(_clip_for_accelerate)
 
 
 @torch.no_grad()
@@ -49,6 +55,7 @@ def clip_grad_norm_(
     """Clip the averaged gradients and return their norm; see ``gradsum.clip_grad_norm_``."""
     parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
     order = float(norm_type)
+    is_limited = float(max_norm) != math.inf  # otherwise a non-finite norm must not spread
     _synchronize(client, parameters)
     has_sparse = _coalesce_gradients(parameters)
     total = _compute_split_norm(client, parameters, order) if client.split else None
@@ -57,7 +64,8 @@ def clip_grad_norm_(
         grads = [p.grad for p in parameters if p.grad is not None]
         if _is_on_one_device(grads) and (partials := compute_norms(grads, order)):
             norm: Tensor = vector_norm(torch.cat(partials), order)
-            clip_by_norm(grads, norm, float(max_norm))
+            if is_limited:
+                clip_by_norm(grads, norm, float(max_norm))
             return norm
     if total is None and (tables or has_sparse):
         partial, is_double = _compute_partial_norm(parameters, [True] * len(parameters), order)
@@ -75,7 +83,7 @@ def clip_grad_norm_(
         raise RuntimeError(f"the total norm of order {order} of the gradients is non-finite")
     factor = float((float(max_norm) / (total + 1e-6)).clamp(max=1.0))
     grads = [to_local(p.grad) for p in parameters if p.grad is not None]
-    if factor != 1:
+    if is_limited and factor != 1:
         with rewrite_gradients(parameters):
             scale_gradients(grads, factor)
         for table in tables:
@@ -84,34 +92,58 @@ def clip_grad_norm_(
 
 
 @untraced
-def redirect_clipping(
+def _clip_for_torch(
     original: Callable[..., Tensor],
     parameters: Tensor | Iterable[Tensor],
     *args: Any,
     **kwargs: Any,
 ) -> Tensor:
-    """Make torch's ``clip_grad_norm_`` collective if it clips a whole wrapped model or optimizer.
-
-    All ranks make such a call, even those without a split parameter. Calls for fewer parameters,
-    such as one for each local expert, need not correspond across ranks.
-    """
-    if (clients := list_split_clients()) or list_tables() or sparse_tables:
+    if list_split_clients() or list_tables() or sparse_tables:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        for table in find_tables(parameters):
-            return clip_grad_norm_(table.client, parameters, *args, **kwargs)
-        # The weights decide, since a rank may have no sparse gradient in this step.
-        for owner in (sparse_tables[p]() for p in parameters if p in sparse_tables):
-            if owner is not None and not owner.session.closed:
-                return clip_grad_norm_(owner, parameters, *args, **kwargs)
-        given = set(parameters)
-        for client in clients:
-            wholes = [
-                set(model.parameters()) for model in client.features.get(ParallelModels).models
-            ]
-            wholes += [set(parameters_of(optimizer)) for optimizer in client.optimizers()]
-            if any(held & given and all(p.grad is None for p in held - given) for held in wholes):
-                return clip_grad_norm_(client, parameters, *args, **kwargs)
+        if (client := _find_clipping_client(parameters)) is not None:
+            return clip_grad_norm_(client, parameters, *args, **kwargs)
     return original(parameters, *args, **kwargs)
+
+
+@untraced
+def _clip_for_accelerate(
+    original: Callable[..., Tensor],
+    accelerator: Any,
+    parameters: Iterable[Tensor],
+    max_norm: float,
+    norm_type: float = 2.0,
+    **options: Any,
+) -> Tensor:
+    """Replace the part of ``Accelerator.clip_grad_norm_`` that follows the unscaling."""
+    parameters = list(parameters)
+    if (client := _find_clipping_client(parameters)) is not None:
+        return clip_grad_norm_(client, parameters, max_norm, norm_type, **options)
+    if any(find_holders(parameters)):  # accelerate's norm of order 0 would evade the refusal
+        return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, **options)
+    return original(accelerator, parameters, max_norm, norm_type, **options)
+
+
+def _find_clipping_client(parameters: list[Tensor]) -> Client | None:
+    """Return the client that must clip in place of a library, or None if the library may.
+
+    That is so for hosted and sparse tables, and for a whole wrapped model or optimizer of a split
+    job. All ranks make such a call, even those without a split parameter. Calls for fewer
+    parameters, such as one for each local expert, need not correspond across ranks.
+    """
+    for table in find_tables(parameters):
+        return table.client
+    # The weights decide, since a rank may have no sparse gradient in this step.
+    owners: Iterable[Client | None] = (sparse_tables[p]() for p in parameters if p in sparse_tables)
+    for owner in owners:
+        if owner is not None and not owner.session.closed:
+            return owner
+    given = set(parameters)
+    for client in list_split_clients():
+        wholes = [set(model.parameters()) for model in client.features.get(ParallelModels).models]
+        wholes += [set(parameters_of(optimizer)) for optimizer in client.optimizers()]
+        if any(held & given and all(p.grad is None for p in held - given) for held in wholes):
+            return client
+    return None
 
 
 def _synchronize(client: Client, parameters: list[Tensor]) -> None:

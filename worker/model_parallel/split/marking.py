@@ -62,7 +62,7 @@ def mark_hosted() -> None:
 
 def _patch_clipping() -> None:
     """Make torch's gradient clipping cover split parameters and hosted tables, or refuse them."""
-    patches.CLIP_GRAD_NORM.install(redirect_clipping)
+    redirect_clipping()
     patches.GROUP_GRADIENTS.install(_refuse_local_norm)
 
 
