@@ -140,6 +140,21 @@ def test_resuming_with_another_global_batch_trains_each_sample_once(node, strate
     assert sorted(first.seen[:16] + second.seen) == list(range(29))
 
 
+def test_a_subclass_that_seeks_in_its_data_does_not_skip_twice(node):
+    class Seeking(Recording):
+        def get_resumed_dataloader(self, dataloader, num_batches):
+            rows = self.train_dataset
+            rows[:] = rows[2 * num_batches :] + rows[: 2 * num_batches]
+            return dataloader
+
+    options = {"max_steps": 6, "save_steps": 4, "train_sampling_strategy": "sequential"}
+    build(Recording, **options).train()
+    for cls in Seeking, elastic(Seeking):
+        resumed = build(cls, **options | {"save_strategy": "no"})
+        resumed.train("run/checkpoint-4")
+        assert resumed.seen == [8, 9, 10, 11]
+
+
 def test_a_stock_trainer_resumes_an_elastic_checkpoint(node):
     first = build(elastic(Recording), max_steps=6, save_steps=4)
     first.train()

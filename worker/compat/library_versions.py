@@ -12,7 +12,7 @@ from gradsum.errors import UsageError
 
 _LOG = logging.getLogger("gradsum.worker")
 
-TESTED: Final = {"transformers": "5.24.0"}  # as in constraints.txt
+TESTED: Final = {"transformers": "5.27.1"}  # as in constraints.txt
 TESTED_TORCH: Final = "2.16"  # with its patch releases; NEWEST in the Makefile
 MINIMUMS: Final = {  # the manual shows this table
     "moe.shard": {"transformers": "5.0.0"},

@@ -121,6 +121,12 @@ class ElasticTrainer(SavingTrainer):
         workers = self.elastic_workers or self.__node.places
         return Batches(self.__client, self, super().get_train_dataloader(), workers).view
 
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        """Skip nothing, since the run's batches already continue at the saved position."""
+        if self.elastic_run is not None:
+            return dataloader
+        return super().get_resumed_dataloader(dataloader, num_batches)
+
     def get_total_train_batch_size(self, args: Any) -> int:
         run = self.elastic_run
         workers = run.workers if run else self.elastic_workers or self.__node.places
