@@ -118,7 +118,7 @@ def test_memory_that_cannot_be_shared_is_a_warning(monkeypatch: pytest.MonkeyPat
     def refuse(name: str, flags: int) -> int:
         raise PermissionError(13, "not allowed")
 
-    monkeypatch.setattr(os, "memfd_create", refuse)
+    monkeypatch.setattr(os, "memfd_create", refuse, raising=False)
     first = next(doctor._shared_memory(look()))
     assert (first.level, "TCP" in first.text) == (WARN, True)
 
