@@ -1,5 +1,6 @@
 """One set of rules restarts the daemons of ``launch`` and ``run``."""
 
+import signal
 from collections import deque
 from types import SimpleNamespace
 
@@ -12,8 +13,8 @@ from gradsum.deploy.launch.service import Service, ServicePlan
 CRASH = "Traceback (most recent call last):"
 
 
-def make_service(folder, plan):
-    monitor = SimpleNamespace(signals=[], children=[], running=lambda daemons: [])
+def make_service(folder, plan, signals=()):
+    monitor = SimpleNamespace(signals=list(signals), children=[], running=lambda daemons: [])
     made, started = Service(plan, {}, folder, monitor), []
     made.start_again = started.append
     return made, started
@@ -30,7 +31,7 @@ def make_daemon(label, code, *tail):
         (True, ("s0", -9), 20, False),
         (True, ("coordinator", 1, CRASH), 20, False),
         (True, ("s0", 2), 0, False),
-        (True, ("s0", 0), 0, True),
+        (True, ("coordinator", 0), 0, True),
         (True, ("s0", 3), 20, True),
         (True, ("relay", 4), 20, True),
         (False, ("relay", -9), 20, False),
@@ -45,6 +46,16 @@ def test_a_daemon_is_restarted_up_to_its_limit(tmp_path, is_shared, daemon, rest
     assert made.is_replaceable(child)
     answers = [made.replace(child, lambda text: None) for _ in range(restarts + 1)]
     assert answers == [True] * restarts + [goes_on] and len(started) == restarts
+
+
+@pytest.mark.parametrize("is_ending", [False, True])
+@pytest.mark.parametrize("signals", [[], [signal.SIGTERM]])
+def test_a_stopped_server_returns_without_limit_while_the_job_goes_on(tmp_path, signals, is_ending):
+    made, started = make_service(tmp_path, ServicePlan("127.0.0.1:7", is_shared=True), signals)
+    child, stops = make_daemon("s0", 0), service.MAX_RESTARTS + 1
+    assert made.is_replaceable(child)
+    assert all(made.replace(child, lambda text: None, is_ending) for _ in range(stops))
+    assert len(started) == (0 if signals or is_ending else stops)
 
 
 def test_a_finished_relay_returns_and_may_then_outlive_its_coordinator(tmp_path, monkeypatch):
