@@ -626,6 +626,17 @@ def test_a_worker_that_stops_at_a_breakpoint_shows_its_prompt_and_obeys(
     assert terminal.close() == 0
 
 
+@pytest.mark.parametrize(("given", "found"), [("", "1"), ("PYTHON_BASIC_REPL=", "")])
+def test_the_worker_at_the_terminal_has_no_line_editor_by_default(
+    stubs: StubLaunchers, given: str, found: str
+) -> None:
+    code = "import os; print([os.environ['PYTHON_BASIC_REPL']])"
+    job = shlex.join(stubs.words(sys.executable, "-c", code))
+    terminal = Terminal(stubs, f"unset PYTHON_BASIC_REPL; {given} {job}")
+    terminal.reads(f"[w0] {[found]}")
+    assert terminal.close() == 0
+
+
 def test_a_job_in_the_background_leaves_the_terminal_to_the_shell_and_runs(
     stubs: StubLaunchers,
 ) -> None:
