@@ -27,15 +27,6 @@ import gradsum
 
 WORDS, STOCK = sys.argv[1].split(), int(os.environ.get("STOCK", 0))
 SAMPLES, GATES = 113, Path.cwd()
-os.chdir(os.environ.get("DIRECTORY", "."))
-datasets.disable_progress_bars()
-if "nccl" in WORDS and not STOCK:  # on the simulated device; Accelerate's gathers need it
-    sys.modules["tests.device.simulator.nccl"].install()
-if not STOCK:
-    gradsum.torch.init_node_group()
-RANK = -1 if STOCK else gradsum.rank()
-if "older" in WORDS and RANK >= torch.distributed.get_world_size():
-    peft.__version__ = "0.21.0"
 
 
 def reach(moment):
@@ -163,76 +154,87 @@ def build_model():
     return hf.LlamaForCausalLM(hf.LlamaConfig(vocab_size=32, num_hidden_layers=1, **sizes))
 
 
-vocabulary = tokenizers.Tokenizer(
-    tokenizers.models.WordLevel({f"w{i}": i for i in range(32)}, "w0")
-)
-vocabulary.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-tokenizer = Tokenizer(tokenizer_object=vocabulary, eos_token="w2", pad_token="w0")
-rows = [[3 + (i + j * (1 + i % 3)) % 29 for j in range(6 + i % 7)] for i in range(SAMPLES)]
-columns = {"input_ids": rows, "labels": [[-100] * (r[0] % 4) + r[r[0] % 4 :] for r in rows]}
-cls, config = MeanLoss if "mean" in WORDS else Trainer, hf.TrainingArguments
-more = {"data_collator": hf.DataCollatorForSeq2Seq(tokenizer)}
-if "seq2seq" in WORDS:
-    cls, config = Seq2SeqTrainer, hf.Seq2SeqTrainingArguments
-    more["data_collator"].model = build_model()
-elif "sft" in WORDS:
-    cls, config, more, columns = SFTTrainer, SFTConfig, {}, {"input_ids": rows}
-elif "dpo" in WORDS:
-    cls, config = DPOTrainer, DPOConfig
-    more = {} if "lora" in WORDS else {"ref_model": build_model()}
-    cuts = {"prompt": slice(3), "chosen": slice(3, None), "rejected": slice(4, 0, -1)}
-    columns = {k: ["".join(f"w{i} " for i in r[cut]) for r in rows] for k, cut in cuts.items()}
-if "stream" in WORDS:  # the stock Trainer carries a short last step over into the next epoch
-    columns = {name: values[:96] for name, values in columns.items()}
-data, model = datasets.Dataset.from_dict(columns), build_model()
-if "lora" in WORDS:
-    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
-options = {
-    "output_dir": "stock" if STOCK else "run",
-    "per_device_train_batch_size": 2,
-    "gradient_accumulation_steps": 2,
-    "learning_rate": 0.01,
-    "adam_epsilon": 1e-4,  # else rounding decides the updates of tiny gradients
-    "max_grad_norm": 0.5,
-    "lr_scheduler_type": "cosine",
-    "warmup_steps": 0.1,
-    "logging_steps": 3,
-    "eval_strategy": "epoch",
-    "save_strategy": "epoch",
-    "use_cpu": not torch.cuda.is_available(),
-    "bf16": False,
-    "report_to": [],
-} | json.loads(sys.argv[2])
-if STOCK:
-    options["gradient_accumulation_steps"] *= STOCK
-    options |= {"fsdp": None, "fp16": False}
-elif cls is Trainer:  # whose evaluation weights tokens over a batch of all of the node's ranks
-    options["per_device_eval_batch_size"] = 8 // torch.distributed.get_world_size()
-callbacks = [Observer()]
-if "early" in WORDS:
-    callbacks.append(hf.EarlyStoppingCallback(6))
-if "tracker" in WORDS and not STOCK:
-    callbacks += [Tracker(), Uploader()]
-trainer = (cls if STOCK else gradsum.huggingface.elastic(cls))(
-    model=model,
-    args=config(**options),
-    train_dataset=data.to_iterable_dataset(3).shuffle(seed=1) if "stream" in WORDS else data,
-    eval_dataset=data.select(range(16)),
-    processing_class=tokenizer,
-    callbacks=callbacks,
-    **more,
-)
-if scaler := trainer.accelerator.scaler:  # it must have changed by the time that a node joins
-    scaler.load_state_dict(scaler.state_dict() | {"scale": 128.0, "growth_interval": 4})
-output = trainer.train(resume_from_checkpoint=not STOCK)
-trainer.save_model()
-weights = [getattr(p, "full_tensor", p.detach)().flatten() for p in trainer.model.parameters()]
-report(
-    event="end",
-    rank=RANK,
-    step=output.global_step,
-    should_save=trainer.args.should_save,
-    loss=output.training_loss,
-    history=trainer.state.log_history,
-    weights=torch.cat(weights).tolist(),
-)
+if __name__ == "__main__":
+    os.chdir(os.environ.get("DIRECTORY", "."))
+    datasets.disable_progress_bars()
+    if "nccl" in WORDS and not STOCK:  # on the simulated device; Accelerate's gathers need it
+        sys.modules["tests.device.simulator.nccl"].install()
+    if not STOCK:
+        gradsum.torch.init_node_group()
+    RANK = -1 if STOCK else gradsum.rank()
+    if "older" in WORDS and RANK >= torch.distributed.get_world_size():
+        peft.__version__ = "0.21.0"
+
+    vocabulary = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({f"w{i}": i for i in range(32)}, "w0")
+    )
+    vocabulary.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    tokenizer = Tokenizer(tokenizer_object=vocabulary, eos_token="w2", pad_token="w0")
+    rows = [[3 + (i + j * (1 + i % 3)) % 29 for j in range(6 + i % 7)] for i in range(SAMPLES)]
+    columns = {"input_ids": rows, "labels": [[-100] * (r[0] % 4) + r[r[0] % 4 :] for r in rows]}
+    cls, config = MeanLoss if "mean" in WORDS else Trainer, hf.TrainingArguments
+    more = {"data_collator": hf.DataCollatorForSeq2Seq(tokenizer)}
+    if "seq2seq" in WORDS:
+        cls, config = Seq2SeqTrainer, hf.Seq2SeqTrainingArguments
+        more["data_collator"].model = build_model()
+    elif "sft" in WORDS:
+        cls, config, more, columns = SFTTrainer, SFTConfig, {}, {"input_ids": rows}
+    elif "dpo" in WORDS:
+        cls, config = DPOTrainer, DPOConfig
+        more = {} if "lora" in WORDS else {"ref_model": build_model()}
+        cuts = {"prompt": slice(3), "chosen": slice(3, None), "rejected": slice(4, 0, -1)}
+        columns = {k: ["".join(f"w{i} " for i in r[cut]) for r in rows] for k, cut in cuts.items()}
+    if "stream" in WORDS:  # the stock Trainer carries a short last step over into the next epoch
+        columns = {name: values[:96] for name, values in columns.items()}
+    data, model = datasets.Dataset.from_dict(columns), build_model()
+    if "lora" in WORDS:
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
+    options = {
+        "output_dir": "stock" if STOCK else "run",
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "learning_rate": 0.01,
+        "adam_epsilon": 1e-4,  # else rounding decides the updates of tiny gradients
+        "max_grad_norm": 0.5,
+        "lr_scheduler_type": "cosine",
+        "warmup_steps": 0.1,
+        "logging_steps": 3,
+        "eval_strategy": "epoch",
+        "save_strategy": "epoch",
+        "use_cpu": not torch.cuda.is_available(),
+        "bf16": False,
+        "report_to": [],
+    } | json.loads(sys.argv[2])
+    if STOCK:
+        options["gradient_accumulation_steps"] *= STOCK
+        options |= {"fsdp": None, "fp16": False}
+    elif cls is Trainer:  # whose evaluation weights tokens over a batch of all of the node's ranks
+        options["per_device_eval_batch_size"] = 8 // torch.distributed.get_world_size()
+    callbacks = [Observer()]
+    if "early" in WORDS:
+        callbacks.append(hf.EarlyStoppingCallback(6))
+    if "tracker" in WORDS and not STOCK:
+        callbacks += [Tracker(), Uploader()]
+    trainer = (cls if STOCK else gradsum.huggingface.elastic(cls))(
+        model=model,
+        args=config(**options),
+        train_dataset=data.to_iterable_dataset(3).shuffle(seed=1) if "stream" in WORDS else data,
+        eval_dataset=data.select(range(16)),
+        processing_class=tokenizer,
+        callbacks=callbacks,
+        **more,
+    )
+    if scaler := trainer.accelerator.scaler:  # it must have changed by the time that a node joins
+        scaler.load_state_dict(scaler.state_dict() | {"scale": 128.0, "growth_interval": 4})
+    output = trainer.train(resume_from_checkpoint=not STOCK)
+    trainer.save_model()
+    weights = [getattr(p, "full_tensor", p.detach)().flatten() for p in trainer.model.parameters()]
+    report(
+        event="end",
+        rank=RANK,
+        step=output.global_step,
+        should_save=trainer.args.should_save,
+        loss=output.training_loss,
+        history=trainer.state.log_history,
+        weights=torch.cat(weights).tolist(),
+    )
