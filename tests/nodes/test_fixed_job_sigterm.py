@@ -90,30 +90,35 @@ def test_the_step_after_a_save_is_unsaved_work(tmp_path, word, expected):
 
 
 LOADING = """
+import multiprocessing
+import sys
 import time
 import torch
 import gradsum
 
-gradsum.init()
-state = gradsum.State(model=torch.nn.Linear(2, 2))
-state.autosave("saved")
-batches = iter(torch.utils.data.DataLoader(range(10**6), num_workers=1))
-for step in state.steps(10**6):
-    next(batches)
-    gradsum.barrier()
-    if step == 2:
-        print("up", flush=True)
-    time.sleep(0.2)
+if __name__ == "__main__":
+    multiprocessing.set_start_method(sys.argv[1])
+    gradsum.init()
+    state = gradsum.State(model=torch.nn.Linear(2, 2))
+    state.autosave("saved")
+    batches = iter(torch.utils.data.DataLoader(range(10**6), num_workers=1))
+    for step in state.steps(10**6):
+        next(batches)
+        gradsum.barrier()
+        if step == 2:
+            print("up", flush=True)
+        time.sleep(0.2)
 """
 
 
 @pytest.mark.long
-def test_loaders_outlast_a_signal_to_all_processes(tmp_path):
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_loaders_outlast_a_signal_to_all_processes(tmp_path, method):
     (tmp_path / "train.py").write_text(LOADING)
     words = "launch", "--standalone", "--nproc-per-node=2", "--", sys.executable, "train.py"
     processes = Processes(tmp_path)
     try:
-        launcher = processes.gradsum(*words)
+        launcher = processes.gradsum(*words, method)
         for _ in range(2):
             assert "up" in launcher.stdout.readline()
         root = psutil.Process(launcher.pid)

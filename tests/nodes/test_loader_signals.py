@@ -3,8 +3,11 @@
 import subprocess
 import sys
 
+import psutil
 import pytest
 
+from gradsum.deploy.launch.leftovers import is_running
+from tests.support.polling import until
 from tests.support.processes import LIMIT
 
 # A fork of the tests' server would not be the main module that spawned processes import.
@@ -51,7 +54,7 @@ def survive():
     batches = gradsum.State(sampler=sampler).batches(loader)
     next(batches)
     assert (loader.worker_init_fn, loader.multiprocessing_context) == (None, None)
-    validation = iter(DataLoader(Numbers(), num_workers=1, multiprocessing_context="fork"))
+    validation = iter(DataLoader(Numbers(), num_workers=1))
     stop_own_process()
     signal_descendants()  # the second loader's process is still starting
     print("sums", sum(next(batches).item() for _ in range(20)), sum(validation).item())
@@ -69,6 +72,20 @@ def drain():
     except SystemExit as error:
         print("drained with", error.code)
         raise
+
+def leave_while_starting():
+    gradsum.init()
+    globals()["batches"] = iter(DataLoader(range(40), num_workers=1))
+    signal_descendants()
+    print("leaving")
+
+def die():
+    from gradsum.worker.session.loader_signals import shield_loaders
+    shield_loaders()
+    batches = iter(DataLoader(range(40), num_workers=1))
+    next(batches)
+    print(*(child.pid for child in psutil.Process().children(recursive=True)), flush=True)
+    sys.stdin.read()
 
 if __name__ == "__main__":
     multiprocessing.set_start_method(sys.argv[2])
@@ -96,3 +113,22 @@ def test_a_worker_drains_when_its_loaders_get_the_signal_too(method, tmp_path):
     ran = launch(tmp_path, "drain", method)
     assert (ran.returncode, ran.stdout.split()[-3:]) == (143, ["drained", "with", "0"]), ran.stderr
     assert "DataLoader" not in ran.stderr
+
+
+@METHODS
+def test_a_script_exits_although_its_starting_loader_has_got_the_signal(method, tmp_path):
+    ran = launch(tmp_path, "leave_while_starting", method)
+    assert (ran.returncode, ran.stdout.split()[-1:]) == (0, ["leaving"]), ran.stderr
+    assert "of the script" not in ran.stderr
+
+
+@METHODS
+def test_no_process_outlives_a_killed_script(method, tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    words = [sys.executable, "train.py", "die", method]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(words, cwd=tmp_path, **pipes) as script:
+        children = [psutil.Process(int(pid)) for pid in script.stdout.readline().split()]
+        script.kill()
+    assert children
+    until(lambda: not any(map(is_running, children)), LIMIT)

@@ -21,6 +21,7 @@ class On(Enum):
     ORDER = "a group that replaces NCCL"
     RUN = "the launcher's process of `gradsum run`"
     INIT = "`init()`, or `import gradsum.torch`"
+    LOADERS = "`init()` in an elastic job, `autosave`, or the elastic `Trainer`"
     RESUME = "an optimizer or `State` in a program that has imported `torch.distributed.checkpoint`"
     STATE = "state that gradsum keeps in an optimizer's state dict, or a split model"
     STEPS = "a wrapped optimizer or another feature that follows steps"
@@ -81,6 +82,18 @@ TORCHRUN_RENDEZVOUS = Patch(
     "torch.distributed.elastic.rendezvous.registry:get_rendezvous_handler",
     On.RUN,
     "torchrun has no hook between a rendezvous and the start of the workers",
+)
+
+START_PROCESS = Patch(
+    "multiprocessing.popen_spawn_posix:Popen.__init__ "
+    "multiprocessing.popen_forkserver:Popen.__init__",
+    On.LOADERS,
+    "a `DataLoader`'s process must survive its machine's SIGTERM from its start on",
+)
+CONNECT_TO_FORK_SERVER = Patch(
+    "multiprocessing.forkserver:connect_to_new_process",
+    On.LOADERS,
+    "loaders need a fork server that survives that signal too",
 )
 
 # -- optimizers and their checkpoints --------------------------------------------------------------

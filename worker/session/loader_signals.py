@@ -1,14 +1,15 @@
 """Keeps DataLoader processes alive when all processes of a machine receive SIGTERM.
 
 torch lets such a process die, and then raises in the training loop, which still needs batches to
-drain. So the signal is blocked from the fork on, and only the parent's ends the process. A
+drain. So the signal is blocked from the start on, and only the parent's ends the process. A
 ``worker_init_fn`` would leave a gap, and loaders restart exactly when other nodes are preempted.
+
+A fork server must survive too, or its processes count as dead. Loaders get one of their own, since
+the script's other processes would inherit the blocked signal from a shared one.
 """
 
 from __future__ import annotations
 
-import atexit
-import contextlib
 import functools
 import inspect
 import multiprocessing
@@ -16,10 +17,13 @@ import os
 import signal
 import subprocess
 import threading
-from collections.abc import Callable, Iterator
-from multiprocessing import resource_tracker
+from collections.abc import Callable
+from multiprocessing import forkserver, resource_tracker
+from multiprocessing.connection import Connection
 from typing import Any, Final
 
+from gradsum.worker.compat import patches
+from gradsum.worker.compat.fork_server import list_preloaded_modules
 from gradsum.worker.compat.stack import calling_module
 
 _TERM: Final = [signal.SIGTERM]
@@ -33,8 +37,7 @@ class _Shield:
         self._is_loader = False
 
     def block(self) -> None:
-        caller = calling_module((__name__, "multiprocessing"))
-        if caller.startswith(("torch.utils.data.", "torchdata.")):
+        if _is_called_by_loader():
             if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, _TERM):
                 self._forking.add(threading.get_ident())
 
@@ -44,19 +47,41 @@ class _Shield:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
 
     def resume_child(self) -> None:
-        was_loader, self._is_loader = self._is_loader, threading.get_ident() in self._forking
-        self._forking.clear()
-        if was_loader:
+        if self._is_loader:
+            self._is_loader = False
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
-        elif self._is_loader:
-            threading.Thread(target=_obey_parent, name="gradsum-loader", daemon=True).start()
-            _unblock_in_subprocesses()
+        elif threading.get_ident() in self._forking:
+            self.become_loader(os.getppid())
+        self._forking.clear()
+
+    def become_loader(self, parent: int) -> None:
+        self._is_loader = True
+        _start_thread(_obey_signal, parent)
+        _unblock_in_subprocesses()
 
 
-def _obey_parent() -> None:
-    while signal.sigwaitinfo(_TERM).si_pid != os.getppid():
+_shield: Final = _Shield()
+_server: Final = forkserver.ForkServer()  # it starts with the first loader that uses it
+
+
+def _is_called_by_loader() -> bool:
+    caller = calling_module((__name__, "gradsum.worker.compat.", "multiprocessing"))
+    return caller.startswith(("torch.utils.data.", "torchdata."))
+
+
+def _start_thread(target: Callable[..., None], *args: object) -> None:
+    threading.Thread(target=target, args=args, name="gradsum-loader", daemon=True).start()
+
+
+def _obey_signal(parent: int) -> None:
+    while signal.sigwaitinfo(_TERM).si_pid != parent:
         pass
     os._exit(0)  # as torch's handler does
+
+
+def _obey_pipe(reader: Connection) -> None:
+    reader.poll(None)
+    os._exit(0)
 
 
 def _unblock_in_subprocesses() -> None:
@@ -79,56 +104,60 @@ def _unblock_in_subprocesses() -> None:
     popen.__init__ = start_unblocked
 
 
-@functools.cache
-def shield_loaders() -> None:
-    """Make the loader processes that are forked from now on obey only their parent's SIGTERM."""
-    if hasattr(signal, "sigwaitinfo"):
-        shield = _Shield()
-        os.register_at_fork(
-            before=shield.block,
-            after_in_parent=shield.resume_parent,
-            after_in_child=shield.resume_child,
-        )
+class _Lifeline:
+    """Ends a process that is not a fork of this one, on request or when this one dies.
 
-
-@functools.cache
-def _share_exit_flag() -> Any:
-    """Return a shared flag that is set just before multiprocessing terminates its children."""
-    flag = multiprocessing.RawValue("b", 0)
-    atexit.register(setattr, flag, "value", 1)
-    return flag
-
-
-def _await_parent(flag: Any, init: Callable[[int], object] | None, worker: int) -> None:
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(0) if flag.value else None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
-    if init is not None:
-        init(worker)
-
-
-@contextlib.contextmanager
-def shield_spawned(loader: Any) -> Iterator[None]:
-    """Make the processes that ``loader`` starts without a fork ignore SIGTERM until this one exits.
-
-    They are spawned even if the start method is ``forkserver``, which is the default. That server
-    would die with the signal. It cannot be shielded, because the script's other processes would
-    inherit its blocked signal.
+    It takes effect when that process unpickles it. A signal would not do: while the process imports
+    the script, the parent's SIGTERM merges with a pending one from elsewhere.
     """
-    if not getattr(loader, "num_workers", 0):
-        yield
+
+    def __init__(self) -> None:
+        self._reader, self._writer = multiprocessing.Pipe(duplex=False)
+
+    def __reduce__(self) -> Any:
+        return _follow_parent, (os.getpid(), self._reader)
+
+    def terminate(self) -> None:
+        if not self._reader.poll():
+            self._writer.send_bytes(b"")  # closing is not enough, since forks have copies
+
+
+def _follow_parent(parent: int, reader: Connection) -> None:
+    shield_loaders()
+    _shield.become_loader(parent)
+    _start_thread(_obey_pipe, reader)
+
+
+def _start_shielded(start: Callable[[Any, Any], None], popen: Any, process: Any) -> None:
+    if not _is_called_by_loader():
+        start(popen, process)
         return
-    context = loader.multiprocessing_context
-    if (context or multiprocessing).get_start_method() == "fork":
-        yield
-        return
-    init = loader.worker_init_fn
-    loader.multiprocessing_context = "spawn"
-    loader.worker_init_fn = functools.partial(_await_parent, _share_exit_flag(), init)
-    resource_tracker.ensure_running()  # which unblocks the signal
+    process._gradsum_lifeline = lifeline = _Lifeline()
+    resource_tracker.ensure_running()  # which may unblock the signal
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _TERM)
     try:
-        yield
+        start(popen, process)
     finally:
-        loader.multiprocessing_context = context
-        loader.worker_init_fn = init
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    popen.terminate = lifeline.terminate
+
+
+def _connect_to_server(connect: Callable[[list[int]], Any], descriptors: list[int]) -> Any:
+    if not _is_called_by_loader():
+        return connect(descriptors)
+    _server.set_forkserver_preload(list_preloaded_modules())
+    return _server.connect_to_new_process(descriptors)
+
+
+@functools.cache
+def shield_loaders() -> None:
+    """Make the loader processes that start from now on obey only their parent's SIGTERM."""
+    if not hasattr(signal, "sigwaitinfo"):
+        return
+    os.register_at_fork(
+        before=_shield.block,
+        after_in_parent=_shield.resume_parent,
+        after_in_child=_shield.resume_child,
+    )
+    patches.START_PROCESS.install(_start_shielded)
+    patches.CONNECT_TO_FORK_SERVER.install(_connect_to_server)

@@ -24,7 +24,7 @@ from gradsum.huggingface.refusals import refuse
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.feeds import LOADER_OPTIONS, load_in_order
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
-from gradsum.worker.session.loader_signals import shield_spawned
+from gradsum.worker.session.loader_signals import shield_loaders
 
 
 class Step(NamedTuple):
@@ -90,6 +90,8 @@ class Batches:
             self._whole, self._order = whole, _Order(getattr(whole, "sampler", whole), seed)
             self.source = ElasticStream(self._order)
             self._loader = DataLoader(stock.dataset, size, **options)
+        if self._loader.num_workers:
+            shield_loaders()
         self.resize(workers)
         self._steps: deque[Step] = deque()
         self._loaded: Iterator[Any] = iter(())
@@ -133,8 +135,7 @@ class Batches:
             self._loaded_for, self._steps = wanted, deque()
             if hasattr(self._loader.dataset, "set_epoch"):
                 self._loader.dataset.set_epoch(epoch)
-            with shield_spawned(self._loader):
-                self._loaded = load_in_order(self._loader, self._plan_batches(self._steps))
+            self._loaded = load_in_order(self._loader, self._plan_batches(self._steps))
         for first in self._loaded:
             step = self._steps.popleft()
             return step, [first, *islice(self._loaded, len(step.own) - 1)]

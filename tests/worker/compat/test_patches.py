@@ -71,13 +71,21 @@ def test_the_private_names_exist(file):
 def test_every_file_with_private_names_is_checked():
     files = {file.stem for file in (targets.ROOT / "worker" / "compat").glob("*.py")}
     others = {"huggingface", "import_hooks", "missing", "patches", "patching", "stack"}
-    checked = {*SOURCES, "last_at_exit"}
+    checked = {*SOURCES, "fork_server", "last_at_exit"}
     assert set(filter(targets.find_private_names, files - others)) == checked
 
 
 def test_the_private_names_of_pyzmq_exist():
     own = {"_function", "_pid"}
     assert targets.find_private_names("last_at_exit") - own <= set(dir(zmq_collector))
+
+
+def test_the_names_of_multiprocessing_exist():
+    for patch in patches.START_PROCESS, patches.CONNECT_TO_FORK_SERVER:
+        for target in patch.targets.split():
+            targets.check_target(target, patch)
+    words = targets.read_words("multiprocessing.forkserver")
+    assert targets.find_private_names("fork_server") <= words
 
 
 def test_the_manual_is_current():

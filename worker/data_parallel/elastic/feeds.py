@@ -7,7 +7,6 @@ import pickle  # noqa: TID251 (only between a process and its own children)
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
 from itertools import chain, islice
 from typing import Any
 
@@ -20,7 +19,6 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.global_batch import Accumulator, GlobalBatch, split_batch
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler, sampler_of
-from gradsum.worker.session.loader_signals import shield_spawned
 from gradsum.worker.steps.parts import Parts
 
 Source = ElasticSampler | ElasticStream
@@ -133,12 +131,10 @@ class Feed:
         source.set_epoch(epoch)
         if isinstance(source, ElasticSampler):
             source.set_layout(self.size, self._total, self._drop_last)
-        shield = shield_spawned(self._loader)
-        with shield if self._client.session.elastic else nullcontext():
-            if not self.is_planned:
-                return ((batch, self.size) for batch in self._loader)
-            steps: deque[tuple[int, list[float]]] = deque()
-            loaded = load_in_order(self._loader, self._plan_batches(steps))
+        if not self.is_planned:
+            return ((batch, self.size) for batch in self._loader)
+        steps: deque[tuple[int, list[float]]] = deque()
+        loaded = load_in_order(self._loader, self._plan_batches(steps))
         return self._group_batches(loaded, steps)
 
     def is_exhausted(self) -> bool:
