@@ -7,7 +7,8 @@ reach during its sum gets a *twin*, which keeps the values that are sent.
   before anything can write to it. Values are compared only if it has moved, which a read such as
   ``numpy()`` also causes.
 - The twin is a real copy, and is always compared, if the gradient must not move: autograd still
-  adds to other parts of its storage, or something outside of torch has its address.
+  adds to other parts of its storage, or something outside of torch has its address. torch also
+  makes a real copy if the gradient was allocated on another CUDA stream than the current one.
 - torch ignores ``record_stream`` for shared memory, so the twin lives until the sum has arrived.
 """
 
@@ -62,7 +63,8 @@ class OwnGradient:
             except RuntimeError:  # torch does not own the memory
                 pass
             else:
-                self._place = _locate(values)
+                if _locate(self._twin) == _locate(values):
+                    self._place = _locate(values)
                 return
         self.watch_copy()
 
