@@ -6,6 +6,7 @@ the file ``go<step>``, and the first process to reach a moment with a file ``kil
 
 import errno
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -155,6 +156,7 @@ def build_model():
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # a new loader would spend 20 s on imports
     os.chdir(os.environ.get("DIRECTORY", "."))
     datasets.disable_progress_bars()
     if "nccl" in WORDS and not STOCK:  # on the simulated device; Accelerate's gathers need it
