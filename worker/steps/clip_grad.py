@@ -131,7 +131,8 @@ def _find_clipping_client(parameters: list[Tensor]) -> Client | None:
     parameters, such as one for each local expert, need not correspond across ranks.
     """
     for table in find_tables(parameters):
-        return table.client
+        host: Client = table.client
+        return host
     # The weights decide, since a rank may have no sparse gradient in this step.
     owners: Iterable[Client | None] = (sparse_tables[p]() for p in parameters if p in sparse_tables)
     for owner in owners:
