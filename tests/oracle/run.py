@@ -3,7 +3,7 @@
 Each test is a job of its own on a service that stands, of 8 processes; those that are skipped then
 are tried with 4. A result is "passed", "skipped" with torch's
 reason, or "failed" with the end of its traceback. Exit code 0: every test that passes with gloo
-passes with gradsum, or is in EXCEPTIONS.
+passes with gradsum, with and without keys, or is in EXCEPTIONS.
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ import unittest
 from pathlib import Path
 from typing import Any, Final
 
+from gradsum.proto.transport.keys import generate
 from tests.oracle.exceptions import EXCEPTIONS
 from tests.support.daemons import running
 from tests.support.frozen_heap import frozen_heap
 
 RANKS: Final = (8, 4)
+WITH_KEYS: Final = "gradsum with keys"
+"""Each rank counts as a machine of its own, so that every call is encrypted."""
 
 
 class Results(unittest.TestResult):
@@ -71,10 +74,14 @@ def on(backend: str, only: list[str], ranks: int) -> dict[str, list[str]]:
     """Run tests on a backend, in a process of its own."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "results.json")
-        env = os.environ | {"ORACLE_BACKEND": backend, "ORACLE_RANKS": str(ranks)}
+        keys = {}
+        if backend == WITH_KEYS:
+            generate(Path(folder, "keys"))
+            backend, keys = "gradsum", {"GRADSUM_KEYS": f"{folder}/keys"}
+        env = os.environ | keys | {"ORACLE_BACKEND": backend, "ORACLE_RANKS": str(ranks)}
         env |= {"GRADSUM_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
         command = [sys.executable, "-m", "tests.oracle.run", "--results", str(file), *only]
-        with running(Path(folder), ranks, 2) as daemons:
+        with running(Path(folder), ranks, 2, env=keys) as daemons:
             subprocess.run(command, env=env | {"GRADSUM_COORDINATOR": daemons.address}, check=True)
         found: dict[str, list[str]] = json.loads(file.read_text())
         return found
@@ -123,12 +130,15 @@ def main() -> int:
     if args.results:
         args.results.write_text(json.dumps(run_tests(args.tests)))
         return 0
-    both = {backend: on_all(backend, args.tests, args.ranks) for backend in ("gloo", "gradsum")}
+    ours = ("gradsum", WITH_KEYS)
+    results = {backend: on_all(backend, args.tests, args.ranks) for backend in ("gloo", *ours)}
     if args.out:
-        args.out.write_text(json.dumps(both, indent=1))
-    for backend, found in both.items():
+        args.out.write_text(json.dumps(results, indent=1))
+    for backend, found in results.items():
         print(f"{backend}: {counts(found)}")
-    worse = compare(both["gloo"], both["gradsum"])
+    worse = []
+    for backend in ours:
+        worse += [f"{backend}: {text}" for text in compare(results["gloo"], results[backend])]
     print("\n".join(worse) or "every test that passes with gloo passes with gradsum")
     return int(bool(worse))
 

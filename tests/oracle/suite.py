@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from _gradsum_autoload import NODE_VARIABLE
+
 BACKEND = os.environ.get("ORACLE_BACKEND", "gloo")
 os.environ.update(BACKEND="gloo", WORLD_SIZE=os.environ.get("ORACLE_RANKS", "3"))
 os.environ.setdefault("TEMP_DIR", "/tmp")
@@ -49,4 +51,6 @@ class Oracle(theirs.TestDistBackend, theirs.DistributedTest._DistTestBase):
     @classmethod
     def _run(cls, rank: int, test_name: str, *rest: Any, **more: Any) -> None:
         torch.set_num_threads(1)
+        if "GRADSUM_KEYS" in os.environ:
+            os.environ[NODE_VARIABLE] = str(rank)
         super()._run(rank, test_name, *rest, **more)  # type: ignore[no-untyped-call]

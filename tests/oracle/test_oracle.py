@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.oracle.run import compare, on
+from tests.oracle.run import WITH_KEYS, compare, on
 
 CHOSEN = """test_DistributedDataParallelCPU_grad_is_view
 test_accumulate_gradients_no_sync_allreduce_with_then_hook test_all_gather_object_subgroup
@@ -14,8 +14,9 @@ test_sparse_all_reduce_sum test_static_graph_api_cpu""".split()
 
 
 @pytest.mark.long
-def test_what_passes_with_gloo_passes_with_gradsum() -> None:
-    found = on("gradsum", CHOSEN, ranks=3)
+@pytest.mark.parametrize("backend", ["gradsum", WITH_KEYS])
+def test_what_passes_with_gloo_passes_with_gradsum(backend) -> None:
+    found = on(backend, CHOSEN, ranks=3)
     assert [name for name, (how, _) in found.items() if how == "passed"] == CHOSEN, compare(
         dict.fromkeys(CHOSEN, ["passed", ""]), found
     )
