@@ -77,7 +77,8 @@ def on(backend: str, only: list[str], ranks: int) -> dict[str, list[str]]:
         keys = {}
         if backend == WITH_KEYS:
             generate(Path(folder, "keys"))
-            backend, keys = "gradsum", {"GRADSUM_KEYS": f"{folder}/keys"}
+            backend = "gradsum"
+            keys = {"GRADSUM_KEYS": f"{folder}/keys", "ORACLE_MACHINES": f"{folder}/machines"}
         env = os.environ | keys | {"ORACLE_BACKEND": backend, "ORACLE_RANKS": str(ranks)}
         env |= {"GRADSUM_LOG_LEVEL": "ERROR", "OMP_NUM_THREADS": "1"}
         command = [sys.executable, "-m", "tests.oracle.run", "--results", str(file), *only]

@@ -51,6 +51,6 @@ class Oracle(theirs.TestDistBackend, theirs.DistributedTest._DistTestBase):
     @classmethod
     def _run(cls, rank: int, test_name: str, *rest: Any, **more: Any) -> None:
         torch.set_num_threads(1)
-        if "GRADSUM_KEYS" in os.environ:
-            os.environ[NODE_VARIABLE] = str(rank)
+        if machines := os.environ.get("ORACLE_MACHINES"):
+            os.environ[NODE_VARIABLE] = f"{machines}/{rank}"  # as a launcher's directory would
         super()._run(rank, test_name, *rest, **more)  # type: ignore[no-untyped-call]
