@@ -190,8 +190,14 @@ class SignaledJob(Cluster):
         if self.phase == "save":
             return held > 0
         if self.phase == "ending":
-            return held > 0 and all(_has_exited(each["pid"]) for each in self.read("started", [1]))
+            return held > 0 and self._has_other_machine_finished()
         return held == 2 * self.setup.workers
+
+    def _has_other_machine_finished(self):
+        if self.setup.is_elastic or self.setup.is_torchrun:  # its launcher waits for machine 0
+            return all(_has_exited(each["pid"]) for each in self.read("started", [1]))
+        # This launcher exits with its workers, and a signal could reach it as Python shuts down.
+        return self.exit_codes[1] is not None
 
     def _has_registered(self, rank):
         return any(member["rank"] == rank for member in self._fetch_status()["members"])
