@@ -234,4 +234,4 @@ def _charge_other_paths(resources: Resources) -> None:
         return started
 
     precede_calls(GradsumGroup, "_forward_sum", charge_tree)
-    wrap_calls(AllReduce, "_start", sum_in_group)
+    wrap_calls(AllReduce, "_start_whole", sum_in_group)
