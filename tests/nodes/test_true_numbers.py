@@ -20,6 +20,7 @@ torch.distributed.init_process_group("gloo")
 optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1)
 for _ in range(5):
     optimizer.step()
+torch.distributed.barrier()  # Gloo fails if one rank exits while the other is still connecting
 torch.distributed.destroy_process_group()
 """
     code, _, err = launch(tmp_path, *OPTIONS, "--", "python", "-c", script)
