@@ -50,7 +50,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         lines.append(printable(f"{verdict.flag.removeprefix('--')}: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
-    if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
+    if (network := (job or {}).get("network")) and network["gradients"]:
         lines.append(_describe_network(network))
     if any(worker.shards_plain for worker in workers):
         lines += _describe_shards(workers, verdict)
@@ -171,11 +171,14 @@ def _explain_traffic(verdict: Verdict | None) -> str:
 def _describe_network(network: Mapping[str, float]) -> str:
     gradients, pushed = network["gradients"], network["gradients_condensed"]
     sums, pulled = network["sums"], network["sums_condensed"]
-    return (
+    text = (
         f"bytes: the job's {format_bytes(gradients)} of gradients took {format_bytes(pushed)} on "
-        f"the network ({pushed / gradients:.0%}), and {format_bytes(sums)} of sums took "
-        f"{format_bytes(pulled)} ({pulled / sums:.0%})"
+        f"the network ({pushed / gradients:.0%})"
     )
+    if sums < gradients / 100:  # in one hop, no sum returns
+        return text
+    share = f"{pulled / sums:.0%}"
+    return f"{text}, and {format_bytes(sums)} of sums took {format_bytes(pulled)} ({share})"
 
 
 def _describe_shards(workers: Sequence[Totals], verdict: Verdict | None) -> Iterator[str]:

@@ -9,6 +9,9 @@ from typing import Final, NamedTuple
 from gradsum.scheduler.members.member import SERVER, Member, MemberState
 from gradsum.scheduler.monitoring.bottleneck import Bottleneck, ShardUsage, Usage, classify
 from gradsum.scheduler.monitoring.network_traffic import (
+    HOPS_BUSY,
+    HOPS_SENDING,
+    HOPS_SENT,
     SHARDS_HOST,
     SHARDS_SENDING,
     SHARDS_SENT,
@@ -29,6 +32,7 @@ NO_QUEUE: Final = 1.5  # bytes in flight for up to this many round trips have me
 MIN_HELD: Final = 3  # samples that must show a sender without credit
 UNMEASURED: Final = LinkReport()
 _SHARDS: Final = (SHARDS_WAITED, SHARDS_HOST, SHARDS_SENDING, SHARDS_SENT)  # as in ShardUsage
+_HOPS: Final = (HOPS_SENT, HOPS_SENDING, HOPS_BUSY)
 
 
 class _Counters(NamedTuple):
@@ -41,6 +45,7 @@ class _Counters(NamedTuple):
     busy: float
     deferred: float
     shards: Sequence[float]
+    hops: Sequence[float]
     load: float
     in_flight: float
     credit: float
@@ -142,8 +147,9 @@ def _read(member: Member) -> _Counters:
     names = ("busy_seconds", "deferred", "in_flight", "credit")
     busy, deferred, in_flight, credit = (read_amount(info.get(name)) for name in names)
     shards = [read_amount(info.get(name)) for name in _SHARDS]
-    gauges = member.load, in_flight, credit
-    return _Counters(member.heard, member.waited, sent, shared, busy, deferred, shards, *gauges)
+    hops = [read_amount(info.get(name)) for name in _HOPS]
+    counters = member.waited, sent, shared, busy, deferred, shards, hops
+    return _Counters(member.heard, *counters, member.load, in_flight, credit)
 
 
 def _measure_members(
@@ -181,7 +187,7 @@ def _measure_member(member: Member, history: Sequence[_Counters], step_rate: flo
     shards = ShardUsage(*(per_second(new - old) for old, new in pairs))
     shared = end.shared - start.shared  # ``uplink`` counts these bytes as if they were condensed
     sent = end.sent - start.sent - shared + shared * read_ratio(member.info)
-    return Usage(
+    usage = Usage(
         member.name,
         member.is_worker,
         waiting=min(per_second(end.waited - start.waited) + shards.waiting, 1.0),
@@ -194,6 +200,14 @@ def _measure_member(member: Member, history: Sequence[_Counters], step_rate: flo
         trip=trip,
         traveling=min(step_rate * trip, 1.0),
         shards=shards,
+    )
+    hop_bytes, sending, busy = (new - old for old, new in zip(start.hops, end.hops, strict=True))
+    if hop_bytes <= max(sent, 0.0):
+        return usage
+    # Most of its sums take one hop, so its connections to the servers say little.
+    rate = hop_bytes / sending if sending > 0 else 0.0
+    return usage._replace(
+        sending=fraction(sending), busy=fraction(busy), uplink=rate, capacity=rate
     )
 
 

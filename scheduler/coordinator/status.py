@@ -17,6 +17,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.waits import waits
 from gradsum.scheduler.monitoring.network_traffic import (
     BYTE_COUNTERS,
+    HOP_BYTES,
     RECEIVED,
     SENT,
     SHARD_COUNTERS,
@@ -80,7 +81,7 @@ def describe(
     if len(everyone) > detailed:
         names = BRIEF if len(everyone) > MAX_WITH_PLAIN else (*BRIEF, *BYTE_COUNTERS)
         if len(everyone) <= MAX_WITH_SHARDS:
-            names = (*names, *SHARD_COUNTERS)
+            names = (*names, *SHARD_COUNTERS, *HOP_BYTES)
         for entry in everyone:
             entry["info"] = _brief(entry["info"], names)
     if snapshot["members"]:

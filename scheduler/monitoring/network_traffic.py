@@ -26,6 +26,13 @@ SHARDS_HOST: Final = "shards_host"  # the part of those in which it worked on th
 SHARDS_SENDING: Final = "shards_sending"  # its busiest connection had data in flight
 SHARD_COUNTERS: Final = (SHARDS_PLAIN, SHARDS_SENT, GATHER_CACHE, SHARDS_WAITED, SHARDS_HOST)
 
+# What a worker reports of its sums in one hop.
+HOPS_PLAIN: Final = "hops_plain"  # the bytes that it has sent to other machines
+HOPS_SENT: Final = "hops_sent"  # what those took on the link
+HOPS_BUSY: Final = "hops_busy"  # the seconds for which its thread has worked on them
+HOPS_SENDING: Final = "hops_sending"  # the seconds for which its connections had data in flight
+HOP_BYTES: Final = (HOPS_PLAIN, HOPS_SENT)
+
 
 class TcpBytes(NamedTuple):
     """Payload bytes that went over TCP: their own size, and what they took on the link."""
@@ -74,11 +81,13 @@ def read_tcp_bytes(info: Mapping[str, Any], *names: str) -> TcpBytes | None:
             case [int(moved), int(plain), int(shared)] if 0 <= shared <= min(moved, plain):
                 if not isinstance(moved, bool):
                     found.append((plain - shared, moved - shared))
+    if "pushed" in names and HOPS_PLAIN in info:  # these gradients need no sums in return
+        found.append((int(read_amount(info[HOPS_PLAIN])), int(read_amount(info.get(HOPS_SENT)))))
     return TcpBytes(*map(sum, zip(*found, strict=True))) if found else None
 
 
 def read_traffic(info: Mapping[str, Any]) -> NetworkTraffic | None:
-    """Return a worker's or relay's traffic with its servers, or None if it does not report it."""
+    """Return a worker's or relay's traffic for sums, or None if it does not report it."""
     pushed, pulled = read_tcp_bytes(info, "pushed"), read_tcp_bytes(info, "pulled")
     return None if pushed is None or pulled is None else NetworkTraffic(*pushed, *pulled)
 

@@ -4,10 +4,11 @@ Rules:
 
 - Calls have no names. A call is identified by its group, dtype, number of elements and call count
   (V2); every rank must make the same calls in the same order, as for all collectives.
-- Calls of equal size rotate through MAX_IN_FLIGHT names, so they do not wait for each other. The
-  names of a group share one reservation of the servers' memory (``MemoryReservation``).
 - A call of all workers is a fence point. A call of a smaller group is not, since the groups make
   different numbers of calls.
+- A call takes one hop if that is faster (one_hop.py). The remaining rules are for the servers.
+- Calls of equal size rotate through MAX_IN_FLIGHT names, so they do not wait for each other. The
+  names of a group share one reservation of the servers' memory (``MemoryReservation``).
 - Names last as long as the job, so only a group's first lengths get their own. Any later one is
   summed in parts of common lengths (split_sums.py). That depends only on the order of the calls.
 
@@ -33,11 +34,13 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.calls.chunked_sums import ChunkedSums, HandleGroup, Series, flatten
+from gradsum.worker.calls.chunked_sums import ChunkedSums, Series
+from gradsum.worker.calls.chunks import HandleGroup, flatten
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.lengths import NameBudget, split_length
 from gradsum.worker.calls.memory_forecast import check_host_memory
+from gradsum.worker.calls.one_hop import OneHop, sum_in_one_hop
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import pool_of
 from gradsum.worker.calls.split_sums import SplitSum
@@ -46,9 +49,10 @@ from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import NULL_TIMER
 from gradsum.worker.protocol.handle import Handle as TimedHandle
-from gradsum.worker.tensors.host_buffers import Staging
+from gradsum.worker.tensors.host_buffers import Staging, shared_staging
 from gradsum.worker.tensors.lanes import lanes_of
-from gradsum.worker.tensors.staging import inbound_stream
+from gradsum.worker.tensors.sinks import TensorSink
+from gradsum.worker.tensors.staging import PushSource, inbound_stream, stage_tensor
 from gradsum.worker.tensors.wire_bytes import (
     SUMMABLE,
     dtype_name,
@@ -123,6 +127,9 @@ class AllReduce:
         self._calls: dict[str, int] = {}  # by the dtype and length, as in a name
         self.separates_devices = False
         """Whether CPU tensors have an order of their own, as with Gloo beside NCCL."""
+        self.one_hop: OneHop | None = None
+        """Takes the sums that it accepts, in place of the servers."""
+        self._staging = shared_staging()
         self._budgets: dict[str, NameBudget] = defaultdict(partial(NameBudget, _MAX_NAMED_BYTES))
         self._ignores_compression = client.session.settings.compression != "none"
 
@@ -144,6 +151,8 @@ class AllReduce:
     def abort(self, error: GradsumError) -> None:
         """Fail the group's pending and later sums, also those of its models. The job goes on."""
         prefixes = f"{self.name}/", f"{self.name} "
+        if self.one_hop is not None:
+            self.one_hop.abandon(prefixes, error)
         self._client.session.abandon_sums(prefixes, error, were_steps=not self.ranks)
 
     @classmethod
@@ -181,9 +190,21 @@ class AllReduce:
             warn_uncompressed(self._client)
         place = "cpu " if self.separates_devices and tensor.is_cpu else ""
         kind = tensor.dtype, require_dense(tensor, "all_reduce").numel()
+        if series is None and self.one_hop and self.one_hop.accepts(self.ranks, tensor.nbytes):
+            return self._start_in_one_hop(self.one_hop, tensor, place, average)
         if self._budgets[place].admit(kind, MAX_IN_FLIGHT, MAX_IN_FLIGHT * tensor.nbytes):
             return self._start_all([tensor], place, average, staging, series)[0]
         return self._start_in_parts(tensor, place, average, series)
+
+    def _start_in_one_hop(
+        self, one_hop: OneHop, tensor: torch.Tensor, place: str, average: bool
+    ) -> Sum:
+        spec = spec_of(f"{self.name}/{_describe_kind(tensor, place)}", tensor, self._policy)
+
+        def stage(chunk: torch.Tensor) -> tuple[TensorSink, PushSource]:
+            return stage_tensor(chunk, spec, chunk, average, self._staging)
+
+        return sum_in_one_hop(one_hop, tensor, spec, stage, average=average)
 
     def _start_in_parts(
         self, tensor: torch.Tensor, place: str, average: bool, series: Series | None
@@ -234,10 +255,14 @@ class AllReduce:
 
     def _take_name(self, tensor: torch.Tensor, label: str) -> TensorSpec:
         """Count a sum, and return the spec of the name whose turn it is."""
-        kind = f"{label}{dtype_name(tensor.dtype)}x{tensor.numel()}"
+        kind = _describe_kind(tensor, label)
         calls = self._calls[kind] = self._calls.get(kind, 0) + 1
         spec = spec_of(f"{self.name}/{kind}.{calls % MAX_IN_FLIGHT}", tensor, self._policy)
         return spec._replace(shape=(tensor.numel(),))
+
+
+def _describe_kind(tensor: torch.Tensor, label: str) -> str:
+    return f"{label}{dtype_name(tensor.dtype)}x{tensor.numel()}"
 
 
 def warn_uncompressed(client: Client) -> None:

@@ -48,6 +48,8 @@ class Client:
         self._policies: dict[str, Policy] = {}
         self.turns: dict[str, int] = {}
         """The number of calls of each kind; see ``turn``."""
+        self.one_hop_count = 0
+        """The sums of all ranks that have taken one hop, and so have no entry."""
         self._warnings: set[str] = set()
         self._lock = threading.Lock()
         strict.follow_session(session)
@@ -156,7 +158,7 @@ class Client:
 
     def count_sums(self) -> int:
         """Return how many sums of all ranks this one has started since ``catch_up``."""
-        return sum(
+        return self.one_hop_count + sum(
             entry.count - max(entry.spec.first - 1, self.session.begun(entry.key))
             for entry in list(self._entries.values())
             if entry.spec.policy == _DEFAULT

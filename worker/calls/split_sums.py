@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import GradsumError, MismatchError
-from gradsum.worker.calls.chunked_sums import Chunks, HandleGroup
+from gradsum.worker.calls.chunks import Chunks, HandleGroup
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.negotiation import are_alike, count_description
 from gradsum.worker.interfaces import Session

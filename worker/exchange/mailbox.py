@@ -63,6 +63,7 @@ from gradsum.worker.exchange.outbox import Outbox
 
 FOREGROUND: Final = 0
 BACKGROUND: Final = 1
+SUM_LANES: Final = range(1, 2)
 _LANES: Final = FOREGROUND, BACKGROUND
 _CALLBACKS: Final = len(_LANES)  # the index of the first callback among the tickets of a permit
 _TICKETS: Final = 2 * len(_LANES)
@@ -317,6 +318,12 @@ class Mailbox:
             yield
         finally:
             self._end_reading()
+
+    def wake_reader(self) -> None:
+        """End the wait of the threads in ``read``, or else the next one."""
+        with self._turn:
+            if not self._is_closed:
+                os.eventfd_write(self._wake_reader, 1)
 
     def _end_reading(self) -> None:
         self._reader = None

@@ -37,7 +37,8 @@ class Completions:
         self._job = job
         self._fail = fail
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._submitted = 0  # written by the I/O thread only, which takes no lock
+        self._submitted = 0
+        self._submitting = threading.Lock()  # sums in one hop end on a thread of their own
         self._finished = 0
         self._moved = (-1, 0.0)  # the value of ``_finished`` at its last change, and the time
         self._is_stalled = False
@@ -77,8 +78,9 @@ class Completions:
 
     def submit(self, work: Callable[[], None]) -> None:
         """Queue work for the completion thread."""
-        self._submitted += 1
-        self._queue.put(work)
+        with self._submitting:
+            self._submitted += 1
+            self._queue.put(work)
 
     def _finish(self, op: Op, defer: Callable[[Callable[[], None]], None] | None) -> None:
         handle = op.handle

@@ -19,6 +19,7 @@ from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.events import Abandon
 from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
+from gradsum.worker.protocol.rounds import Op
 
 
 class DriftError(MismatchError):
@@ -71,6 +72,7 @@ class JobState:
         self.entered = threading.Event()
         self.ended = threading.Event()
         self.handles: set[Handle] = set()
+        self.one_hop: dict[Op, None] = {}  # the pending sums that no server sees, oldest first
         self._futures: set[Future] = set()
         self.refusals: dict[str, GradsumError] = {}  # by tensor name
         self.abandoned: list[Abandon] = []
@@ -188,6 +190,14 @@ class JobState:
         finally:
             if future.done():  # else the caller may wait again
                 self._futures.discard(future)
+
+    def track_one_hop(self, op: Op) -> None:
+        """Track a sum that another thread runs, so that it is reported and ends with the job."""
+        self.called = op.since = time.monotonic()
+        self.one_hop[op] = None
+        self.handles.add(handle := op.handle)
+        if error := self.refused(op.name):  # the job may have failed before the handle was added
+            self.finish(handle, error)
 
     def finish(self, handle: Handle, error: GradsumError | None = None) -> None:
         """Complete a handle, or fail it with ``error``, and stop tracking it."""

@@ -99,18 +99,20 @@ class Recorder(FlightRecorder):
             case _:  # Pause, Resume, Join, FailTensor, Abandon
                 self.note(type(event).__name__.lower())
 
-    def dump(self, reason: str, core: Core, idle: float, step: int) -> None:
+    def dump(
+        self, reason: str, core: Core, idle: float, step: int, one_hop: Sequence[Op] = ()
+    ) -> None:
         """Write the flight record, a log of recent protocol events, to a file.
 
         ``idle`` is the seconds since a training thread last called gradsum. ``step`` counts the
-        points passed at which the plan may change.
+        points passed at which the plan may change. ``one_hop`` has the pending sums of that kind.
         """
         plan = core.plan
         if plan is None:  # not in a job yet, so there is nothing that a record could explain
             return
 
         def about() -> dict[str, Any]:
-            waiting = core.operations.waiting()
+            waiting = sorted([*core.operations.waiting(), *one_hop], key=lambda op: op.since)
             return {
                 "coordinator": plan.message.coordinator,
                 "job": plan.job,

@@ -14,15 +14,17 @@ import time
 from typing import Final
 
 from gradsum.errors import GradsumError
-from gradsum.proto.control import Dump
+from gradsum.proto.control import Dump, LongestWait
 from gradsum.repeated_warning import Reminder
+from gradsum.scheduler.monitoring.network_traffic import HOPS_SENT
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import describe_missing
-from gradsum.worker.protocol.operations import MAX_SCANNED
+from gradsum.worker.protocol.operations import MAX_SCANNED, describe_long_wait
+from gradsum.worker.protocol.rounds import Op
 
 WARNING_BACKOFF: Final = (1.0, 6.0, 24.0, 120.0)
 """Intervals between warnings about the same wait, in units of the setting ``stall_warning``."""
@@ -58,23 +60,34 @@ class Watchdog:
 
     def last_progress(self, core: Core, now: float) -> float:
         """Return when transfers last made progress or were idle, in monotonic seconds."""
-        waiting = core.operations.list_oldest()
+        waiting = self._add_one_hop(core.operations.list_oldest())
         counters = core.counters
         mark: tuple[float, ...] = (
             counters["pushed"],
             counters["pulled"],
+            self._job.notes.get(HOPS_SENT, 0),
             waiting[0].since if waiting else 0.0,
         )
         if mark != self._mark or not (waiting or self._job.step_gate.blocking_fence()):
             self._mark, self._moved = mark, now
         return self._moved
 
+    def _add_one_hop(self, waiting: list[Op]) -> list[Op]:
+        """Return operations of the servers together with the sums in one hop, oldest first."""
+        return sorted([*waiting, *list(self._job.one_hop)], key=lambda op: op.since)
+
+    def find_longest_wait(self, core: Core, now: float) -> LongestWait | None:
+        """Describe the oldest pending operation, unless it is too young to be reported."""
+        waits = [core.operations.longest_wait(now)]
+        waits += [describe_long_wait(op, now) for op in list(self._job.one_hop)[:1]]
+        return max(filter(None, waits), default=None)
+
     def check_stalls(self, core: Core, now: float) -> None:
         """Warn about slow operations and fail those that timed out.
 
         The timeout in ``Handle.wait`` does not cover operations that only have a callback.
         """
-        waiting = core.operations.list_oldest()
+        waiting = self._add_one_hop(core.operations.list_oldest())
         if not waiting or now - waiting[0].since < self._stall:
             self._late_since = None
         elif self._late_since is None:
@@ -86,9 +99,9 @@ class Watchdog:
         warns = since is not None and not is_explained and self._reminder.due(since, now)
         self._skips -= 1
         if warns or self._skips < 0:
-            waiting = core.operations.waiting()
+            waiting = self._add_one_hop(core.operations.waiting())
             self._skips = len(waiting) // MAX_SCANNED
-        if warns:
+        if warns and waiting:
             oldest = waiting[0]
             others = f" and {len(waiting) - 1} more" if len(waiting) > 1 else ""
             warning = (
@@ -135,4 +148,6 @@ class Watchdog:
         """Write the flight record, a log of recent protocol events, to a file."""
         core, job = self._server_io.core, self._job
         if core is not None:
-            self._recorder.dump(reason, core, job.idle_for(now), job.step_gate.step)
+            self._recorder.dump(
+                reason, core, job.idle_for(now), job.step_gate.step, list(job.one_hop)
+            )

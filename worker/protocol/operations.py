@@ -246,10 +246,7 @@ class Operations:
         """Describe the oldest pending operation, or return None if it is younger than LONG."""
         begun = (op for ops in islice(self._ops.values(), MAX_SCANNED) for op in ops.values())
         oldest = min(begun, key=lambda op: op.since, default=None)
-        if oldest is None or now - oldest.since < LONG:
-            return None
-        ranks = (oldest.missing or ())[:MAX_WAIT_RANKS]
-        return LongestWait(now - oldest.since, oldest.name[:MAX_WAIT_NAME], ranks)
+        return None if oldest is None else describe_long_wait(oldest, now)
 
     def progress(self, op: Op) -> Progress:
         """Return the progress of a pending operation, for diagnosing stalls."""
@@ -317,6 +314,13 @@ class Operations:
     def _is_submitted(self, key: int, version: int) -> bool:
         op = self._ops.get(key, {}).get(version)
         return op is not None and op.ready is None
+
+
+def describe_long_wait(op: Op, now: float) -> LongestWait | None:
+    """Describe a pending operation for a heartbeat, or return None if it is younger than LONG."""
+    if now - op.since < LONG:
+        return None
+    return LongestWait(now - op.since, op.name[:MAX_WAIT_NAME], (op.missing or ())[:MAX_WAIT_RANKS])
 
 
 def gone_error(

@@ -8,7 +8,7 @@ open round, so version v + 1 waits for the sum of v (V2). A Flight is one slice 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
 from gradsum.proto import data
@@ -17,6 +17,9 @@ from gradsum.proto.dtypes import CODES, code_of, dense
 from gradsum.scheduler.plan.policy import STATE, SUM
 from gradsum.scheduler.plan.slicing import Slice, Unit
 from gradsum.worker.protocol.phases import TRANSITIONS, Phase, Trigger
+
+NO_KEY: Final = -1
+"""The key of a sum in one hop, whose name is not registered."""
 
 Allocate = Callable[[int], memoryview]
 """A function that allocates the given number of writable bytes."""

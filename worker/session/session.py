@@ -47,7 +47,7 @@ from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.events import Abandon, Join
 from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import Op, Ready, Sink
+from gradsum.worker.protocol.rounds import NO_KEY, Op, Ready, Sink
 from gradsum.worker.session.activity import ActivityMonitor
 from gradsum.worker.session.drain import Drain
 from gradsum.worker.session.exit_report import exit_report
@@ -386,7 +386,7 @@ class Session:
         for thread in threads:
             if wait := self._waits.requests.get(thread):
                 return wait
-            if (op := self.job.waited.blocked.get(thread)) is not None:
+            if (op := self.job.waited.blocked.get(thread)) is not None and op.key != NO_KEY:
                 return describe_wait(op, self._specs[op.key][0], self.ranks)
         return None
 

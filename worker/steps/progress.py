@@ -21,7 +21,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from _gradsum_autoload import NODE_VARIABLE
 from gradsum.errors import UsageError
-from gradsum.scheduler.monitoring.network_traffic import SHARD_COUNTERS
+from gradsum.scheduler.monitoring.network_traffic import HOPS_PLAIN, SHARD_COUNTERS
 from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, FORWARDED, TRAINED
 from gradsum.system.progress_file import (
     NOTHING,
@@ -160,6 +160,7 @@ class StepCounter(Resource):
     def _report(self) -> Totals:
         core, steps = self._session.io_thread.core, self._tally.steps
         served = 0 if core is None else core.links.plain_bytes_sent
+        served += self._session.job.notes.get(HOPS_PLAIN, 0)
         forwarded = traffic.forwarded - self._earlier.forwarded
         carried = traffic.carried - self._earlier.carried
         shards = (self._session.job.notes.get(name, 0) for name in SHARD_COUNTERS)

@@ -48,6 +48,9 @@ GATHER_THREAD: Final = "gradsum-gathers"
 TRANSFER_THREAD: Final = "gradsum-transfers"
 """The name of the threads that continue the sends and receives of process groups."""
 
+SUM_THREAD: Final = "gradsum-sums"
+"""The name of the thread that runs the sums in one hop."""
+
 _OWN_THREADS: Final = (
     IO_THREAD,
     COMPLETION_THREAD,
@@ -56,6 +59,7 @@ _OWN_THREADS: Final = (
     SCATTER_THREAD,
     GATHER_THREAD,
     TRANSFER_THREAD,
+    SUM_THREAD,
 )
 
 RELAXED: Final = 2

@@ -259,6 +259,7 @@ class ModelCalls:
                     tensor.device,
                     self._store,
                     may_reduce=not is_sharded,
+                    one_hop=self._sums.one_hop,
                 )
             series = self._series[is_sharded]
             if isinstance(series, GpuSums):

@@ -30,7 +30,7 @@ import torch
 import torch.distributed as dist
 
 from gradsum.worker.calls.aliasing import find_span
-from gradsum.worker.calls.chunked_sums import HandleGroup
+from gradsum.worker.calls.chunks import HandleGroup
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import unwrap_result
 from gradsum.worker.data_parallel.backend.async_scatters import ScatterWork

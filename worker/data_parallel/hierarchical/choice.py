@@ -22,6 +22,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.chunked_sums import ChunkedSums
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import is_auto, request_direct_route
+from gradsum.worker.calls.one_hop import OneHop
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums, Order
 from gradsum.worker.data_parallel.hierarchical.ranks import (
@@ -124,6 +125,7 @@ def choose_series(
     *,
     may_reduce: bool = True,
     is_dense: bool = True,
+    one_hop: OneHop | None = None,
 ) -> GpuSums | ChunkedSums:
     """Return the series of ``ranks``, or with () of the whole job.
 
@@ -137,24 +139,26 @@ def choose_series(
         is_crowded = len({seat.machine for seat in seats.values()}) < len(seats)
         if is_crowded and device.type == "cuda":
             _explain_seats(client, seats, is_sharded=not may_reduce)
-        return ChunkedSums(client)
+        return ChunkedSums(client, one_hop=one_hop)
     first, size = seats[machines.column[0]], len(machines.here)
     index, count = machines.here.index(session.rank), size
     if size < first.local_size and first.local_rank < first.local_size:  # other groups beside it
         index, count = first.local_rank, first.local_size
     if count == 1:
-        return ChunkedSums(client)
+        return ChunkedSums(client, one_hop=one_hop)
     if size > 1 and not is_dense:
         explain_relay(client, _SPARSE, _OMIT_SPARSE)
-        return ChunkedSums(client)
+        return ChunkedSums(client, one_hop=one_hop)
     if size > 1 and not may_reduce:
         explain_relay(client, _LOCAL_REPLICAS, _SHARD)
-        return ChunkedSums(client)
+        return ChunkedSums(client, one_hop=one_hop)
     route = make_shard_route(index, count)
     if size == 1:
         request_direct_route(client)
-        return ChunkedSums(client, route)
-    return _sum_on_gpus(client, name, machines, Policy(ranks=ranks), device, route, store)
+        return ChunkedSums(client, route, one_hop)
+    return _sum_on_gpus(
+        client, name, machines, Policy(ranks=ranks), device, route, store, one_hop=one_hop
+    )
 
 
 def _describe_settings(client: Client) -> str:
@@ -244,15 +248,18 @@ def _sum_on_gpus(
     store: Store | None = None,
     *,
     uses_gloo: bool = False,
+    one_hop: OneHop | None = None,
 ) -> GpuSums:
     is_spread = len(machines.rows) > 1
     if is_spread:
         request_direct_route(client)
     if client.session.rank == 0 and not uses_gloo and not client.turn("note on GPU sums"):
-        rest = "each sends its part to the servers" if is_spread else "they need no server"
+        rest = "each sends only its part" if is_spread else "they need no server"
         log.info("the %d GPUs of a machine sum with NCCL first; %s", len(machines.here), rest)
     attendance = Attendance(client, name, machines, policy)
-    return GpuSums(client, machines, device, store, route, attendance, uses_gloo=uses_gloo)
+    return GpuSums(
+        client, machines, device, store, route, attendance, uses_gloo=uses_gloo, one_hop=one_hop
+    )
 
 
 def choose_node_series(

@@ -31,9 +31,11 @@ from gradsum.proto.dtypes import HALVES
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.backward_calls import backward_calls
-from gradsum.worker.calls.chunked_sums import ChunkedSums, flatten
+from gradsum.worker.calls.chunked_sums import ChunkedSums
+from gradsum.worker.calls.chunks import flatten
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.one_hop import OneHop
 from gradsum.worker.compat.autograd import will_accumulate
 from gradsum.worker.data_parallel.hierarchical.attendance import Attendance, Gaps
 from gradsum.worker.data_parallel.hierarchical.communicators import lease_communicator
@@ -98,6 +100,7 @@ class GpuSums:
         route: The route of this rank's shards.
         attendance: Counts the ranks of each pass, under ``local=auto``. None for ``local=group``.
         uses_gloo: Whether this machine's ranks sum on the host instead of with NCCL.
+        one_hop: Takes the shards that it accepts, in place of the servers.
 
     Attributes:
         timeout: Replaces ``stall_timeout``.
@@ -117,6 +120,7 @@ class GpuSums:
         attendance: Attendance | None,
         *,
         uses_gloo: bool = False,
+        one_hop: OneHop | None = None,
     ) -> None:
         self.timeout: float | None = None
         self.order = Order.FIXED
@@ -131,7 +135,7 @@ class GpuSums:
         self._uses_gloo = uses_gloo
         self._store = store
         self._machine: Collectives | None = None
-        self._shards = ChunkedSums(client, route)
+        self._shards = ChunkedSums(client, route, one_hop)
         self._attendance = attendance
         self._is_whole = True  # whether all ranks of this machine take part in this pass
         self._expected: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()

@@ -51,6 +51,7 @@ class Terms(NamedTuple):
     staging_bytes: int
     level: int
     encrypts: bool = False
+    allows_one_hop: bool = False
 
 
 def find_budget(terms: Sequence[Terms]) -> int:
@@ -95,7 +96,8 @@ def gather_terms(client: Client, place: bytes) -> Mapping[int, Terms]:
     session, settings = client.session, client.session.settings
     sizes = memory().total, settings.gather_cache_bytes, settings.staging_bytes
     level = condensing.find_level(settings.condense)
-    own = Terms(place, machine() or place.hex(), *sizes, level, settings.encrypts)
+    allows_one_hop = settings.one_hop and not settings.site and not session.elastic
+    own = Terms(place, machine() or place.hex(), *sizes, level, settings.encrypts, allows_one_hop)
     return {rank: Terms(*each) for rank, each in session.gather("collectives", own).items()}
 
 
@@ -105,6 +107,8 @@ class ShardedJob:
     Attributes:
         places: The machine of each rank.
         encrypts: Whether any rank requires encryption.
+        allows_one_hop: Whether all ranks let sums go past the servers.
+        remote_addresses: Those of the ranks on other machines.
         level: The level of condensing that all ranks support.
         staging_bytes: The smallest value of that setting, or less if a machine has little memory.
     """
@@ -113,6 +117,7 @@ class ShardedJob:
         own = terms[client.session.rank]
         place = own.place
         self.encrypts = any(each.encrypts for each in terms.values())
+        self.allows_one_hop = all(each.allows_one_hop for each in terms.values())
         self.client = client
         self.places = {rank: each.place for rank, each in terms.items()}
         self.level = min(each.level for each in terms.values())
@@ -127,6 +132,7 @@ class ShardedJob:
         client.session.gather("shards connected", None)  # no rank starts if any pair has failed
         addresses = self.peers.mailbox.addresses
         remote = {each for rank, each in addresses.items() if self.places[rank] != place}
+        self.remote_addresses = remote
         self.meter = Meter(client.session.notes, remote)
         self._local_size = list(self.places.values()).count(place)
         self._budget = find_budget(list(terms.values()))

@@ -28,7 +28,7 @@ _LINK_INTERVAL: Final = 0.1  # seconds between two readings of the connections
 _SEARCH_INTERVAL: Final = 256  # readings between two searches for connections, fewer at the start
 
 
-class _Links:
+class Links:
     """This process's TCP connections to the addresses ``remote``. Some are dialed on demand."""
 
     def __init__(self, remote: Container[tuple[str, int]]) -> None:
@@ -66,7 +66,7 @@ class Meter:
         self._changed = self._links_read = time.monotonic()
         self._stalled = 0.0  # seconds in which the script waited and all exchanges received
         self._lock = threading.RLock()  # a signal handler may make a call
-        self._links = _Links(remote)
+        self._links = Links(remote)
 
     @contextmanager
     def measure(self, activity: Activity) -> Iterator[None]:

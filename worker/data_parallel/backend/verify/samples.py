@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gradsum.worker.calls.chunked_sums import flatten
+from gradsum.worker.calls.chunks import flatten
 from gradsum.worker.compat.c10d import unwrap_result
 from gradsum.worker.compat.fsdp import Part
 from gradsum.worker.data_parallel.backend.verify import values
