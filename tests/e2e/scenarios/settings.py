@@ -36,7 +36,7 @@ OF_SESSION = """coordinator job rank world_size local_rank local_size restart_co
     payload_threads owner private_key""".split()
 """These act below all front ends."""
 OF_ONE_CALL = """collectives compare differentiable drop_in gather_cache_bytes
-    compare_all divide_last nonblocking override_backend survivor_saves table_servers
+    compare_all divide_last nonblocking one_hop override_backend survivor_saves table_servers
     verify""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
 OF_SERVICE = {
