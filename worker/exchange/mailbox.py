@@ -8,8 +8,8 @@ The connections have the handshake and the protection of those to servers (C3), 
 connection: both ends derive the permit from X25519 keys that they have gathered through the
 coordinator, whose journal therefore holds no secret.
 
-The first background message to a rank opens a second connection, so that other messages do not
-queue behind such messages. Each of these two lanes keeps its own order.
+A lane is a connection with an order of its own, which is opened at its first message. Background
+messages have one, so that others do not queue behind them, and sums spread over several.
 
 The thread that waits for a message reads the socket itself, which saves a thread switch.
 """
@@ -63,10 +63,11 @@ from gradsum.worker.exchange.outbox import Outbox
 
 FOREGROUND: Final = 0
 BACKGROUND: Final = 1
-_LANES: Final = FOREGROUND, BACKGROUND
+SUM_LANES: Final = range(2, 18)
+_LANES: Final = FOREGROUND, BACKGROUND, *SUM_LANES
 _CALLBACKS: Final = len(_LANES)  # the index of the first callback among the tickets of a permit
 _TICKETS: Final = 2 * len(_LANES)
-_CALL_BACK: Final = ("call back",)  # asks for the callback of the background lane
+_CALL_BACK: Final = "call back"  # asks for the callback of a further lane
 
 _HANDSHAKE_POLL: Final = 0.002  # seconds between looks at both pollers while connecting
 
@@ -203,8 +204,8 @@ class Mailbox:
             self._outboxes[lane].dial(rank, self._prepare_dial(rank, lane, retries))
         elif rank not in self._callback_outboxes[lane].used:
             self._callback_outboxes[lane].used.add(rank)
-            if lane == BACKGROUND:
-                self.send(rank, _CALL_BACK)
+            if lane != FOREGROUND:
+                self.send(rank, (_CALL_BACK, lane))
 
     def _call_back(self, rank: int, lane: int, *, retries: bool = True) -> None:
         dial = self._prepare_dial(rank, _CALLBACKS + lane, retries)
@@ -400,8 +401,8 @@ class Mailbox:
         if parcel is None:
             return
         self.dial(rank)  # so that the sender is told of this rank's exit
-        if parcel[0] == _CALL_BACK:
-            self._call_back(rank, BACKGROUND)
+        if parcel[0][0] == _CALL_BACK:
+            self._call_back(rank, parcel[0][1])
         else:
             self._deliver(rank, *parcel)
 

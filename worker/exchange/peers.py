@@ -19,7 +19,7 @@ import math
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -199,9 +199,17 @@ class Peers:
         frames: Sequence[Any] = (),
         lane: int = FOREGROUND,
     ) -> None:
-        """Queue a copy of a message without blocking. A channel must keep to one ``lane``."""
+        """Queue a copy of a message without blocking. Each ``lane`` keeps its own order."""
         self._count_message(rank, channel)
         self._post(rank, ("data", channel, value), frames, lane)
+
+    def open_lanes(self, rank: int, lanes: Iterable[int]) -> None:
+        """Start to connect lanes without blocking, so that their first messages do not wait."""
+        try:
+            for lane in () if rank in self._exited else lanes:
+                self.mailbox.dial(rank, lane)
+        except ConfigError as error:  # no file is left for a new connection
+            self.fail(error)
 
     def _count_message(self, rank: int, channel: str) -> None:
         self._sent[rank, channel] += 1

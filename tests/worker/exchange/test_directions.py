@@ -82,7 +82,7 @@ def test_a_closed_rank_exchanges_with_all_on_both_lanes(run, monkeypatch, settin
             for payload in payloads:
                 for rank, lane in own:
                     assert bytes(*receive(peers, rank, str(lane)).frames) == payload
-        return [sorted(each.proven) for each in peers.mailbox._callback_outboxes]
+        return [sorted(each.proven) for each in peers.mailbox._callback_outboxes[:2]]
 
     assert run(work, closed=[2], **settings) == [[[2], [2]], [[2], [2]], [[], []]]
 
