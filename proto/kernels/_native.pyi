@@ -102,7 +102,7 @@ def bind_aegis(encrypt: int, decrypt: int, /) -> None:
     """Set the addresses of libaegis's ``aegis128x2_encrypt`` and ``aegis128x2_decrypt``."""
 
 class Message:
-    """The memory of a received body; the ``obj`` of its memoryview."""
+    """The memory of a received or kept body; the ``obj`` of its memoryview."""
 
     unsealed: int
     """The message number with which ``run`` has decrypted it; -1 if that failed, 0 if not tried."""
@@ -156,6 +156,13 @@ class Pump:
 
     def send(self, index: int, route: bytes, head: bytes, body: Any, /) -> bool:
         """Send a message, and return False if that is known to fail."""
+
+    def send_and_keep(self, index: int, route: bytes, head: bytes, body: Any, /) -> Message:
+        """Send like ``send``, and return a buffer that shares the body's memory with libzmq.
+
+        It is empty until the queued work is done. Then it has the condensed and sealed bytes, even
+        if the connection has failed.
+        """
 
     def has_failed(self, index: int, /) -> bool:
         """Return whether a connection that must keep its order has refused a message."""

@@ -19,6 +19,7 @@ typedef struct {
     int source;
     Condenser *condenser; /* SEND: it yields the body, which `count` does not include yet */
     Loan *loan;           /* of a shared Condenser that needs no cipher, until libzmq has it */
+    Message *keeper;      /* SEND: it gets a share of the body as it is sent, or is NULL */
     bool has_secret, seal_failed, lacks_body;
     bool is_refused;    /* by a ROUTER, so that it still has its route */
     bool is_delegated;  /* to a payload thread */

@@ -18,6 +18,7 @@ static struct {
     int (*msg_recv)(zmq_msg_t *, void *, int);
     int (*msg_close)(zmq_msg_t *);
     int (*msg_move)(zmq_msg_t *, zmq_msg_t *);
+    int (*msg_copy)(zmq_msg_t *, zmq_msg_t *);
     void *(*msg_data)(zmq_msg_t *);
     size_t (*msg_size)(const zmq_msg_t *);
     int (*msg_more)(const zmq_msg_t *);
@@ -28,12 +29,13 @@ static struct {
 static PyObject *bind_zmq(PyObject *Py_UNUSED(module), PyObject *args) {
     static const char *const names[] = {
         "zmq_msg_init", "zmq_msg_init_size", "zmq_msg_init_data", "zmq_msg_send",
-        "zmq_msg_recv", "zmq_msg_close",     "zmq_msg_move",      "zmq_msg_data",
-        "zmq_msg_size", "zmq_msg_more",      "zmq_msg_get",       "zmq_getsockopt"};
+        "zmq_msg_recv", "zmq_msg_close",     "zmq_msg_move",      "zmq_msg_copy",
+        "zmq_msg_data", "zmq_msg_size",      "zmq_msg_more",      "zmq_msg_get",
+        "zmq_getsockopt"};
     return bind_functions(args, names, &zmq, sizeof zmq);
 }
 
-/* -- Message: a received body as a writable Python buffer ------------------------------------- */
+/* -- Message: a received or kept body as a writable Python buffer ----------------------------- */
 
 typedef struct {
     PyObject_HEAD

@@ -102,6 +102,8 @@ static bool run_job(Pump *pump, Job *job) {
     if (pump->seal_failed) return false; /* the body may be plaintext, or uninitialized memory */
     Source *source = &pump->sources[job->source];
     if (job->lacks_body && !(source->flags & ROUTED)) source->has_failed = true;
+    /* This copies no bytes: libzmq counts the references to a body. */
+    if (job->keeper && !job->lacks_body) zmq.msg_copy(&job->keeper->part, &job->parts[job->count - 1]);
     return !job->lacks_body && !follows_refusal(pump, job) &&
            send_parts(source, job->parts, job->count);
 }
@@ -285,6 +287,7 @@ static void release_job(Job *job) {
     if (job->kind == WRITE) release_write(&job->write);
     if (job->loan) return_loan(NULL, job->loan);
     Py_XDECREF((PyObject *)job->condenser);
+    Py_XDECREF((PyObject *)job->keeper);
     for (int i = 0; i < job->count; i++)
         if (job->kind == SEND) zmq.msg_close(&job->parts[i]);
         else PyBuffer_Release(&job->buffers[i]);
@@ -436,13 +439,14 @@ static bool take_condenser(Pump *pump, Job *job, Condenser *condenser) {
     return true;
 }
 
-static PyObject *pump_send(Pump *pump, PyObject *args) {
+static PyObject *send_message(Pump *pump, PyObject *args, Message *keeper) {
     int index;
     PyObject *given[3];
     if (!PyArg_ParseTuple(args, "iOOO:send", &index, &given[0], &given[1], &given[2])) return NULL;
     Source *source = find_source(pump, index);
     if (!source || !require(source->socket, "the source is not a socket")) return NULL;
-    Job job = {.kind = SEND, .source = index};
+    if (!require(!keeper || given[2] != Py_None, "there is no body to keep")) return NULL;
+    Job job = {.kind = SEND, .source = index, .keeper = (Message *)Py_XNewRef((PyObject *)keeper)};
     Condenser *condenser = as_pending(given[2]);
     int end = given[2] == Py_None || condenser ? 2 : 3;
     for (int i = source->flags & ROUTED ? 0 : 1; i < end; i++) {
@@ -461,6 +465,18 @@ static PyObject *pump_send(Pump *pump, PyObject *args) {
     sent = run_job(pump, &job);
     release_job(&job);
     return pump->seal_failed && !release_jobs(pump) ? NULL : PyBool_FromLong(sent);
+}
+
+static PyObject *pump_send(Pump *pump, PyObject *args) { return send_message(pump, args, NULL); }
+
+static PyObject *pump_send_and_keep(Pump *pump, PyObject *args) {
+    Message *keeper = (Message *)PyType_GenericAlloc(MessageType, 0);
+    if (!keeper) return NULL;
+    zmq.msg_init(&keeper->part);
+    PyObject *sent = send_message(pump, args, keeper);
+    if (!sent) Py_CLEAR(keeper);
+    Py_XDECREF(sent);
+    return (PyObject *)keeper;
 }
 
 /* The pump whose defer_writes is running on this thread. */
@@ -738,7 +754,7 @@ static PyType_Spec pump_spec = {
                          METHOD(unseal, METH_VARARGS), METHOD(expect, METH_VARARGS),
                          METHOD(watch, METH_VARARGS), METHOD(unwatch, METH_VARARGS),
                          METHOD(touch, METH_VARARGS), METHOD(has_failed, METH_VARARGS),
-                         METHOD(start_threads, METH_VARARGS),
+                         METHOD(start_threads, METH_VARARGS), METHOD(send_and_keep, METH_VARARGS),
                          METHOD(has_aes, METH_NOARGS), METHOD(close, METH_NOARGS), {0}}},
         {Py_tp_members,
          (PyMemberDef[]){

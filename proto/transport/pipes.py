@@ -6,7 +6,7 @@ A message has a head and an optional body. Sending never blocks and never drops 
 from __future__ import annotations
 
 import itertools
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
@@ -55,6 +55,10 @@ class Pipe:
         Return False if the connection is known to be closed, or its queue is full.
         """
         return self._poller.send(self.socket, route, head, body) and not self._broken
+
+    def send_and_keep(self, head: bytes, body: Any, route: bytes = b"") -> Any:
+        """Queue a message whose body the poller has yet to seal. See ``Poller.send_and_keep``."""
+        return self._poller.send_and_keep(self.socket, route, head, body)
 
     def receive(self) -> list[Received]:
         """Return a batch of the messages that have arrived."""

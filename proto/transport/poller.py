@@ -148,6 +148,14 @@ class Poller:
             return False
         return True
 
+    def send_and_keep(self, socket: Any, route: bytes, head: bytes, body: Any) -> Any:
+        """Queue a message, and return a buffer that holds the body as sent after ``flush``.
+
+        It shares its memory with ZeroMQ, and is also filled if the connection has failed.
+        """
+        self.send(socket, route, head, body)
+        return body
+
     def has_failed(self, socket: Any) -> bool:
         """Return whether a message that ``send`` has accepted could not be sent later."""
         return False

@@ -164,6 +164,9 @@ class NativePoller(Poller):
         index = self._indices.get(socket)
         return index is not None and self._pump.send(index, route, head, body)
 
+    def send_and_keep(self, socket: Any, route: bytes, head: bytes, body: Any) -> Any:
+        return self._pump.send_and_keep(self._indices[socket], route, head, body)
+
     def has_failed(self, socket: Any) -> bool:
         return socket in self._indices and self._pump.has_failed(self._indices[socket])
 

@@ -285,6 +285,25 @@ def test_only_the_pump_reads_a_condenser_that_it_has_taken(link, create_ends, is
     assert link.peer.recv_multipart()[1:] == [b"end"]
 
 
+@pytest.mark.parametrize("link", ["tcp", "immediate"], indirect=True)
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("cipher", CIPHERS)
+def test_a_kept_body_has_the_sealed_bytes_and_can_be_sent_again(link, cipher, is_shared):
+    ours, reference = Cipher(SECRET, cipher, link.poller.create_sealer), Cipher(SECRET, cipher)
+    bits = np.ones(100_000, np.float32).view(np.uint8)
+    expected = bytes(reference.seal(b"head", memoryview(bytes(create_condenser(bits))))[1])
+    condenser = kernels.native.Condenser(bits, 4, 1, int(0.98 * bits.nbytes), is_shared)
+    kept = link.pipe.send_and_keep(*ours.seal(b"head", condenser))
+    link.poller.flush()
+    bits[:] = 0
+    assert link.peer.recv_multipart()[2] == expected
+    link.pipe.send(b"head", memoryview(kept))
+    link.poller.flush()
+    assert link.peer.recv_multipart()[2] == bytes(kept) == expected
+    with pytest.raises(ValueError, match="no body"):
+        link.pipe.send_and_keep(b"head", None)
+
+
 def test_a_condenser_reads_its_payload_after_the_writes_that_precede_it(link):
     bits = draw_gradient(100_000)
     out = np.zeros_like(bits)
