@@ -75,6 +75,8 @@ class Cipher:
         self._count_message()
         plain = self._sealer.unseal(self._key, self._messages, head, body)
         if plain is None:
+            self._messages -= 1  # only the authentic message can take this number
+            self._budget += 1
             raise CorruptFrame("a data frame has failed authentication")
         return head, plain or None
 

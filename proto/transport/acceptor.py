@@ -1,4 +1,4 @@
-"""The accepting end of the handshake (C3), for servers, relays, table servers and the exchange."""
+"""The accepting end of the handshake (C3), for servers, relays and table servers."""
 
 from __future__ import annotations
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import socket
-import termios
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -22,11 +20,3 @@ def borrow_socket(descriptor: int) -> Iterator[socket.socket]:
         yield borrowed
     finally:
         borrowed.detach()
-
-
-def has_unacknowledged_bytes(descriptor: int) -> bool:
-    """Return whether a TCP connection has data that its peer lacks, or True if that is unknown."""
-    try:
-        return any(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))
-    except OSError:
-        return True

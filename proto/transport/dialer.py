@@ -9,6 +9,7 @@ import zmq
 from gradsum.errors import ProtocolError
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.handshake import Endpoint, Permit, Terms, check_permit, create_endpoints
+from gradsum.proto.transport.dealer import CONNECT_MS
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.own_ports import bypass_gateway
@@ -21,6 +22,7 @@ from gradsum.proto.transport.sockets import (
     Context,
     Socket,
     connect,
+    enable_keepalive,
     new_dealer,
     outlast_outages,
 )
@@ -34,7 +36,9 @@ messages of a closed connection, and aborts the process if that happens between 
 class Dialer:
     """Opens connections that do not reconnect.
 
-    If ``unbounded``, the send queue of a data connection has no limit.
+    If ``unbounded``, the send queue of a data connection has no limit. ``keepalive`` is for a
+    caller that replaces its data connections and has no control connection to watch them: TCP
+    probes them after so many idle seconds, and an attempt to connect fails after ``CONNECT_MS``.
     """
 
     def __init__(
@@ -46,7 +50,9 @@ class Dialer:
         *,
         unbounded: bool = False,
         outlasts_outages: bool = False,
+        keepalive: float = 0.0,
     ) -> None:
+        self._keepalive = keepalive
         self._unbounded = unbounded
         self._outlasts_outages = outlasts_outages
         self.keys = keys
@@ -82,6 +88,9 @@ class Dialer:
         socket = new_dealer(self._context, max_message=DATA_LIMIT, heartbeat=0)
         if self._unbounded:
             socket.setsockopt(zmq.SNDHWM, 0)
+        if self._keepalive:  # a reset that only the other end has seen would go unnoticed
+            enable_keepalive(socket, self._keepalive)
+            socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
         if self._outlasts_outages:
             outlast_outages(socket)
         socket.setsockopt(zmq.PLAIN_USERNAME, b"ticket")

@@ -67,14 +67,15 @@ class PortGuard:
         """Lift the limits of a connection that has been passed to ``watch``."""
         self._watched.pop(descriptor, None)
 
-    def release(self, owner: Hashable, now: float) -> None:
-        """Schedule the connections of ``owner`` to be closed in ``TIMEOUT`` seconds.
+    def release(self, owner: Hashable, now: float, delay: float | None = None) -> None:
+        """Schedule the connections of ``owner`` to be closed in ``delay`` or ``TIMEOUT`` seconds.
 
         The delay lets the peer read its last messages.
         """
+        deadline = now + (TIMEOUT if delay is None else delay)
         for ends, descriptor in self._trusted.pop(owner, {}).items():
             if self._identify(descriptor) == ends:  # else another connection has the descriptor
-                self._watched[descriptor] = ends, now + TIMEOUT, math.inf
+                self._watched[descriptor] = ends, deadline, math.inf
                 self.due = min(self.due, now + INTERVAL)
 
     def discount_pause(self, seconds: float) -> None:

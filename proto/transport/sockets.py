@@ -113,7 +113,7 @@ def _enable_heartbeat(socket: Any, heartbeat: float) -> None:
         socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, to_milliseconds(heartbeat * 20))
 
 
-def _enable_keepalive(socket: Any, heartbeat: float) -> None:
+def enable_keepalive(socket: Any, heartbeat: float) -> None:
     """Enable TCP keepalive, which drops a dead peer after 20 heartbeat intervals.
 
     Its probes also renew the NAT mappings of idle connections, which carry nothing else.
@@ -193,7 +193,7 @@ def bind_router(
         if unbounded:
             socket.setsockopt(zmq.SNDHWM, 0)
         _set_send_buffer(socket, literal)
-        _enable_keepalive(socket, heartbeat)
+        enable_keepalive(socket, heartbeat)
         if outlasts_outages:
             outlast_outages(socket)
         if tickets:

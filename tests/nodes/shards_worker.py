@@ -128,7 +128,7 @@ def forms():
     }
     until(lambda: read_metrics().items() >= expected.items(), LIMIT)
     mailbox = default.client.features.find(Exchange).links[0].mailbox
-    is_encrypting = [each.is_encrypting for each in mailbox._outboxes[0].proven.values()]
+    is_encrypting = [each.parcels.is_encrypting for each in mailbox._outboxes[0].outlets.values()]
     return {"growth": growth, "host": mailbox.address.host, "is_encrypting": is_encrypting}
 
 

@@ -90,7 +90,7 @@ class Exchange(Resource):
         """Serve the port and answer other ranks, and interrupt collectives if the job fails."""
         has_failed = False
         while not self._closed.is_set():
-            peers.mailbox.guard_port(CHECK_INTERVAL)
+            peers.mailbox.port.guard(CHECK_INTERVAL)
             if has_failed or self._closed.is_set():
                 continue
             try:
@@ -156,7 +156,7 @@ class Exchange(Resource):
                 backends.close()
         self._closed.set()
         if self._monitor.is_alive():
-            peers.mailbox.interrupt()
+            peers.mailbox.port.interrupt()
             self._monitor.join(self._session.settings.shutdown_timeout)
         backends.abort()
         backends.close()

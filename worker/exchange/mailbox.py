@@ -4,88 +4,65 @@ A connection carries messages in one direction. Their sender dials it, and a ran
 dials it. If a firewall or NAT keeps a sender from that, the receiver dials a callback instead. It
 does so at the start, since the sender could not ask for one.
 
-The connections have the handshake and the protection of those to servers (C3), but no control
-connection: both ends derive the permit from X25519 keys that they have gathered through the
-coordinator, whose journal therefore holds no secret.
-
-A lane is a connection with an order of its own, which is opened at its first message. Background
+A lane has a connection and an order of its own, and is opened at its first message. Background
 messages have one, so that others do not queue behind them, and sums spread over several.
+
+The connections have the protection of those to servers (C3). If one breaks, the end that has dialed
+it dials again, and the sender repeats what the receiver lacks (backlog.py).
 
 The thread that waits for a message reads the socket itself, which saves a thread switch.
 """
 
 from __future__ import annotations
 
-import io
 import logging
 import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
-from gradsum.errors import ProtocolError
+from gradsum.errors import ConfigError
 from gradsum.log import RateLimited
 from gradsum.proto.address import Address
-from gradsum.proto.handshake import (
-    SECRET_BYTES,
-    TICKET_BYTES,
-    Permit,
-    Terms,
-    check_permit,
-    create_endpoints,
-    issue_permit,
-    read_terms,
-)
-from gradsum.proto.limits import MAX_INT
-from gradsum.proto.parcels import Parcels
-from gradsum.proto.transport.acceptor import Acceptor
+from gradsum.proto.handshake import read_terms
+from gradsum.proto.sealing import CorruptFrame
 from gradsum.proto.transport.dialer import Dialer
-from gradsum.proto.transport.listeners import Listeners
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller, Received
 from gradsum.proto.transport.pump import create_poller
+from gradsum.proto.transport.send_retries import enable_send_retries
 from gradsum.settings.table import Settings
 from gradsum.system import open_files
 from gradsum.system.payload_threads import count_payload_threads
-from gradsum.worker.exchange.callbacks import CallbackInbox, CallbackOutbox
-from gradsum.worker.exchange.dials import Dial
-from gradsum.worker.exchange.outbox import Outbox
+from gradsum.worker.exchange.backlog import RECEIPT_DELAY
+from gradsum.worker.exchange.callbacks import CallbackInbox, CallbackOutbox, CalledBack
+from gradsum.worker.exchange.contacts import Contacts
+from gradsum.worker.exchange.credentials import Credentials, Identity, Kind, Link
+from gradsum.worker.exchange.lane_ends import Inlet, Outlet
+from gradsum.worker.exchange.outbox import Outbox, apply_receipt
+from gradsum.worker.exchange.port import Port
 
 FOREGROUND: Final = 0
 BACKGROUND: Final = 1
 SUM_LANES: Final = range(2, 18)
-_LANES: Final = FOREGROUND, BACKGROUND, *SUM_LANES
-_CALLBACKS: Final = len(_LANES)  # the index of the first callback among the tickets of a permit
-_TICKETS: Final = 2 * len(_LANES)
 _CALL_BACK: Final = "call back"  # asks for the callback of a further lane
 
 _HANDSHAKE_POLL: Final = 0.002  # seconds between looks at both pollers while connecting
 
-log = logging.getLogger("gradsum.security")
-
-
-class Identity(NamedTuple):
-    """What other ranks need to derive the permits for a mailbox. None of it is secret."""
-
-    key: bytes
-    terms: Terms
+log = logging.getLogger("gradsum.worker")
 
 
 class Mailbox:
     """A listening socket and connections to the peers that are in use.
 
-    One thread calls ``guard_port`` from the start, and any may send and read. A ProtocolError
-    names its rank in ``peer``, and leaves the mailbox unusable.
+    One thread alternates ``port.guard``, ``read`` and ``check_connections`` from the start, and
+    any may send and read. A ProtocolError names its rank in ``peer``, and leaves the mailbox
+    unusable.
 
     Args:
         host: The numeric address to listen on.
@@ -96,7 +73,7 @@ class Mailbox:
     Attributes:
         address: The one that it listens on.
         addresses: Those at which the other ranks are reached.
-        disconnected: The time at which the connection to a rank was found to have failed.
+        contacts: The state of the connections to each rank.
     """
 
     def __init__(
@@ -106,68 +83,59 @@ class Mailbox:
         deliver: Callable[[int, Any, list[Any]], None],
         ports: Sequence[int] = (),
     ) -> None:
-        self.disconnected: dict[int, float] = {}
+        self.contacts = Contacts()
         self.addresses: Mapping[int, Address] = {}
-        self._deliver = deliver
-        is_patient = settings.carries_calls  # like the connections of Gloo and NCCL
+        self._deliver, self._settings = deliver, settings
         self._patience = settings.connect_timeout  # seconds for which a failed dial is repeated
-        if is_patient:  # the first message to a rank may fall into an outage
+        if settings.carries_calls:  # the first message to a rank may fall into an outage
             self._patience = max(self._patience, settings.stall_timeout)
-        terms, self._key = read_terms(settings), X25519PrivateKey.generate()
-        # The coordinator decides whether addresses other than loopback may be used without keys.
-        own = replace(settings, bind=host, insecure=True, advertise=None)
-        self._listeners = listeners = Listeners(
-            own, None, None, ports=(*ports, 0), unbounded=True, outlasts_outages=is_patient
-        )
-        public = self._key.public_key().public_bytes_raw()
-        self.identity, self.address = Identity(public, terms), listeners.data_address
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._credentials = credentials = Credentials(read_terms(settings))
+        self.port = port = Port(host, settings, credentials, ports)
+        self.identity, self.address = credentials.identity, port.listeners.data_address
         self._wake_reader = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # Shards are encrypted and decrypted without the GIL, on the payload threads.
         threads = count_payload_threads(settings, is_worker=True) if settings.carries_calls else 0
-        new_poller = partial(create_poller, defers=settings.carries_calls, threads=threads)
-        self._guarding, self._reading = Poller(self._wake), new_poller(self._wake_reader)
-        listeners.register(self._guarding)
-        self._inbox = Pipe(listeners.data, self._reading)
-        self._acceptor: Acceptor[int] = Acceptor(self._inbox, listeners.guard)
-
-        def new_dialer(poller: Poller) -> Dialer:
-            context, names = listeners.data_context, NameLookup()
-            return Dialer(context, poller, None, names, unbounded=True, outlasts_outages=is_patient)
-
-        lost = self.disconnected
-        self._outboxes = [Outbox(new_dialer(new_poller()), terms, lost) for _ in _LANES]
-        self._callback_dialer = new_dialer(self._reading)
-        self._callback_inboxes = [CallbackInbox(self._callback_dialer, terms, lost) for _ in _LANES]
-        self._callback_outboxes = [CallbackOutbox(self._inbox, self._reading, lost) for _ in _LANES]
+        self._new_poller = partial(create_poller, defers=settings.carries_calls, threads=threads)
+        self._reading = self._new_poller(self._wake_reader)
+        self._inbox = Pipe(port.listeners.data, self._reading)
+        self._outboxes: dict[int, Outbox] = {}  # by lane; a change replaces the dictionary
+        self._outboxes_lock = threading.Lock()
+        dialer = self._create_dialer(self._reading)
+        self._callback_inbox = CallbackInbox(dialer, credentials, self.contacts, port.hurry)
+        self._callback_outbox = CallbackOutbox(credentials, self._reading, self.contacts)
         self._closed_ranks: Collection[int] = ()
-        self._accepted: dict[int, list[Parcels]] = {}  # by rank and ticket
+        self._early: list[tuple[int, Any, list[bytes], int]] = []  # sent before ``connect``
+        self._inlets: dict[Link, Inlet] = {}  # of the lanes that their senders dial
+        self._routes: dict[Link, bytes] = {}  # the current connection of each accepted link
+        self._ends: dict[bytes, Inlet | Outlet] = {}  # by those routes
+        self._unreported: set[Inlet] = set()  # those that may owe a receipt
+        self._receipts_due = 0.0
         self._limited = RateLimited(log, 60.0)
         self._read_lock = threading.Lock()
         self._reader: int | None = None  # the thread that holds it
         self._turn = threading.Lock()  # held by a thread that asks the reader to make way
         self._has_read = threading.Condition()  # wakes the threads whose messages another reads
-        self._port_lock = threading.Lock()  # of the acceptor and the guard
-        self._permits: dict[int, Permit] = {}  # of this end's connections
         self._arrived: deque[Received] = deque()  # kept here, so that Ctrl-C does not drop them
-        self._called_back: deque[tuple[int, int, bytes, memoryview | None]] = deque()
+        self._called_back: deque[CalledBack] = deque()
         self._is_closed = False
+
+    def _create_dialer(self, poller: Poller) -> Dialer:
+        return Dialer(
+            self.port.listeners.data_context,
+            poller,
+            None,
+            NameLookup(),
+            unbounded=True,
+            outlasts_outages=self._settings.carries_calls,  # like those of Gloo and NCCL
+            keepalive=self._settings.suspect,
+        )
 
     # -- connecting ---------------------------------------------------------------------------
 
     def admit(self, identities: Mapping[int, Identity], expected: int) -> None:
         """Let the other ranks connect, before they learn ``address``. ``expected`` do so now."""
         open_files.reserve(2 * expected)
-        own, sealers = self.identity, self._reading.create_sealer
-        for rank, other in identities.items():
-            shared = self._key.exchange(X25519PublicKey.from_public_bytes(other.key))
-            self._permits[rank] = _derive_permit(shared, dialer=own, acceptor=other)
-            check_permit(self._permits[rank], own.terms, _TICKETS, f"rank {rank}")
-            permit = _derive_permit(shared, dialer=other, acceptor=own)
-            endpoints = create_endpoints(permit, accepts=True, sealers=sealers)
-            self._accepted[rank] = [Parcels(each, MAX_INT) for each in endpoints]
-            with self._port_lock:
-                self._acceptor.admit(rank, endpoints)
+        self._credentials.admit(identities)
 
     def connect(
         self,
@@ -185,60 +153,66 @@ class Mailbox:
             closed: The ranks that this one cannot dial, and that call it back.
             called_back: The ranks that have this one among their ``closed``.
         """
-        ranks = set(ranks)
         with self._displace_reader():
             self._closed_ranks, self.addresses = closed, addresses
             for rank in called_back:
-                self._call_back(rank, FOREGROUND, retries=rank not in ranks)
-            for rank in sorted(self._list_callers().union(ranks)):
-                self.dial(rank, retries=rank not in ranks)
-            for rank in closed:  # they may have called before their addresses were known
-                for message in self._outboxes[FOREGROUND].take_early(rank):
-                    self.send(rank, *message)
+                self._call_back(rank, FOREGROUND)
+            for rank in sorted(self.contacts.heard.union(ranks)):
+                self.dial(rank)
+            early, self._early = self._early, []
+            for message in early:  # answers to ranks that called before their addresses were known
+                self.send(*message)
 
-    def dial(self, rank: int, lane: int = FOREGROUND, *, retries: bool = True) -> None:
+    def dial(self, rank: int, lane: int = FOREGROUND) -> None:
         """Start the handshake of a lane, unless it has been started or ``connect`` will do so."""
-        if rank in self._outboxes[lane].connections or rank not in self.addresses:
+        if rank not in self.addresses:
             return
-        if rank not in self._closed_ranks:
-            self._outboxes[lane].dial(rank, self._prepare_dial(rank, lane, retries))
-        elif rank not in self._callback_outboxes[lane].used:
-            self._callback_outboxes[lane].used.add(rank)
-            if lane != FOREGROUND:
-                self.send(rank, (_CALL_BACK, lane))
-
-    def _call_back(self, rank: int, lane: int, *, retries: bool = True) -> None:
-        dial = self._prepare_dial(rank, _CALLBACKS + lane, retries)
-        self._callback_inboxes[lane].dial(rank, dial)
-
-    def _prepare_dial(self, rank: int, ticket: int, retries: bool) -> Dial:
-        dialed = sum(len(each.connections) for each in (*self._outboxes, *self._callback_inboxes))
-        open_files.reserve(2 * (dialed + 1))
-        permit = self._permits[rank]
-        permit = permit._replace(tickets=(permit.tickets[ticket],))
-        retry_until = time.monotonic() + self._patience if retries else 0.0
-        return Dial(self.addresses[rank], permit, retry_until)
-
-    def _list_callers(self) -> set[int]:
-        with self._port_lock:
-            return {rank for rank, ticket in self._acceptor.bound.values() if ticket < _CALLBACKS}
-
-    def has_reached(self, rank: int) -> bool:
-        """Return whether this rank has a proven connection on which it can send to another."""
         if rank in self._closed_ranks:
-            return rank in self._callback_outboxes[FOREGROUND].proven
-        return rank in self._outboxes[FOREGROUND].proven
+            if lane not in (used := self._callback_outbox.used.setdefault(rank, set())):
+                used.add(lane)
+                if lane != FOREGROUND:
+                    self.send(rank, (_CALL_BACK, lane))
+            return
+        outbox = self._outboxes.get(lane) or self._create_outbox(lane)
+        if outbox is not None and rank not in outbox.outlets:
+            self._reserve_files()
+            outbox.dial(Link(rank, lane, False), self.addresses[rank], self._patience)
+
+    def _create_outbox(self, lane: int) -> Outbox | None:
+        """Return the outbox of a lane that was unused, or None if the mailbox is closed."""
+        with self._outboxes_lock:
+            if not self._is_closed and lane not in self._outboxes:
+                try:
+                    dialer = self._create_dialer(self._new_poller())
+                except OSError as error:
+                    text = f"cannot open a connection to another rank: {error.strerror}"
+                    raise ConfigError(text, hint=open_files.REMEDY) from None
+                outbox = Outbox(dialer, self._credentials, self.contacts, self.port.hurry)
+                self._outboxes = self._outboxes | {lane: outbox}
+            return self._outboxes.get(lane)
+
+    def _call_back(self, rank: int, lane: int) -> None:
+        self._reserve_files()
+        self._callback_inbox.dial(Link(rank, lane, True), self.addresses[rank], self._patience)
+
+    def _reserve_files(self) -> None:
+        dialed = sum(len(each.dials) for each in self._outboxes.values())
+        open_files.reserve(2 * (dialed + len(self._callback_inbox.dials) + 1))
 
     def list_lanes(self, rank: int) -> list[int]:
         """Return the lanes that have been dialed to a rank."""
         if rank in self._closed_ranks:
-            return [lane for lane in _LANES if rank in self._callback_outboxes[lane].used]
-        return [lane for lane in _LANES if rank in self._outboxes[lane].connections]
+            return sorted(self._callback_outbox.used.get(rank, ()))
+        return sorted(lane for lane, each in self._outboxes.items() if rank in each.outlets)
 
     def is_sending(self, rank: int) -> bool:
-        """Return whether a message has not yet reached the machine of a rank."""
-        outboxes = self._callback_outboxes if rank in self._closed_ranks else self._outboxes
-        return any(each.is_sending(rank) for each in outboxes)
+        """Return whether a rank has not yet acknowledged a message."""
+        lanes = self.list_lanes(rank)
+        if rank in self._closed_ranks:
+            outlets = [self._callback_outbox.outlets.get(Link(rank, n, True)) for n in lanes]
+        else:
+            outlets = [self._outboxes[lane].outlets[rank] for lane in lanes]
+        return any(each is not None and each.backlog.messages for each in outlets)
 
     def await_handshakes(self, ranks: Sequence[int], timeout: float) -> list[int]:
         """Exchange proofs for up to ``timeout`` seconds, and return the unconnected ranks."""
@@ -246,46 +220,19 @@ class Mailbox:
         while True:
             self.read(bool, _HANDSHAKE_POLL)
             self.check_connections()
-            callers = self._list_callers().union(self._callback_inboxes[FOREGROUND].proven)
-            missing = [rank for rank in ranks if rank not in callers or not self.has_reached(rank)]
+            connected = self.contacts.heard & self.contacts.reached
+            missing = [rank for rank in ranks if rank not in connected]
             if not missing or time.monotonic() > deadline:
                 return missing
 
     def check_connections(self) -> None:
-        """Verify the proofs that have arrived, and note the connections that have failed."""
-        for outbox in self._outboxes:
+        """Read the answers and receipts that have arrived, and replace failed connections."""
+        for outbox in self._outboxes.values():
             outbox.check_connections()
-        if any(inbox.list_failed() for inbox in self._callback_inboxes):
+        if self._callback_inbox.is_due():
             with self._displace_reader():
-                for inbox in () if self._is_closed else self._callback_inboxes:
-                    inbox.check_connections()
-
-    def stop_dialing(self, rank: int) -> None:
-        """Make no further attempt to connect to a rank that has exited."""
-        for each in (*self._outboxes, *self._callback_inboxes):
-            each.stop_retries(rank)
-
-    def guard_port(self, timeout: float) -> None:
-        """Admit or refuse new connections for ``timeout`` seconds, or until ``interrupt``."""
-        listeners, deadline = self._listeners, time.monotonic() + timeout
-        while True:
-            left = min(deadline, listeners.guard.due) - time.monotonic()
-            ready = self._guarding.poll(max(int(1000 * left) + 1, 0))
-            with self._port_lock:
-                listeners.serve(ready, self._redeem_ticket, now := time.monotonic())
-            if now >= deadline or self._wake in ready:
-                return
-
-    def interrupt(self) -> None:
-        """Make ``guard_port`` return."""
-        os.eventfd_write(self._wake, 1)
-
-    def _redeem_ticket(self, ticket: bytes, host: str) -> bool:
-        is_valid = self._acceptor.redeem_ticket(ticket)
-        if not is_valid and not self._acceptor.is_revoked(ticket):
-            text = "refused a connection from %s to this worker: it has no valid ticket"
-            self._limited.log(logging.WARNING, "ticket", text, host)
-        return is_valid
+                if not self._is_closed:
+                    self._callback_inbox.redial()
 
     # -- messages -----------------------------------------------------------------------------
 
@@ -293,13 +240,22 @@ class Mailbox:
         self, rank: int, header: Any, payloads: Sequence[Any] = (), lane: int = FOREGROUND
     ) -> None:
         """Queue a copy of a message without blocking."""
-        self.dial(rank, lane)
-        if rank not in self._closed_ranks:
-            self._outboxes[lane].send(rank, header, payloads)
+        outbox = self._outboxes.get(lane)
+        if outbox is not None and rank in outbox.outlets:
+            outbox.send(rank, header, payloads)
             return
-        with self._displace_reader():
-            if not self._is_closed:
-                self._callback_outboxes[lane].send(rank, header, payloads)
+        if (
+            rank not in self.addresses
+        ):  # only a reader answers so early, and ``connect`` waits for it
+            self._early.append((rank, header, list(map(bytes, payloads)), lane))
+            return
+        self.dial(rank, lane)
+        if rank in self._closed_ranks:
+            with self._displace_reader():
+                if not self._is_closed:
+                    self._callback_outbox.send(Link(rank, lane, True), header, payloads)
+        elif not self._is_closed:
+            self._outboxes[lane].send(rank, header, payloads)
 
     @contextmanager
     def _displace_reader(self) -> Iterator[None]:
@@ -351,79 +307,111 @@ class Mailbox:
                 sockets = self._reading.poll(int(1000 * timeout))
             if sockets:
                 arrived.extend(self._inbox.receive())
-                if self._callback_inboxes[FOREGROUND].connections:
-                    self._receive_callbacks(sockets)
+                if self._callback_inbox.dials:
+                    called_back.extend(self._callback_inbox.receive(sockets))
             has_read = bool(arrived or called_back or sockets)
             while arrived:
                 self._read_message(*arrived.popleft())
             while called_back:
                 self._read_callback(*called_back.popleft())
+            if self._unreported and time.monotonic() >= self._receipts_due:
+                self._send_receipts()
             return has_read
         finally:
             self._end_reading()
 
     def _read_message(self, route: bytes, head: bytes, body: memoryview | None) -> None:
-        if route not in self._acceptor.bound:
-            self._accept(route, head, body)
-            return
-        rank, ticket = self._acceptor.bound[route]
-        parcels = self._accepted[rank][ticket]
+        end = self._ends.get(route)
+        if isinstance(end, Inlet):
+            self._decode(end, head, body)
+        elif end is not None:
+            apply_receipt(end, self._credentials.verify(head), self.contacts)
+        elif body is None:
+            self._accept(route, head)
+
+    def _read_callback(
+        self, inlet: Inlet, pipe: Pipe, head: bytes, body: memoryview | None
+    ) -> None:
+        if inlet.pipe is pipe:
+            self.dial(inlet.link.rank)  # so that the sender is told of this rank's exit
+            self._decode(inlet, head, body)
+
+    def _decode(self, inlet: Inlet, head: bytes, body: memoryview | None) -> None:
+        link = inlet.link
         try:
-            parcel = parcels.decode(head, body)
-        except ProtocolError as error:
-            with self._port_lock:
-                del self._acceptor.bound[route]  # no later message may take the place of this one
-            raise ProtocolError(error.message, peer=f"rank {rank}") from None
-        if (state := parcels.key_state) is not None:
-            self._inbox.expect(state, route)
-        if parcel is not None:
-            self._deliver(rank, *parcel)
-
-    def _accept(self, route: bytes, head: bytes, body: memoryview | None) -> None:
-        with self._port_lock, suppress(ProtocolError):  # the guard closes the connection
-            self._acceptor.bind(route, head, body)
-        self._reading.flush()
-        if route not in self._acceptor.bound:
+            parcel = inlet.decode(head, body)
+        except CorruptFrame as error:
+            text = "rank %d will send a message again, since %s; if this repeats, check the network"
+            self._limited.log(logging.WARNING, "damage", text, link.rank, error.message)
+            if link.is_callback:
+                self._callback_inbox.hang_up(self._callback_inbox.dials[link])
+            else:
+                self._unbind(link)
+                self.port.hang_up(link)
             return
-        rank, ticket = self._acceptor.bound[route]
-        if ticket < _CALLBACKS:
-            self.dial(rank)  # so that the caller is told of this rank's exit
-        else:
-            outbox = self._callback_outboxes[ticket - _CALLBACKS]
-            outbox.attach(rank, route, self._accepted[rank][ticket])
-
-    def _receive_callbacks(self, sockets: Collection[Any]) -> None:
-        for lane, inbox in enumerate(self._callback_inboxes):
-            self._called_back.extend((lane, *message) for message in inbox.receive(sockets))
-
-    def _read_callback(self, lane: int, rank: int, head: bytes, body: memoryview | None) -> None:
-        parcel = self._callback_inboxes[lane].decode(rank, head, body)
+        if not self._unreported:
+            self._receipts_due = time.monotonic() + RECEIPT_DELAY
+        self._unreported.add(inlet)
         if parcel is None:
             return
-        self.dial(rank)  # so that the sender is told of this rank's exit
-        if parcel[0][0] == _CALL_BACK:
-            self._call_back(rank, parcel[0][1])
+        if link.is_callback and parcel[0][0] == _CALL_BACK:
+            self._call_back(link.rank, parcel[0][1])
         else:
-            self._deliver(rank, *parcel)
+            self._deliver(link.rank, *parcel)
+
+    def _send_receipts(self) -> None:
+        while self._unreported:
+            self._unreported.pop().send_receipt()
+        self._reading.flush()
+        self._reading.refused.clear()
+
+    def _accept(self, route: bytes, proof: bytes) -> None:
+        """Move a lane to a new connection, if its proof is valid."""
+        if (note := self.port.accept_proof(proof)) is None:
+            return
+        link, pipe = note.link, self._inbox
+        # Messages of the earlier connection may still be queued. The answer does not count them,
+        # so their sender will repeat them, and they must be ignored from here on.
+        self._unbind(link)
+        self.port.trust(link, pipe.find_descriptor(route))
+        enable_send_retries(pipe, route)
+        answer = partial(self._credentials.sign, Kind.ANSWER, link, note.attempt)
+        end: Inlet | Outlet
+        if link.is_callback:
+            end = self._callback_outbox.find_outlet(link)
+            pipe.send(answer(), None, route)
+            end.attach(pipe, route, note.received)
+        else:
+            if link not in self._inlets:
+                self._inlets[link] = Inlet(link, self._credentials, self._reading)
+            end = self._inlets[link]
+            pipe.send(answer(end.tally.report()), None, route)
+            end.attach(pipe, route)
+        self._routes[link], self._ends[route] = route, end
+        self._reading.flush()
+        self.contacts.note_proof(link, sends=link.is_callback)
+        if not link.is_callback:
+            self.dial(link.rank)  # so that the caller is told of this rank's exit
+
+    def _unbind(self, link: Link) -> None:
+        if link in self._routes:
+            self._ends.pop(self._routes.pop(link)).detach()
 
     def close(self) -> None:
-        """Close all sockets. No thread may be in ``guard_port``."""
+        """Close all sockets. No thread may be in ``port.guard``."""
         with self._displace_reader():
-            self._is_closed = True
-            for outbox in self._outboxes:
+            with self._outboxes_lock:
+                self._is_closed = True
+            # Without this note, the senders would take the end of a connection for a reset.
+            called_back = (dial.end for dial in self._callback_inbox.dials.values())
+            for inlet in (*self._inlets.values(), *called_back):
+                inlet.send_receipt(Kind.CLOSED)
+            self._reading.flush()
+            for outbox in self._outboxes.values():
                 outbox.close()
-            self._callback_dialer.close()
+            self._callback_inbox.close()
+            self._callback_outbox.close()
             self._reading.close()
-            self._guarding.close()
-            self._listeners.close()
-            os.close(self._wake)
+            self.port.close()
         with self._turn:
             os.close(self._wake_reader)
-
-
-def _derive_permit(shared: bytes, *, dialer: Identity, acceptor: Identity) -> Permit:
-    """Return the permit of one direction, which only the two ranks can compute."""
-    label = b"gradsum 3 exchange" + dialer.key + acceptor.key
-    nbytes = _TICKETS * (TICKET_BYTES + 2 * SECRET_BYTES)
-    material = HKDF(SHA256(), nbytes, None, label).derive(shared)
-    return issue_permit(acceptor.terms, dialer.terms, _TICKETS, io.BytesIO(material).read)

@@ -4,96 +4,91 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from gradsum.proto.handshake import Terms
-from gradsum.proto.parcels import Parcels
-from gradsum.proto.transport.descriptors import has_unacknowledged_bytes
+from gradsum.proto.address import Address
 from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.listeners import LINGER
-from gradsum.proto.transport.pipes import Pipe
+from gradsum.worker.exchange.backlog import RECEIPT_BYTES
+from gradsum.worker.exchange.contacts import Contacts
+from gradsum.worker.exchange.credentials import Credentials, Kind, Link, Note
 from gradsum.worker.exchange.dials import Dial, Dials
-
-Early = list[tuple[Any, list[bytes]]]
-"""The headers and payloads of the messages that wait for a connection's proof."""
+from gradsum.worker.exchange.lane_ends import Outlet
 
 
-def send_parcel(
-    pipe: Pipe, parcels: Parcels, header: Any, payloads: Sequence[Any], route: bytes = b""
-) -> bool:
-    """Queue a copy of a message, and return False if the connection is known to have failed."""
-    for head, body in parcels.encode(header, payloads):
-        if not parcels.is_encrypting and body:
-            body = memoryview(bytes(body))
-        if not pipe.send(head, body, route):
-            return False
-    return True
+def apply_receipt(outlet: Outlet, note: Note | None, contacts: Contacts) -> None:
+    """Handle what has come back on a lane. Anything invalid is ignored, like a lost receipt."""
+    if note is not None and note.link == outlet.link and note.kind in (Kind.RECEIPT, Kind.CLOSED):
+        outlet.acknowledge(note.received)
+        if note.kind == Kind.CLOSED:
+            contacts.note_closing(note.link, time.monotonic())
 
 
-class Outbox(Dials):
-    """Sends for any thread, and shares no lock, queue or TCP stream with another outbox."""
+class Outbox(Dials[Outlet]):
+    """Sends one lane for any thread, and shares no lock, queue or TCP stream with another outbox.
 
-    def __init__(self, dialer: Dialer, terms: Terms, disconnected: dict[int, float]) -> None:
-        super().__init__(dialer, terms, disconnected)
-        self._early: dict[int, Early] = {}
-        self._descriptors: dict[int, int] = {}
+    Attributes:
+        outlets: Those that have been dialed, by rank.
+    """
+
+    def __init__(
+        self,
+        dialer: Dialer,
+        credentials: Credentials,
+        contacts: Contacts,
+        hurry: Callable[[], None],
+    ) -> None:
+        super().__init__(dialer, credentials, contacts, hurry)
+        self.outlets: dict[int, Outlet] = {}
+        self._unchecked = 0  # the bytes sent since the last look for receipts
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def dial(self, rank: int, dial: Dial) -> None:
+    def dial(self, link: Link, address: Address, patience: float) -> None:
+        """Start the handshake with a rank, unless it has been started."""
         with self._lock:
-            if not self._is_closed:
-                super().dial(rank, dial)
-
-    def check_connections(self) -> None:
-        """Verify the proofs that have arrived, and note the connections that have failed."""
-        with self._lock:
-            ready = () if self._is_closed or not self.connections else self._dialer.poller.poll(0)
-            for rank, connections in self.connections.items() if ready else ():
-                (pipe,) = connections.pipes
-                if pipe.socket not in ready:
-                    continue
-                for _, proof, _ in pipe.receive():
-                    self._verify_proof(rank, proof)
-                    self._descriptors[rank] = pipe.find_descriptor(b"")
-                    for message in self._early.pop(rank, ()):
-                        self._send_parcel(rank, *message)
-                if pipe.broken:
-                    self._retry_or_give_up(rank)
+            if not self._is_closed and link.rank not in self.outlets:
+                outlet = Outlet(link, self._credentials, self._dialer.poller)
+                self.outlets[link.rank] = outlet
+                self._start(outlet, address, patience)
 
     def send(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:
-        """Queue a copy of a message without blocking."""
+        """Queue a copy of a message for a rank that has been dialed, without blocking."""
         with self._lock:
-            if rank not in self.proven:
-                self._early.setdefault(rank, []).append((header, list(map(bytes, payloads))))
-            elif not self._is_closed:
-                self._send_parcel(rank, header, payloads)
+            if self._is_closed:
+                return
+            self._unchecked += self.outlets[rank].send(header, payloads)
+            if self._unchecked < RECEIPT_BYTES:
+                self._dialer.poller.flush()
+            else:
+                self._read_notes()  # its poll also flushes, so the GIL is still released once
 
-    def _send_parcel(self, rank: int, header: Any, payloads: Sequence[Any]) -> None:
-        (pipe,) = self.connections[rank].pipes
-        if not send_parcel(pipe, self.proven[rank], header, payloads):
-            self._disconnected.setdefault(rank, time.monotonic())
-        self._dialer.poller.flush()
-
-    def take_early(self, rank: int) -> Early:
-        """Return and forget the messages for a rank that has not been dialed."""
+    def check_connections(self) -> None:
+        """Read the answers and receipts that have arrived, and replace failed connections."""
         with self._lock:
-            return self._early.pop(rank, [])
+            if self._is_closed or not self.dials:
+                return
+            for dial in self._read_notes():
+                self._hang_up_if_broken(dial)
+            self.redial()
 
-    def is_sending(self, rank: int) -> bool:
-        """Return whether a message has not yet reached the machine of a rank."""
-        with self._lock:
-            if rank not in self._descriptors:
-                return rank in self._early
-            return has_unacknowledged_bytes(self._descriptors[rank])
+    def _read_notes(self) -> list[Dial[Outlet]]:
+        """Handle the notes that have arrived, and return the dials that the poller has reported."""
+        self._unchecked = 0
+        ready = [self._by_socket[socket] for socket in self._dialer.poller.poll(0)]
+        for dial in ready:
+            for _, head, _ in self._receive(dial):
+                apply_receipt(dial.end, self._credentials.verify(head), self._contacts)
+        return ready
 
     def close(self) -> None:
-        """Close all sockets."""
+        """Close all sockets, and free the messages that were kept."""
         with self._lock:
             self._is_closed = True
-            for rank, connections in self.connections.items():
-                is_open = rank in self.proven and rank not in self._disconnected
-                connections.close(LINGER if is_open else 0)
+            for outlet in self.outlets.values():
+                if outlet.pipe is not None and not outlet.pipe.broken:
+                    outlet.pipe.close(LINGER)
+                outlet.backlog.messages.clear()
             self._dialer.close()
             self._dialer.poller.close()

@@ -3,7 +3,8 @@
 The coordinator reports ranks that crash or stop responding, and a rank that exits says so itself.
 It tells only the ranks that it is connected to, and the others learn it from the coordinator.
 
-As with Gloo, a lost connection fails the job only if a call needs it.
+A connection that breaks is opened again. If that fails for a lease, the job fails only if a call
+needs the connection.
 
 Deadlocks are found by edge chasing (Chandy, Misra and Haas): a blocked rank sends a probe that
 states what it needs. A rank that has not provided this and is itself blocked, here or in the
@@ -21,6 +22,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import filterfalse
 from typing import Any, Final, NamedTuple, NoReturn
 
 from gradsum import errors
@@ -82,6 +84,7 @@ class Peers:
         self.reachability = reachability
         host, ports = reachability.host, reachability.ports
         self.mailbox = Mailbox(host, session.settings, self._deliver, ports)
+        self._contacts = self.mailbox.contacts
         self.has_keys = False
         """Whether any rank has keys, so that no tensor may travel over Gloo."""
         self.published: dict[str, bytes] = {}
@@ -312,7 +315,7 @@ class Peers:
         return rank in self._exited
 
     def _note_wait(self, rank: int) -> None:
-        if rank in self.mailbox.disconnected:
+        if rank in self._contacts.disconnected:
             self._needed.add(rank)
 
     def _block(self, ready: Callable[[], object], wait: Wait, timeout: float) -> None:
@@ -451,7 +454,7 @@ class Peers:
         except PeerLost as error:
             self._add_label(error)
             raise
-        for rank in ranks if self.mailbox.disconnected else ():
+        for rank in ranks if self._contacts.disconnected else ():
             self._note_wait(rank)
         for rank in self.lost.intersection(ranks) if self.lost else ():
             text = f"{what} needs {self.describe(rank)}, which is no longer in the job"
@@ -472,21 +475,20 @@ class Peers:
 
     def _require_connections(self) -> None:
         """Fail the job if a call needs a connection that is lost, or that cannot be made."""
-        mailbox, settings, now = self.mailbox, self.session.settings, time.monotonic()
-        gone = self._exited | self.lost
-        for rank in gone:
-            mailbox.stop_dialing(rank)
+        contacts, settings, now = self._contacts, self.session.settings, time.monotonic()
+        gone = contacts.gone = self._exited | self.lost
+        self._needed.intersection_update(contacts.disconnected)
         for rank in self._separated - gone:  # they are tried, since a test can fail under load
-            is_connecting = rank in self._last_sent and not mailbox.has_reached(rank)
+            is_connecting = rank in self._last_sent and rank not in contacts.reached
             if is_connecting and now > self._tried.setdefault(rank, now) + settings.connect_timeout:
                 self.fail(self._describe_unreachable(rank))
-        for rank, since in list(mailbox.disconnected.items()):
+        for rank, since in contacts.disconnected.items():
             # If the process has died, the coordinator knows the cause and reports it in a lease.
             if rank in gone or now < since + settings.lease:
                 continue
             may_lack_message = self._last_sent.get(rank, -math.inf) > since - _RESET_DELAY
             if rank in self._needed or may_lack_message:
-                if rank in self._on_demand and not mailbox.has_reached(rank):
+                if rank in self._on_demand and rank not in contacts.reached:
                     self.fail(self._describe_unreachable(rank))
                 text = f"rank {self.rank} has lost its connection to {self.describe(rank)}"
                 self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
@@ -501,9 +503,11 @@ class Peers:
         timeout = settings.stall_timeout if settings.carries_calls else settings.shutdown_timeout
         told: set[int] = set()
 
+        def list_awaited() -> set[int]:
+            return told.difference(self._flushed, self._exited, self.lost, self._contacts.closed)
+
         def flushed() -> bool:
-            done = self._flushed.union(self._exited, self.lost, list(self.mailbox.disconnected))
-            return done.issuperset(told)
+            return not list_awaited()
 
         with contextlib.suppress(GradsumError, TimeoutError):
             if self._deferred is not None:
@@ -515,14 +519,20 @@ class Peers:
                 lanes = self.mailbox.list_lanes(rank)
                 for lane in lanes:
                     self.mailbox.send(rank, ("exit", len(lanes)), (), lane)
-            while not flushed() and (waited := time.monotonic() - start) < timeout:
-                if waited > settings.shutdown_timeout:
+            checked = start
+            while not flushed() and (now := time.monotonic()) < start + timeout:
+                if now > start + settings.shutdown_timeout:
                     told.difference_update(idle)
+                if now > checked + CHECK_INTERVAL:
+                    checked, down = now, self._contacts.disconnected
+                    # The answer travels on another connection than the receipts, and may be lost.
+                    self._flushed.update(filterfalse(self.mailbox.is_sending, list_awaited()))
+                    told.difference_update(n for n in down if now > down[n] + settings.lease)
                 self.check("", ())
                 self.read(flushed, CHECK_INTERVAL)
 
     def _is_idle(self, rank: int) -> bool:
-        """Return whether all messages to a rank have long left, and have reached its machine."""
+        """Return whether all messages to a rank have long left, and have arrived."""
         silence = time.monotonic() - self._last_sent.get(rank, -math.inf)
         is_silent = silence > self.session.settings.shutdown_timeout
         return is_silent and not self.mailbox.is_sending(rank)

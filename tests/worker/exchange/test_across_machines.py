@@ -48,9 +48,9 @@ def lab(monkeypatch):
             group = open_exchange(client).group()
             work(group)
             group.check_in("the end")
-            incoming = group._peers.mailbox._accepted
-            distant = [it for other, it in incoming.items() if machines[other] != machines[rank]]
-            return sum(received[lane] for lanes in distant for lane in lanes)
+            incoming = group._peers.mailbox._inlets
+            distant = [it for link, it in incoming.items() if machines[link.rank] != machines[rank]]
+            return sum(received[inlet.parcels] for inlet in distant)
 
         backends.clear()
         crossing = NaiveCluster(len(machines), **settings).run(run_rank)

@@ -1,6 +1,5 @@
 """Pairs that connect in one direction or in none, and connections that are lost."""
 
-import socket
 import threading
 import time
 
@@ -9,52 +8,20 @@ import pytest
 from gradsum.errors import PeerLost, Unreachable
 from gradsum.proto import kernels, sealing
 from gradsum.proto.address import Address, Advertised
-from gradsum.proto.transport.descriptors import borrow_socket
-from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.proto.transport.reach import Failure
-from gradsum.worker.exchange import exchange, open_exchange
 from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
 from gradsum.worker.exchange.reachability import Reachability, list_targets
 from tests.support.polling import until
-from tests.worker.naive import LIMIT, NaiveCluster
-
-PARTNERS = [[1], [0, 2], [1]]
-HASTY = {"lease": 0.4, "suspect": 0.2, "heartbeat": 0.05}
-HOST = "127.0.0.1"
-
-
-@pytest.fixture
-def run(monkeypatch):
-    """Run three ranks on a machine each. The ``closed`` ones announce a port that refuses."""
-
-    def run(work, closed=(), ports=(), **settings):
-        def choose(session):
-            targets = list_targets([HOST], Advertised(), ports)
-            failures = [
-                Failure(source, owner, number, refusing, "refused")
-                for source in range(3)
-                for owner in closed
-                for number in range(len(targets))
-            ]
-            found = Reachability(session.rank, 0, targets, failures, {n: n for n in range(3)})
-            if session.rank in closed:
-                describe = found.describe_port
-                found.describe_port = lambda _: describe(refusing)
-            return found
-
-        monkeypatch.setattr(exchange, "choose_exchange_network", choose)
-        cluster = NaiveCluster(3, **{"keys": "unread", **settings})
-        return cluster.run(lambda it: work(open_exchange(it, PARTNERS[it.session.rank]).links[0]))
-
-    with socket.socket() as unused:
-        unused.bind((HOST, 0))
-        refusing = Address(*unused.getsockname())
-        yield run
-
-
-def receive(peers, rank, channel="x"):
-    return peers.receive(rank, channel, "x", is_concurrent=True)
+from tests.worker.exchange.faults import (
+    HASTY,
+    HOST,
+    damage_bodies,
+    receive,
+    refuse_tickets,
+    reset_accepted,
+)
+from tests.worker.naive import LIMIT
 
 
 @pytest.mark.parametrize(
@@ -82,9 +49,10 @@ def test_a_closed_rank_exchanges_with_all_on_both_lanes(run, monkeypatch, settin
             for payload in payloads:
                 for rank, lane in own:
                     assert bytes(*receive(peers, rank, str(lane)).frames) == payload
-        return [sorted(each.proven) for each in peers.mailbox._callback_outboxes[:2]]
+        return sorted(link[:2] for link in peers.mailbox._routes if link.is_callback)
 
-    assert run(work, closed=[2], **settings) == [[[2], [2]], [[2], [2]], [[], []]]
+    both = [(2, FOREGROUND), (2, BACKGROUND)]
+    assert run(work, closed=[2], **settings) == [both, both, []]
 
 
 @pytest.mark.parametrize("lane", [FOREGROUND, BACKGROUND])
@@ -127,14 +95,11 @@ def test_a_sender_does_not_wait_for_a_reader(run):
     assert run(work, closed=[2])[2] == "sent"
 
 
-def test_an_altered_message_on_a_callback_fails_the_job(run):
+def test_a_message_that_is_always_altered_on_a_callback_fails_the_job(run, monkeypatch):
     def work(peers):
         peers.session.barrier()
         if peers.rank == 1:
-            pipe = peers.mailbox._inbox
-            pipe.send = lambda head, body, route: Pipe.send(
-                pipe, head, body and memoryview(bytes(body)[::-1]), route
-            )
+            damage_bodies(monkeypatch, lambda pipe: pipe is peers.mailbox._inbox)
             peers.send(2, "x", None)
         until(lambda: peers.failure, LIMIT)
         peers.check("", ())
@@ -160,24 +125,23 @@ def test_a_pair_without_a_direction_fails_only_when_it_is_needed(run):
     assert seen == [((1, 2), None)] * 3
 
 
-def reset_connections(peers):
-    """Let rank 1 end its accepted connections to rank 2, and wait until that has noticed."""
+def lose_connections(peers):
+    """Let rank 1 reset and refuse the connections of rank 2, and wait until that has noticed."""
     peers.session.barrier()
     if peers.rank == 1:
-        for descriptor in peers.mailbox._listeners.guard._trusted[2].values():
-            with borrow_socket(descriptor) as connection:
-                connection.shutdown(socket.SHUT_RDWR)
+        refuse_tickets(peers.mailbox)
+        assert reset_accepted(peers.mailbox, 2)
     if peers.rank == 2:
-        until(lambda: peers.mailbox.disconnected, LIMIT)
+        until(lambda: peers.mailbox.contacts.disconnected, LIMIT)
         time.sleep(2 * HASTY["lease"])
         peers.poll()
     peers.session.barrier()
 
 
 @pytest.mark.parametrize("closed", [(), (2,)])
-def test_a_job_outlasts_the_reset_of_an_idle_connection(run, closed):
+def test_a_job_outlasts_the_loss_of_an_idle_connection(run, closed):
     def work(peers):
-        reset_connections(peers)
+        lose_connections(peers)
         return peers.failure
 
     assert run(work, closed, shutdown_timeout=0.5, **HASTY) == [None] * 3
@@ -186,7 +150,7 @@ def test_a_job_outlasts_the_reset_of_an_idle_connection(run, closed):
 @pytest.mark.parametrize(("closed", "sender"), [((), 2), ((2,), 1)])
 def test_a_message_on_a_lost_connection_fails_the_job(run, closed, sender):
     def work(peers):
-        reset_connections(peers)
+        lose_connections(peers)
         if peers.rank == sender:
             peers.send(3 - sender, "x", None)
             until(lambda: peers.failure, LIMIT)
@@ -199,12 +163,14 @@ def test_a_message_on_a_lost_connection_fails_the_job(run, closed, sender):
 
 def test_an_exit_does_not_wait_long_for_the_answer_on_an_idle_connection(run):
     def work(peers):
+        peers.session.barrier()
         if peers.rank == 1:
-            peers._notify = lambda *_: None
+            peers.mailbox._read_message = lambda *_: None  # neither an answer nor a receipt
         until(lambda: not peers.mailbox.is_sending(1), LIMIT)
         peers.session.barrier()
         if peers.rank == 0:
             peers.flush()
+            assert peers.mailbox.is_sending(1)
         peers.session.barrier()
 
     run(work, shutdown_timeout=0.3, stall_timeout=2 * LIMIT)

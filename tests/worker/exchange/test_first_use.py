@@ -131,14 +131,14 @@ def test_a_first_message_outlasts_a_pause_of_its_receiver_after_the_ticket():
         for box, rank, peer in (sender, 1, receiver), (receiver, 0, sender):
             box.admit({rank: peer.identity}, 0)
             box.connect({rank: peer.address}, ())
-        redeem = receiver._redeem_ticket = Mock(wraps=receiver._redeem_ticket)
+        redeem = receiver.port._redeem_ticket = Mock(wraps=receiver.port._redeem_ticket)
         sender.send(1, "first")
-        until(lambda: receiver.guard_port(0.05) or redeem.called, LIMIT, "the ticket arrives")
-        receiver._listeners.serve((), redeem, time.monotonic() + 3600)
+        until(lambda: receiver.port.guard(0.05) or redeem.called, LIMIT, "the ticket arrives")
+        receiver.port.listeners.serve((), redeem, time.monotonic() + 3600)
 
         def has_arrived():
             for box in receiver, sender:
-                box.guard_port(0.01)
+                box.port.guard(0.01)
                 box.read(bool, 0)
                 box.check_connections()
             return got

@@ -1,17 +1,17 @@
-"""Background messages have their own connection, with the guarantees of the first."""
+"""Each further lane has its own connection, with the guarantees of the first."""
 
-import socket
 import threading
 
 import pytest
 
 from gradsum.errors import PeerLost
 from gradsum.proto import sealing
-from gradsum.proto.transport.descriptors import borrow_socket
 from gradsum.proto.transport.pipes import Pipe
-from gradsum.worker.exchange import open_exchange
-from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND
+from gradsum.worker.exchange import exchange, open_exchange
+from gradsum.worker.exchange.mailbox import BACKGROUND, FOREGROUND, SUM_LANES
 from tests.proto.channels import CIPHERS
+from tests.support.polling import until
+from tests.worker.exchange.faults import HASTY, damage_bodies, refuse_tickets, reset_accepted
 from tests.worker.naive import LIMIT, NaiveCluster
 
 
@@ -27,7 +27,7 @@ def open_lane(peers):
         return peers.send(0, "fast", None)
     peers.send(1, "slow", None, (), BACKGROUND)
     peers.receive(1, "fast", "x")
-    return peers.mailbox._outboxes[BACKGROUND].connections[1].pipes[0]
+    return peers.mailbox._outboxes[BACKGROUND].outlets[1].pipe
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
@@ -78,10 +78,10 @@ def test_a_stuck_lane_delays_the_exit_but_no_other_message():
     assert run(2, work) == [{1}, "last"]
 
 
-def test_an_altered_background_message_fails_the_job():
+def test_a_background_message_that_is_always_altered_fails_the_job(monkeypatch):
     def work(peers):
-        if (pipe := open_lane(peers)) is not None:
-            pipe.send = lambda head, body, _: Pipe.send(pipe, head, memoryview(bytes(body)[::-1]))
+        if (first := open_lane(peers)) is not None:
+            damage_bodies(monkeypatch, lambda pipe: pipe._poller is first._poller)
             peers.send(1, "slow", None, (), BACKGROUND)
         peers.receive(1 - peers.rank, "slow", "x", is_concurrent=True)
 
@@ -92,10 +92,37 @@ def test_an_altered_background_message_fails_the_job():
 def test_a_lost_background_connection_fails_the_job():
     def work(peers):
         if open_lane(peers) is None:
-            _, descriptor = peers.mailbox._listeners.guard._trusted[0].values()
-            with borrow_socket(descriptor) as connection:
-                connection.shutdown(socket.SHUT_RDWR)
+            refuse_tickets(peers.mailbox)
+            assert reset_accepted(peers.mailbox, 0, BACKGROUND) == 1
         peers.receive(1 - peers.rank, "slow", "x", is_concurrent=True)
 
     with pytest.raises(PeerLost, match="rank 0 has lost its connection to rank 1"):
-        run(2, work, lease=0.4, suspect=0.2, heartbeat=0.05)
+        run(2, work, **HASTY)
+
+
+def test_lanes_cost_nothing_until_they_are_opened():
+    def work(peers):
+        box, lanes = peers.mailbox, SUM_LANES[:3]
+        assert list(box._outboxes) == [FOREGROUND] and len(box._inlets) == 1
+        peers.session.barrier()
+        peers.open_lanes(1 - peers.rank, lanes)
+        until(lambda: len(box._inlets) == 4, LIMIT)
+        peers.session.barrier()
+        return box.list_lanes(1 - peers.rank) == list(box._outboxes) == [FOREGROUND, *lanes]
+
+    assert run(2, work) == [True, True]
+
+
+def test_a_first_message_does_not_wait_for_the_tick_of_the_monitor(monkeypatch):
+    monkeypatch.setattr(exchange, "CHECK_INTERVAL", 10 * LIMIT)
+
+    def work(peers):
+        for lane in SUM_LANES:
+            if peers.rank == 0:
+                peers.send(1, "x", lane, (), lane)
+            else:
+                until(lambda: peers.has_arrived(0, "x"), LIMIT)  # only the monitor reads
+                assert [each.value for each in peers.take_arrived(0, "x")] == [lane]
+            peers.session.barrier()
+
+    run(2, work)

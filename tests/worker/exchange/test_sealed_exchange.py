@@ -13,14 +13,16 @@ import torch
 
 from gradsum.errors import ConfigError, PeerLost
 from gradsum.proto import parcels
+from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.pump import create_poller
 from gradsum.worker.exchange import group as groups
-from gradsum.worker.exchange import mailbox
+from gradsum.worker.exchange import mailbox, port
 from gradsum.worker.exchange.backends import Backends
 from tests.proto.channels import CIPHERS
 from tests.server.zmtp import COMMAND, MORE, REFUSED, greeting, hello, part
 from tests.worker.exchange.checks import check_collectives, check_sends, run
+from tests.worker.exchange.faults import damage_bodies
 from tests.worker.naive import LIMIT
 
 KEYS = {"keys": "unread"}  # the exchange derives its own
@@ -85,12 +87,12 @@ def test_large_sums_are_added_in_the_order_of_the_ranks(monkeypatch, size):
 
 
 @pytest.mark.parametrize("settings", [KEYS, {"checksum": True}])
-def test_an_altered_message_fails_the_job_by_name(monkeypatch, settings):
+def test_a_message_that_is_always_altered_fails_the_job_by_name(monkeypatch, settings):
     def work(group):
         if group.index:
             return group.recv(0, "cpu", "x")
-        (pipe,) = group._peers.mailbox._outboxes[0].connections[1].pipes
-        pipe.send = lambda head, body, _: Pipe.send(pipe, head, memoryview(bytes(body)[::-1]))
+        poller = group._peers.mailbox._outboxes[0]._dialer.poller
+        damage_bodies(monkeypatch, lambda pipe: pipe._poller is poller)
         group.send([torch.ones(3)], 1, "x")
         return group.recv(1, "cpu", "x")
 
@@ -123,9 +125,16 @@ def pour(address, first):
 @pytest.mark.parametrize("settings", [KEYS, {}])
 def test_unknown_peers_lose_only_their_own_connections(monkeypatch, settings):
     monkeypatch.setattr(groups, "INLINE_BYTES", -1)
-    monkeypatch.setattr(mailbox, "log", log := Mock())
+    monkeypatch.setattr(port, "log", log := Mock())
+    tickets, dial = {}, Dialer.dial_data
 
-    def disturb(box, address):
+    def record(dialer, address, ticket):
+        tickets[address] = ticket
+        return dial(dialer, address, ticket)
+
+    monkeypatch.setattr(Dialer, "dial_data", record)
+
+    def disturb(address):
         ready = part(b"\5READY\x0bSocket-Type\0\0\0\4PUSH", COMMAND)
         for first in (
             b"GET / HTTP/1.1\r\n\r\n",
@@ -134,8 +143,7 @@ def test_unknown_peers_lose_only_their_own_connections(monkeypatch, settings):
             greeting(b"PLAIN") + part(b"\5HELLO", COMMAND, 60 << 20),
         ):
             assert pour(address, first) < 70 << 20
-        used = box._acceptor._admissions[1].endpoints[0].ticket
-        for ticket in [bytes(16), used] * 10:
+        for ticket in [bytes(16), tickets[address]] * 10:
             with socket.create_connection(address, LIMIT) as raw:
                 raw.sendall(hello(ticket))
                 seen = b""
@@ -148,7 +156,7 @@ def test_unknown_peers_lose_only_their_own_connections(monkeypatch, settings):
         with socket.create_connection(address := box.address, LIMIT) as idle:
             idle.sendall(b"\0")
             if not group.index:
-                disturb(box, address)
+                disturb(address)
             check_collectives(group)
 
     run(2, work, **settings)
