@@ -44,6 +44,8 @@ def deafen_dialers(mailbox):
         for each in psutil.Process().net_connections():
             if tuple(each.raddr) == tuple(mailbox.address):
                 connection = stack.enter_context(stack.enter_context(borrow_socket(each.fd)).dup())
+                # A delayed acknowledgment would later get a second reset as its answer.
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
                 connection.setsockopt(socket.SOL_SOCKET, ATTACH_FILTER, program)
                 stack.callback(connection.setsockopt, socket.SOL_SOCKET, DETACH_FILTER, 0)
         yield
