@@ -504,7 +504,7 @@ class Peers:
         told: set[int] = set()
 
         def list_awaited() -> set[int]:
-            return told.difference(self._flushed, self._exited, self.lost, self._contacts.closed)
+            return told.difference(self._flushed, self._exited, self.lost)
 
         def flushed() -> bool:
             return not list_awaited()
@@ -525,9 +525,11 @@ class Peers:
                     told.difference_update(idle)
                 if now > checked + CHECK_INTERVAL:
                     checked, down = now, self._contacts.disconnected
+                    closed = set(self._contacts.closed)
                     # The answer travels on another connection than the receipts, and may be lost.
                     self._flushed.update(filterfalse(self.mailbox.is_sending, list_awaited()))
-                    told.difference_update(n for n in down if now > down[n] + settings.lease)
+                    lost = (rank for rank in down if now > down[rank] + settings.lease)
+                    told.difference_update(closed, lost)
                 self.check("", ())
                 self.read(flushed, CHECK_INTERVAL)
 

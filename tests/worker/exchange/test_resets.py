@@ -225,7 +225,7 @@ def test_a_rank_that_exits_during_an_outage_delivers_its_last_messages(run, clos
 
             peers.check = note_wait
             peers.flush()
-            return 2 in peers._flushed | peers._exited
+            assert 2 in peers._flushed
         if peers.rank == 2:
             assert has_told.wait(LIMIT)
             undo.pop()()
@@ -235,9 +235,9 @@ def test_a_rank_that_exits_during_an_outage_delivers_its_last_messages(run, clos
                 assert len(messages) == 5
                 for number, message in enumerate(messages):
                     check_numbered(message, 1, lane, number)
-        return True
+        peers.session.barrier()
 
-    assert all(run(work, closed, lease=LIMIT))
+    run(work, closed, lease=LIMIT)
 
 
 def test_an_exit_ends_although_the_answer_has_no_connection(run):
