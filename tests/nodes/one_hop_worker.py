@@ -15,9 +15,11 @@ import torch.distributed as dist
 import gradsum
 from gradsum.deploy.commands.status import ask
 from gradsum.proto.transport.keys import keys_of
+from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
 from tests.support.polling import until
+from tests.worker.exchange.faults import reset_accepted
 
 RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 LARGE = (18 << 20) // 4 + 3  # two chunks, and a short last piece
@@ -101,6 +103,19 @@ def late_rank():
         Path("timed out").touch()
     work.wait()
     assert torch.equal(tensor, add_up(9))
+
+
+def resets():
+    """Each rank resets its connections while large and small sums are on their way."""
+    mailbox = default.get().features.find(ShardedJob).peers.mailbox
+    for turn in range(3):
+        tensors = [draw(RANK, count + turn) for count in (LARGE, 3, LARGE + 9)]
+        works = [dist.all_reduce(tensor, async_op=True) for tensor in tensors]
+        works[1].wait()
+        until(lambda: reset_accepted(mailbox), 200, "there is a connection to reset")
+        for work, tensor in zip(works, tensors, strict=True):
+            work.wait()
+            assert torch.equal(tensor, add_up(len(tensor)))
 
 
 def aborted_group():

@@ -27,9 +27,9 @@ def test_all_dtypes_get_the_bits_of_the_servers_without_them(tmp_path, machines)
 
 
 def test_sums_take_any_layout_and_order_and_name_a_late_rank(tmp_path):
-    cases = "layouts orders late_rank aborted_group departure"
+    cases = "layouts orders resets late_rank aborted_group departure"
     run_cases(tmp_path, cases, GRADSUM_CONNECTIONS="3", GRADSUM_PAYLOAD_THREADS="2")
 
 
 def test_sums_without_keys_and_ranks_that_disagree(tmp_path):
-    run_cases(tmp_path, "layouts other_sizes", launcher="keyless")
+    run_cases(tmp_path, "layouts resets other_sizes", launcher="keyless")

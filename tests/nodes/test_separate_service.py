@@ -113,7 +113,7 @@ def site(tmp_path, processes):
 def test_the_cpu_machines_sum_wherever_the_coordinator_runs(site, machine, address, has_second_job):
     site.start_service(machine, address)
     site.wait_for_service()
-    nodes = site.start_job(f"--coordinator {address} {SCRIPT} pause")
+    nodes = site.start_job(f"--coordinator {address} {SCRIPT} pause", GRADSUM_ONE_HOP="0")
     site.wait_for_workers()
 
     def count_bytes():

@@ -24,10 +24,10 @@ def launch(folder, *words, **variables):
 
 
 def count_sums(folder):
-    """Return how many sums of each size in bytes the servers' traces show."""
-    traces = [json.loads(file.read_text()) for file in folder.glob("server-*.json")]
-    events = [event for trace in traces for event in trace["traceEvents"]]
-    return Counter(event["args"]["bytes"] for event in events if event.get("cat") == "gather")
+    """Return how many sums of each size in bytes have run on servers, or in one hop on rank 0."""
+    files = [*folder.glob("server-*.json"), *folder.glob("worker-0-*.json")]
+    events = [event for file in files for event in json.loads(file.read_text())["traceEvents"]]
+    return Counter(it["args"]["bytes"] for it in events if it.get("cat") in ("gather", "hop"))
 
 
 def destroy_group():

@@ -40,7 +40,7 @@ class _Push(NamedTuple):
 
 
 class Timeline:
-    """Records a worker's trace spans. Only ``waited`` may be called outside the I/O thread."""
+    """Records a worker's trace spans. Only the last two methods may be called on any thread."""
 
     def __init__(self, trace: Trace, clock: Callable[[], float] = time.monotonic) -> None:
         self.trace = trace
@@ -130,6 +130,11 @@ class Timeline:
         """Record a trace span for a wait on ``op`` that began at ``start``. Thread-safe."""
         args = WaitArgs(op.key, op.version, op.nbytes, op.priority)
         self.trace.add(Span("wait", op.name, start, self._clock(), args))
+
+    def record_hop(self, op: Op) -> None:
+        """Record a trace span for a sum in one hop that has just ended. Thread-safe."""
+        args = WaitArgs(op.key, op.version, op.nbytes, op.priority)
+        self.trace.add(Span("hop", op.name, op.since, self._clock(), args))
 
 
 class TracedHandle(Handle):

@@ -30,7 +30,7 @@ FORMAT: Final = 1  # version of the file's format
 FIRST: Final = 20_000  # spans kept from the start of a process
 NEWEST: Final = 180_000  # latest spans that are kept; all spans take about 60 MB
 
-KINDS: Final = ("step", "stage", "wait", "add", "gather", "queue", "push", "sum", "reply")
+KINDS: Final = ("step", "stage", "wait", "add", "gather", "queue", "push", "sum", "reply", "hop")
 """Kinds of spans, from the top row down."""
 
 GAP: Final = 1e-8  # seconds between two spans of a row, so that they do not overlap after rounding

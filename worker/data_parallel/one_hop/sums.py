@@ -93,7 +93,8 @@ class OneHopSums(Resource):
         self._sums: dict[Progress, _Sum] = {}
         self._partners: set[int] = set()
         flows = settings.connections or choose_connections(1, count_nccl_sockets(os.environ))
-        self._lanes = itertools.cycle(SUM_LANES[:flows])
+        self._lanes = SUM_LANES[:flows]
+        self._next_lanes = itertools.cycle(self._lanes)
         self._usage = Usage(session.notes, job.remote_addresses)
         self._device_pause = 0.0  # seconds until a device must be asked again, or 0
         self._inspected = time.monotonic()
@@ -232,6 +233,9 @@ class OneHopSums(Resource):
         progress = started.progress
         self._sums[progress] = started
         self._partners.update(progress.others)
+        if not progress.is_small:
+            for rank in progress.others:
+                self._peers.open_lanes(rank, self._lanes)
         is_sent = progress.is_small and progress.count > 0 and self._is_ready(progress)
         number = progress.number if progress.count else ABSENT
         numbers = dict.fromkeys(progress.others, number)
@@ -271,7 +275,7 @@ class OneHopSums(Resource):
             return False
         progress, indices = chosen
         numbers = {rank: progress.numbers[rank] for rank in progress.list_present()}
-        lane = FOREGROUND if progress.is_small else next(self._lanes)
+        lane = FOREGROUND if progress.is_small else next(self._next_lanes)
         self._send(self._sums[progress], numbers, indices.start, indices, lane)
         return True
 
@@ -334,8 +338,10 @@ class OneHopSums(Resource):
     def _complete(self, started: _Sum) -> None:
         if started.handle.done():
             started.op.release_references()
-        else:
-            self._session.io_thread.completions.complete(started.op)
+            return
+        if self._session.timeline is not None:
+            self._session.timeline.record_hop(started.op)
+        self._session.io_thread.completions.complete(started.op)
 
     def _inspect_sums(self) -> None:
         """Note for whom each sum waits, and end those that cannot complete."""
