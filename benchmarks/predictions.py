@@ -48,7 +48,8 @@ def compute_best_gain(plain: Timing) -> float:
 def _find_encoding(spec: Spec) -> Encoding:
     condense = dict(spec.settings).get("CONDENSE") not in ("0", "false")
     precision = dict(spec.options).get("precision", "fp32")
-    return Encoding(precision, condense=condense, divide_last=("DIVIDE_LAST", "1") in spec.settings)
+    divide_last = dict(spec.settings).get("DIVIDE_LAST") not in ("0", "false")
+    return Encoding(precision, condense=condense, divide_last=divide_last)
 
 
 def _read_layers(job: Timing) -> Profile:

@@ -478,7 +478,9 @@ def _list_ring_rows() -> Iterator[Row]:
 
     ddp = in_one_process("ring_shares.DdpShares", needs=TRANSFORMERS)
     yield from _group(
-        1, compare("ddp", "DDP", ddp), compare("ddp-last", "DDP with --divide-last", ddp, "last_")
+        1,
+        compare("ddp", "DDP with --no-divide-last", ddp),
+        compare("ddp-last", "DDP", ddp, "last_"),
     )
     fsdp = replace(ddp, workload="ring_shares.FsdpShares")
     yield compare("fsdp", "FSDP or ZeRO-3", fsdp)

@@ -70,7 +70,7 @@ class _FineTuning(Workload):
 
 @dataclass
 class DdpShares(_FineTuning):
-    """DDP under autocast. The layouts that begin with ``last_`` have ``--divide-last``."""
+    """DDP under autocast. Only the layouts that begin with ``last_`` divide last."""
 
     def time_round(self) -> float:
         start = time.perf_counter()

@@ -20,10 +20,6 @@ _FLOW_HINT: Final = (
     "hint: if the network limits each TCP flow, as clouds do, raise --connections on all machines, "
     f"up to {MAX_CONNECTIONS}"
 )
-_DIVISION_HINT: Final = (
-    "hint: under autocast, --divide-last on all machines sends fewer bytes, since the number of "
-    "ranks is not a power of two; it changes the rounding of DDP's gradients"
-)
 _CONDENSING_HINT: Final = (
     "hint: processors limit this job, and condensing saves only {saved:.0%} of its bytes; "
     "--no-condense on all machines saves that work, and changes no result"
@@ -68,8 +64,6 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     lines.append(". Also, ".join([bottleneck, *map(printable, [*sums, *gathers])]))
     lines += map(printable, _describe_slow(job or {}, has_blocked_sums=bool(sums)))
     lines += _advise_on_condensing(job or {})
-    if read_notes(folder, Topic.EARLY_DIVISION) and _gains_from_shorter_sums(job or {}):
-        lines.append(_DIVISION_HINT)
     return lines
 
 
@@ -114,14 +108,6 @@ def _list_blocked_calls(
 def _has_left_exchange(verdict: Verdict | None) -> bool:
     """Return whether a comparison has given the shards back to the script's own backend."""
     return verdict is not None and verdict.has_switched and verdict.flag == "--compare-all"
-
-
-def _gains_from_shorter_sums(job: Mapping[str, Any]) -> bool:
-    """Return whether the job condenses on a network, and may be waiting for it."""
-    network, kind = job.get("network"), (job.get("bottleneck") or {}).get("kind")
-    if not network or kind in ("computation", "straggler"):
-        return False
-    return bool(network["gradients_condensed"] < _CONDENSED * network["gradients"])
 
 
 def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -89,8 +89,6 @@ def _list_job_assumptions(inputs: Inputs) -> Iterator[str]:
             f"gradsum compresses the gradients to {encoding.compression}, which loses precision, "
             "and NCCL does not. The estimate omits the CPU time of compression."
         )
-    if encoding.divide_last:
-        yield "The job has --divide-last, which changes the last bits of the gradients."
     threads = machines.threads.for_shards
     if training.strategy in REPLICATED:
         threads = machines.threads.for_sums

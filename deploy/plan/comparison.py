@@ -209,8 +209,6 @@ def _list_flags(inputs: Inputs) -> tuple[str, ...]:
     flags = []
     if inputs.sets_cache:
         flags += ["--gather-cache-bytes", format_exact_size(int(inputs.machines.cache_bytes))]
-    if training.encoding.divide_last:
-        flags.append("--divide-last")
     if not training.encoding.condense:
         flags.append("--no-condense")
     if training.encoding.compression != "none" and inputs.machines.gpus > 1:

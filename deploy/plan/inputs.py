@@ -117,16 +117,8 @@ def _read_training(args: argparse.Namespace, model: Model) -> Training:
 
 
 def _read_encoding(args: argparse.Namespace) -> Encoding:
-    is_ddp = args.strategy == "ddp"
-    precision = args.precision or ("amp" if is_ddp else "bf16")
-    condense = not args.no_condense
-    divide_last = args.divide_last
-    if is_ddp and condense and precision.startswith("amp") and args.compression == "none":
-        # DDP's division fills the low bits of autocast's gradients, unless it is by a power of two.
-        ranks = args.workers * args.workers_per_machine
-        if ranks.bit_count() > 1:
-            divide_last = True
-    return Encoding(precision, args.compression, condense, divide_last)
+    precision = args.precision or ("amp" if args.strategy == "ddp" else "bf16")
+    return Encoding(precision, args.compression, not args.no_condense)
 
 
 def _read_seconds(flag: str, milliseconds: float | None) -> float | None:

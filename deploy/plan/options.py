@@ -105,7 +105,7 @@ def _add_job_arguments(group: argparse._ArgumentGroup) -> None:
         help="the lossy compression of DDP's gradients (default %(default)s)",
     )
     add("--no-condense", action="store_true", help="the job turns the setting condense off")
-    add("--divide-last", action="store_true", help="the job divides gradients after their sum")
+    add("--divide-last", action="store_true", help="DDP divides last, as every plan assumes")
     add("--encrypted", action="store_true", help="the job encrypts, as every plan assumes")
     add(
         "--gather-cache-bytes",

@@ -27,7 +27,7 @@ _REMEDIES: Final = {
     "compare_all": "pass --compare-all on all machines or on none",
     "verify": "pass --verify on all machines or on none",
     "collectives": "pass the same --collectives on all machines",
-    "division": "pass --divide-last on all machines or on none",
+    "division": "pass --no-divide-last on all machines or on none",
 }
 
 

@@ -194,7 +194,7 @@ class _LocalMachine:
             "compare_all": "--compare-all" if settings.compare_all else "no --compare-all",
             "verify": "--verify" if settings.verify else "no --verify",
             "collectives": f"--collectives {settings.collectives}",
-            "division": "--divide-last" if settings.divide_last else "no --divide-last",
+            "division": "--divide-last" if settings.divide_last else "--no-divide-last",
         }
         sizes = self._workers, count_processes(self._workers)
         host = socket.gethostname()

@@ -69,7 +69,7 @@ class Encoding:
     precision: str = "fp32"
     compression: str = "none"
     condense: bool = True
-    divide_last: bool = False
+    divide_last: bool = True
 
     @property
     def gradient_bits(self) -> int:

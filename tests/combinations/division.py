@@ -1,7 +1,4 @@
-"""The backend with ``--divide-last`` on three ranks, under every practice."""
-
-import os
-from unittest import mock
+"""The backend on three ranks, where DDP divides last, under every practice."""
 
 from tests.combinations import comparison, worker
 from tests.combinations.cases import TOPOLOGIES, Case
@@ -23,9 +20,7 @@ COMPARED = QUICK[0]._replace(topology="relay")
 
 
 def run_case(stage):
-    with mock.patch.dict(os.environ, GRADSUM_DIVIDE_LAST="1"):
-        stage.again()
-        return (comparison if stage.name.endswith(COMPARED.id) else worker).run_case(stage)
+    return (comparison if stage.name.endswith(COMPARED.id) else worker).run_case(stage)
 
 
 def make_scenario(case):

@@ -197,7 +197,7 @@ def test_the_cache_is_raised_only_if_the_model_then_fits(memory, share, flags, s
         (f"{FSDP} --memory 33G", {"collectives": "all", "gather_cache_bytes": 33 << 29}),
         ("--strategy zero2 --parameters 8B --no-condense", {"condense": False}),
         ("--strategy ddp --parameters 1B --workers 3", {"divide_last": True}),
-        ("--strategy ddp --parameters 1B", {"divide_last": False, "collectives": "all"}),
+        ("--strategy ddp --parameters 1B", {"divide_last": True, "collectives": "all"}),
     ],
 )
 def test_gradsum_run_accepts_the_printed_command(words, settings, capsys):

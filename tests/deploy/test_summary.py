@@ -86,25 +86,6 @@ def test_more_connections_are_suggested_if_tcp_links_are_the_limit(
     assert ("raise --connections" in describe_run(tmp_path, job)[-1]) == is_suggested
 
 
-@pytest.mark.parametrize(
-    "kind, plain, sent, is_suggested",
-    [
-        ("link", 9, 7, True),
-        ("link", 9, 9, False),
-        ("link", 0, 0, False),
-        ("computation", 9, 7, False),
-    ],
-)
-def test_dividing_last_is_suggested_where_it_would_pay(tmp_path, kind, plain, sent, is_suggested):
-    with closing(ProgressFile(str(tmp_path), 0)) as file:
-        file.write(Totals(2, 1.0, 2.0, 100, 0))
-    network = {"gradients": plain, "gradients_condensed": sent, "sums": 9, "sums_condensed": 8}
-    job = {"bottleneck": {"kind": kind, "text": "why"}, "network": network}
-    assert "--divide-last" not in describe_run(tmp_path, job)[-1]
-    add_notes(str(tmp_path), Topic.EARLY_DIVISION, "DDP")
-    assert ("--divide-last" in describe_run(tmp_path, job)[-1]) == is_suggested
-
-
 @pytest.mark.parametrize(("kind", "is_named"), [("link", True), ("computation", False)])
 def test_calls_that_block_are_named_beside_the_bottleneck(tmp_path, kind, is_named):
     with closing(ProgressFile(str(tmp_path), 0)) as file:

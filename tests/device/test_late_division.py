@@ -1,4 +1,4 @@
-"""``--divide-last`` on two machines of three simulated GPUs."""
+"""DDP's late division on two machines of three simulated GPUs."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(2000)
 
 def test_gpus_sum_first_and_the_mean_is_rounded_once(tmp_path):
     cases = [f"means-ddp-{name}" for name in ("float32", "unused", "views", "static")]
-    job = run_job(tmp_path / "job", "divide", GPUS, [*cases, "captured-ddp"], encrypts=False)
+    job = run_job(tmp_path / "job", "run", GPUS, [*cases, "captured-ddp"], encrypts=False)
     assert job.exit_codes == [0, 0], job.log[-8000:]
     for case in cases:
         for rank in job.read(case):
@@ -27,7 +27,7 @@ def test_gpus_sum_first_and_the_mean_is_rounded_once(tmp_path):
 
 @pytest.mark.long
 def test_nccl_has_one_order_under_random_delays(tmp_path):
-    job = run_job(tmp_path / "job", "divide", GPUS, ["orders-ddp-2"])
+    job = run_job(tmp_path / "job", "run", GPUS, ["orders-ddp-2"])
     ranks = job.read("orders-ddp-2")
     assert not any(map(find_conflicts, zip(*(rank["runs"] for rank in ranks), strict=True)))
     assert all(count_orders(rank["runs"]) == 1 for rank in ranks)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -48,13 +49,14 @@ def measure_ratio(encoding: Encoding, summands: int, ranks: int) -> float:
 )
 def test_the_table_agrees_with_the_encoder(encoding: Encoding, ranks: int, pushed: int) -> None:
     real = [measure_ratio(encoding, summands, ranks) for summands in (pushed, ranks)]
-    assert compute_ratios(encoding, ranks, pushed) == pytest.approx(real, rel=0.03)
+    early = replace(encoding, divide_last=False)
+    assert compute_ratios(early, ranks, pushed) == pytest.approx(real, rel=0.03)
 
 
 @pytest.mark.parametrize(("ranks", "pushed"), [(3, 1), (5, 1), (6, 2), (24, 8)])
 def test_sums_shrink_if_the_job_divides_last(ranks: int, pushed: int) -> None:
     real = [measure_ratio(AMP, summands, 32) for summands in (pushed, ranks)]
-    found = compute_ratios(Encoding("amp", divide_last=True), ranks, pushed)
+    found = compute_ratios(AMP, ranks, pushed)
     assert found == pytest.approx(real, rel=0.03)
 
 

@@ -20,7 +20,6 @@ class Topic(Enum):
 
     KEPT_BACKEND = "kept-backend"  # why a process group has kept its backend
     KEPT_CALLS = "kept-calls"  # why the setting ``collectives`` does not apply to some calls
-    EARLY_DIVISION = "early-division"  # --divide-last would save bytes
     BLOCKED_SUMS = "blocked-sums"  # why sums do not overlap with the backward pass
     BLOCKED_GATHERS = "blocked-gathers"  # why asynchronous all-gathers block
 

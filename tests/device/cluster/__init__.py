@@ -31,7 +31,6 @@ LAUNCHERS = {
     "group": f"run --local group {_TORCHRUN} -m",
     "relay": f"run --local relay {_TORCHRUN} -m",
     "fixed": f"run --deterministic {_TORCHRUN} -m",
-    "divide": f"run --divide-last {_TORCHRUN} -m",
     "gather": f"run --collectives gather --no-encrypt {_TORCHRUN} -m",  # NCCL scatters
     "all": f"run --collectives all {_TORCHRUN} -m",
     "attach": f"launch --serve --no-encrypt {_TORCHRUN} -- {{python}} -m",  # with torch's NCCL

@@ -8,6 +8,7 @@ import gc
 import math
 import pickle
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -19,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 import gradsum.torch
 from gradsum.errors import GradsumError
-from gradsum.system.summary_notes import Topic, read_notes
+from gradsum.worker.data_parallel.backend import same_scales
 from tests.e2e.scenarios.backend import group
 from tests.e2e.stage import Stage, close, equal, scenario
 from tests.support.process_groups import KEPT
@@ -62,9 +63,16 @@ def check_steps(stage, model, ranks=range(3)):
 
 
 @contextlib.contextmanager
-def dividing_last(stage):
-    stage.again(divide_last=True)
-    with group(stage):
+def dividing_last(stage, *, differs_later=False):
+    """Open a group in which a needless wait for a rank's vote exceeds the scenario's limit.
+
+    Only if a rank ``differs_later`` from buckets that have been divided last, it waits in vain.
+    """
+    with (
+        mock.patch.object(same_scales, "_BUCKET_PATIENCE", 3600.0),
+        mock.patch.object(same_scales, "_PLAIN_PATIENCE", 0.05 if differs_later else 3600.0),
+        group(stage),
+    ):
         yield
 
 
@@ -109,7 +117,7 @@ def divide_last_with_all_kinds_of_gradients(stage: Stage) -> None:
 
 @scenario(ranks=(3,))
 def divide_last_with_uneven_inputs(stage: Stage) -> None:
-    with dividing_last(stage):
+    with dividing_last(stage, differs_later=True):
         check_steps(stage, model := DDP(Weights()))
         for is_static in True, False, True, False:
             with model.join(divide_by_initial_world_size=is_static):
@@ -209,64 +217,153 @@ def divide_last_in_a_compiled_model(stage: Stage) -> None:
 
 
 @scenario(ranks=(3,))
-def divide_last_is_off_and_suggested_only_for_short_values(stage: Stage) -> None:
-    folder = stage.folder / f"early division {stage.rank}"
-    folder.mkdir()
-    stage.again(node=str(folder))
+def divide_last_can_be_turned_off(stage: Stage) -> None:
+    stage.again(divide_last=False)
     with group(stage):
-        model = DDP(Weights())
-        compute_gradients(model, draw(stage.rank).sin())
-        assert not read_notes(folder, Topic.EARLY_DIVISION)
-        compute_gradients(model, draw(stage.rank).sin().bfloat16().float())
-        assert read_notes(folder, Topic.EARLY_DIVISION)
-        equal(compute_gradients(model, draw(0) * (stage.rank == 0))[0], draw(0) * (1 / 3))
+        equal(compute_gradients(DDP(Weights()), draw(0) * (stage.rank == 0))[0], draw(0) * (1 / 3))
         assert not torch.equal(draw(0) * (1 / 3), draw(0) / 3)
 
 
 @scenario(ranks=(3,), fails_job=True)
 def divide_last_on_some_ranks_is_refused(stage: Stage) -> None:
     stage.again(divide_last=stage.rank == 1)
-    with pytest.raises(GradsumError, match=r"rank [02] has no --divide-last"), group(stage):
+    with pytest.raises(GradsumError, match=r"rank [02] has --no-divide-last"), group(stage):
         pass
 
 
-@scenario(ranks=(3,), fails_job=True)
-def divide_last_with_a_hook_on_some_ranks_is_refused(stage: Stage) -> None:
-    with dividing_last(stage):
-        model = DDP(Weights())
-        if stage.rank == 1:
-            model.register_comm_hook(None, allreduce_hook)
-        stage.meet()
-        text = "rank 1 has a DDP model with a communication hook"
-        with pytest.raises((GradsumError, RuntimeError), match=text):
-            compute_gradients(model, draw(stage.rank))
+def wait_in_hook(state, bucket):
+    """Sum at once, as a hook does that logs the mean."""
+    dist.all_reduce(bucket.buffer().div_(3), group=state)
+    future = torch.futures.Future()
+    future.set_result(bucket.buffer())
+    return future
 
 
-def check_late_hook_is_refused(stage, model, first_steps):
-    """Each rank registers the hook between the two passes of its step in ``first_steps``."""
+def check_hook(stage, hook, first_steps, *, is_within_step, **options):
+    """Each rank registers the hook in its step of ``first_steps``, before one of the two passes."""
+    KEPT.append(fresh := dist.new_group())  # which has had no vote
+    model = DDP(Weights(), process_group=fresh, bucket_cap_mb=0.001, **options)
+    for step in range(4):
+        model.zero_grad()
+        is_due = step == first_steps[stage.rank]
+        if is_due and not is_within_step:
+            model.register_comm_hook(fresh, hook)
+        loss = model(draw(stage.rank, step))
+        if is_due and is_within_step:
+            model.register_comm_hook(fresh, hook)
+        loss.backward()
+        for parameter in model.parameters():
+            close(parameter.grad, add(range(3), step) / 3, 2e-5)
+            dist.all_gather(copies := [torch.empty(WIDTH) for _ in range(3)], parameter.grad)
+            equal(torch.stack(copies), parameter.grad.expand(3, -1))
 
-    def train():
-        for step in range(3):
-            loss = model(draw(stage.rank))
-            if step == first_steps[stage.rank]:
-                model.register_comm_hook(None, allreduce_hook)
-            loss.backward()
-            assert step == 0 and stage.rank != 1
 
-    stage.meet()
-    text = "rank 1 has a DDP model with a communication hook"
-    with pytest.raises((GradsumError, RuntimeError), match=text):
-        train()
+@scenario(ranks=(3,), limit=60.0)
+def divide_last_with_a_hook_on_some_ranks(stage: Stage) -> None:
+    with dividing_last(stage, differs_later=True):
+        for first_steps in [None, 0, None], [None, 1, None], [3, 2, None]:
+            for is_within_step in False, True:
+                check_hook(stage, allreduce_hook, first_steps, is_within_step=is_within_step)
+            check_hook(stage, wait_in_hook, first_steps, is_within_step=False)
 
 
-@scenario(ranks=(3,), fails_job=True)
-def divide_last_with_a_late_hook_on_some_ranks_is_refused(stage: Stage) -> None:
-    with dividing_last(stage):
+@scenario(ranks=(3,), limit=60.0)
+def divide_last_with_a_hook_on_one_rank_and_the_options_of_ddp(stage: Stage) -> None:
+    with dividing_last(stage, differs_later=True):
+        for option in "static_graph", "gradient_as_bucket_view", "find_unused_parameters":
+            for steps in [0, None, None], [2, None, None]:
+                check_hook(stage, allreduce_hook, steps, is_within_step=False, **{option: True})
+
+
+@scenario(ranks=(3,))
+def divide_last_with_a_hook_that_a_copy_has_lost(stage: Stage) -> None:
+    with dividing_last(stage, differs_later=True):
         check_steps(stage, model := DDP(Weights()))
-        check_late_hook_is_refused(stage, model, [1, 0, None])
+        if stage.rank == 0:
+            model.register_comm_hook(None, allreduce_hook)
+        close(compute_gradients(model, draw(stage.rank))[0], add(range(3)) / 3, 2e-5)
+        check_steps(stage, pickle.loads(pickle.dumps(model)))
 
 
-@scenario(ranks=(3,), fails_job=True)
-def divide_last_with_a_hook_within_the_first_step_is_refused(stage: Stage) -> None:
+@scenario(ranks=(3,))
+def divide_last_with_a_late_hook_and_all_kinds_of_gradients(stage: Stage) -> None:
+    with dividing_last(stage, differs_later=True):
+        check_steps(stage, mixed := DDP(Weights(torch.float32, torch.float16, torch.float64)))
+        table = DDP(nn.Embedding(2, WIDTH, sparse=True))
+        for has_hook in False, True:
+            if has_hook and stage.rank == 1:
+                mixed.register_comm_hook(None, allreduce_hook)
+                table.register_comm_hook(None, allreduce_hook)
+            table.zero_grad()
+            (table(torch.tensor([stage.rank % 2])) * draw(stage.rank)).sum().backward()
+            expected = torch.stack([add([0, 2]), add([1])]) / 3
+            close(table.module.weight.grad.to_dense(), expected, 2e-5)
+        for gradient in compute_gradients(mixed, draw(stage.rank)):
+            close(gradient.float(), add(range(3)) / 3, 0.1 if gradient.itemsize == 2 else 2e-5)
+
+
+@scenario(ranks=(3,))
+def divide_last_with_a_rank_that_joins_before_the_first_pass(stage: Stage) -> None:
     with dividing_last(stage):
-        check_late_hook_is_refused(stage, DDP(Weights()), [None, 0, None])
+        with (model := DDP(Weights())).join():
+            for step in range(stage.rank):
+                gradient, _ = compute_gradients(model, draw(stage.rank, step))
+                close(gradient, add(range(step + 1, 3), step) / 3, 2e-5)
+
+
+def match_bucket(stage, model, step):
+    """Rank 2 takes part in a pass of a model with one parameter, without running it."""
+    if stage.rank == 2:
+        dist.all_reduce(gradient := draw(2, step) / 3)
+    else:
+        (gradient,) = compute_gradients(model, draw(stage.rank, step))
+    close(gradient, add(range(3), step) / 3, 2e-5)
+
+
+@scenario(ranks=(3,))
+def divide_last_with_a_plain_sum_in_place_of_a_later_bucket(stage: Stage) -> None:
+    with dividing_last(stage, differs_later=True):
+        check_steps(stage, model := DDP(Weights(torch.float32)))
+        match_bucket(stage, model, 0)
+        check_steps(stage, model)
+
+
+@scenario(ranks=(3,))
+def divide_last_with_a_plain_sum_in_place_of_the_first_bucket(stage: Stage) -> None:
+    with mock.patch.object(same_scales, "_BUCKET_PATIENCE", 0.1), group(stage):
+        match_bucket(stage, DDP(Weights(torch.float32)), 0)
+        with mock.patch.object(same_scales, "_BUCKET_PATIENCE", 3600.0):  # it waits only once
+            match_bucket(stage, DDP(Weights(torch.float32)), 1)
+
+
+@scenario(ranks=(3,))
+def divide_last_keeps_the_bits_of_plain_sums_and_hooks(stage: Stage) -> None:
+    values = draw(0).sin()
+    with dividing_last(stage):
+        model = DDP(Weights(torch.float32))
+        for _ in range(2):
+            check_steps(stage, model)
+            dist.all_reduce(total := values * (stage.rank == 0))
+            equal(total, values)
+        check_steps(stage, model)
+        model.register_comm_hook(None, allreduce_hook)
+        equal(compute_gradients(model, values * (stage.rank == 0))[0], values / 3)
+
+
+@scenario(ranks=(3,))
+def divide_last_keeps_plain_sums_right_without_votes(stage: Stage) -> None:
+    with dividing_last(stage):
+        check_steps(stage, DDP(Weights(torch.float32)))
+        with mock.patch.object(same_scales, "_MAX_FAILURES", 0):
+            square = (saved := draw(stage.rank).requires_grad_()).square().sum()
+            dist.all_reduce(saved.detach())
+            equal(saved.detach(), add(range(3)))
+            square.backward()  # a sum does not count as a change
+            with torch.inference_mode():
+                future = dist.all_reduce(draw(stage.rank), async_op=True).get_future()
+            equal(future.wait()[0], add(range(3)))
+            dist.all_reduce(values := draw(stage.rank), async_op=True)
+            dist.barrier()
+            equal(values, add(range(3)))
+            dist.all_reduce(values := draw(stage.rank), dist.ReduceOp.AVG)
+            close(values, add(range(3)) / 3, 2e-5)

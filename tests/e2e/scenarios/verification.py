@@ -14,7 +14,7 @@ import gradsum
 import gradsum.torch
 from gradsum.errors import UsageError
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.data_parallel.backend import late_division
+from gradsum.worker.data_parallel.backend import same_scales
 from gradsum.worker.data_parallel.backend.verify import job
 from gradsum.worker.session.global_session import default
 from tests.e2e.scenarios.comparison import check_weights, compute_loss, make_model, train
@@ -151,13 +151,13 @@ def verify_finds_a_wrong_last_element(stage):
 
 @scenario(ranks=(3,))
 def verify_checks_the_late_division(stage):
-    with verify(stage, "all were right", divide_last=True):
+    with verify(stage, "all were right"):
         model = DistributedDataParallel(make_model().float())
         batch = torch.arange(6.0) + stage.rank
         with list_mismatches() as found:
             model(batch).square().sum().backward()
         assert found == []
-        with list_mismatches() as found, mock.patch.object(late_division, "_divide"):
+        with list_mismatches() as found, mock.patch.object(same_scales, "_divide"):
             model(batch).square().sum().backward()
         assert found and "differs from Gloo's" in found[0], found
 

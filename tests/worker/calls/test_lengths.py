@@ -9,7 +9,6 @@ from gradsum.proto.limits import MAX_CONTROL
 from gradsum.worker.calls import lengths
 from gradsum.worker.calls.allreduce import MAX_IN_FLIGHT, AllReduce
 from gradsum.worker.calls.lengths import NameBudget, pad_length, split_length
-from gradsum.worker.data_parallel.backend.same_scales import SameScales
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from tests.worker.naive import NaiveCluster
 
@@ -42,16 +41,6 @@ def test_the_names_of_a_group_do_not_grow_with_its_lengths(monkeypatch):
 
     (cluster := NaiveCluster(2)).run(work)
     assert len(cluster.table) == 2 + (12 + 12 + 1) * MAX_IN_FLIGHT
-
-
-def test_the_checks_of_divide_last_do_not_grow_with_the_lengths(monkeypatch):
-    monkeypatch.setattr(lengths, "MAX_NAMES", 10)
-    store = Mock(compare_set=Mock(return_value=b""))
-    scales = SameScales(Mock(), store, 3, False)
-    for count in range(1, 1000):
-        assert scales.announce_sum(torch.empty(count), False) is None
-    assert store.compare_set.call_count == 10 + 7
-    assert scales.announce_sum(torch.empty(1000), True) is not None
 
 
 def test_any_error_of_a_script_fits_its_message():

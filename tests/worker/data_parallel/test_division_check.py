@@ -20,10 +20,9 @@ def ddp():
 
 def choose_group(ddp, size):
     turns = iter(range(9))
-    session = SimpleNamespace(rank=0, settings=SimpleNamespace(divide_last=True))
-    features = SimpleNamespace(find=lambda kind: None)
-    client = SimpleNamespace(session=session, features=features, turn=lambda what: next(turns))
-    division = late_division.LateDivision(client, size)
+    session = SimpleNamespace(rank=0)
+    client = SimpleNamespace(session=session, turn=lambda what: next(turns))
+    division = late_division.LateDivision(client, size, mock.Mock())
     return {division._choose_group(ddp) is None for _ in range(2)}
 
 

@@ -89,7 +89,7 @@ from gradsum.worker.data_parallel.backend.nccl_links import NcclLinks
 from gradsum.worker.data_parallel.backend.open_calls import TRANSFERS, OpenCall, OpenCalls
 from gradsum.worker.data_parallel.backend.order import CallOrder
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
-from gradsum.worker.data_parallel.backend.same_scales import Change, SameScales
+from gradsum.worker.data_parallel.backend.same_scales import SameScales, ScaledSum
 from gradsum.worker.data_parallel.backend.sealed.calls import SealedCalls
 from gradsum.worker.data_parallel.backend.sealed.requests import READERS, Request, list_arguments
 from gradsum.worker.data_parallel.backend.sealed.route import SealedRoute
@@ -379,6 +379,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._order.forget_calls()
         if parts.sampler is not None:
             parts.sampler.abort()
+        if parts.scales is not None:
+            parts.scales.abort()
         # NCCL's aborted kernels leave invalid values, which must not reach other ranks.
         if parts.sums is not None:
             parts.sums.abort(error)
@@ -449,10 +451,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if not is_bucket and not origin.is_autograd:
             backward_calls.note_call()
         if is_captured:
-            return _call(partial(self._forward, call, "allreduce"), "allreduce", args, kwargs)
+            scaled = self._match_scale(origin, tensors, request)
+            work = _call(partial(self._forward, call, "allreduce"), "allreduce", args, kwargs)
+            return work if scaled is None else scaled.follow_work(work)
 
-        change = self._inspect_sum(origin, tensors, after_division is not None)
+        self._inspect_sum(origin, tensors)
         self._order.begin_call(call, tensors)
+        if (scaled := self._match_scale(origin, tensors, request)) is not None:
+            request = request._replace(after_division=scaled.checks)
         work = None
         if caller is not None and not origin.is_wrapped:
             work = self._start_model_sum(call, tensors[0], request, caller)
@@ -462,7 +468,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if work is None:
             work = self._forward_sum(call, "allreduce", tensors, request.op, args, kwargs)
             is_nccl = not call.uses_gloo and not self._seals_sum(call)
-        self._confirm_change(change, call, work, request)
+        if scaled is not None:
+            work = scaled.follow_work(work)
         work = self._order.add_call(call, work, is_nccl=is_nccl)
 
         if origin.module == JOIN and tensors[0].shape == (1,) and request.is_async:
@@ -527,30 +534,37 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         return self.parts.models.find_caller(origin, tensors[0], is_async=request.is_async)
 
-    def _inspect_sum(
-        self, origin: Origin, tensors: list[torch.Tensor], divides_last: bool
-    ) -> Change | None:
-        """Show an all-reduce to the group's checks. Pass the result to ``_confirm_change``."""
+    def _inspect_sum(self, origin: Origin, tensors: list[torch.Tensor]) -> None:
+        """Show an all-reduce to the group's checks."""
         parts = self.parts
         if parts.drift is not None:
             parts.drift.count_all_reduce()
             if origin.shards is not None and is_in_backward():
                 parts.drift.count_shard_reduction(origin.shards)
         self._inspect_gradients(tensors)
-        if parts.division is not None and origin.is_autograd and is_in_backward():
-            parts.division.inspect_bucket(tensors[0])
         traffic.count_all_reduce(tensors)
-        if parts.scales is None or len(tensors) != 1 or self._calls.batch is not None:
-            return None
-        return parts.scales.announce_sum(tensors[0], divides_last)
 
-    def _confirm_change(
-        self, change: Change | None, call: OpenCall, work: Any, request: _Request
-    ) -> None:
-        """If this rank divides a sum otherwise than the last time, check that all ranks do."""
-        if self.parts.scales is not None and change is not None:
-            _, limit = self._get_timeout(call).choose_limits(request.timeout)
-            self.parts.scales.confirm_change(change, work, limit)
+    def _match_scale(
+        self, origin: Origin, tensors: list[torch.Tensor], request: _Request
+    ) -> ScaledSum | None:
+        """Scale a sum that may be a bucket on other ranks, and return what undoes that."""
+        scales = self.parts.scales
+        if scales is None or len(tensors) != 1 or request.op != ReduceOp.SUM:
+            return None
+        if origin.shards is not None or self._calls.batch is not None:
+            return None
+        if not tensors[0].is_floating_point() and not tensors[0].is_complex():
+            return None
+        if not scales.begin_sum(
+            tensors[0],
+            is_admitted=request.after_division is not None,
+            in_backward=is_in_backward(),
+            is_joined=origin.module == JOIN,
+        ):
+            return None
+        scaled = ScaledSum(tensors[0], self.size())
+        scaled.scale_input()
+        return scaled
 
     def _start_model_sum(
         self, call: OpenCall, tensor: torch.Tensor, request: _Request, caller: Caller

@@ -41,8 +41,8 @@ def require_same_settings(session: Session, store: Store) -> None:
     collectives = f"--collectives {session.settings.collectives}"
     hint = "pass the same --collectives or GRADSUM_COLLECTIVES on all machines"
     require_same_choice(session, store, "collectives", collectives, hint)
-    division = "--divide-last" if session.settings.divide_last else "no --divide-last"
-    hint = "pass --divide-last or GRADSUM_DIVIDE_LAST on all machines, or on none"
+    division = "--divide-last" if session.settings.divide_last else "--no-divide-last"
+    hint = "pass --no-divide-last or GRADSUM_DIVIDE_LAST=0 on all machines, or on none"
     require_same_choice(session, store, "divide_last", division, hint)
     check = "--verify" if session.settings.verify else "no --verify"
     hint = "pass --verify or GRADSUM_VERIFY on all machines, or on none"
