@@ -45,7 +45,7 @@ _MAX_VETOES: Final = 1024
 class _Kind(NamedTuple):
     order: str  # "cuda" if NCCL's tensors have an order of their own, else "cpu"
     dtype: torch.dtype
-    count: int
+    numel: int
 
 
 def round_up_size(size: int) -> int:
@@ -178,7 +178,7 @@ class SameScales:
 
     def _name_vote(self, kind: _Kind) -> str:
         number = self._sums[kind.order]
-        return f"division of {kind.order} sum #{number} of {kind.count} x {kind.dtype}"
+        return f"division of {kind.order} sum #{number} of {kind.numel} x {kind.dtype}"
 
     def _may_vote(self) -> bool:
         """Return False for the rest of a pass whose vote has failed, or if all would fail."""
@@ -210,7 +210,7 @@ class SameScales:
         if count < 2 * self._size and not self._is_aborted:
             error = StallTimeout(
                 f"rank {self._session.rank} has waited {timeout:g} s for {2 * self._size - count} "
-                f"ranks that have reached the sum of {kind.count} x {kind.dtype}",
+                f"ranks that have reached the sum of {kind.numel} x {kind.dtype}",
                 hint="look for a suspended process, or for one that has lost torch's store",
             )
             self._session.fail(error.renew())
