@@ -57,6 +57,11 @@ class FusedRound:
         self._versions = _versions(tensors) if inplace else []
         self.handle = started.handle
 
+    @property
+    def entry(self) -> Entry:
+        """The name under which the buffer is summed."""
+        return self._fused.entry
+
     def finish(self) -> dict[int, torch.Tensor]:
         """Return the results, keyed by list position. Call it after the handle is done."""
         self._sum.finish()
@@ -92,7 +97,7 @@ class FusedTensor:
 
     def __init__(self, entry: Entry, positions: list[int], shapes: list[torch.Size]) -> None:
         self.positions = positions
-        self._entry = entry
+        self.entry = entry
         self._layout = FlatLayout(shapes)
         self._dtype: torch.dtype = getattr(torch, entry.spec.dtype)
         self._pool = FlatBufferPool(self._layout, self._dtype)
@@ -107,7 +112,7 @@ class FusedTensor:
     ) -> FusedRound:
         """Copy the tensors into a buffer and push it."""
         buffer = self._acquire_buffer(session, _device(tensors))
-        entry, flat = self._entry, buffer.flat
+        entry, flat = self.entry, buffer.flat
         with torch.no_grad():
             foreach_copy_(buffer.views, tensors)
         started = entry.sum(session, flat, flat, average=average, priority=priority)

@@ -1,4 +1,4 @@
-"""Collective calls whose arguments the ranks compare before any data is sent.
+"""Collective calls whose arguments the ranks compare before any data is used.
 
 A call has two stages. The first is a small sum, the *header*, under the name of the call's
 *channel*. It tells every rank whether all described the call alike, how many took part, and any
@@ -13,6 +13,7 @@ descriptions for the error. Rules:
   sends *idle* headers. If all ranks do, no match can come, and the unmatched calls fail.
 - An asynchronous call enters its second stage on a background thread, so ranks may wait for their
   calls in different orders.
+- A call that repeats an earlier one may start its second stage beside its header (early_data.py).
 - No stage is a fence point.
 """
 
@@ -35,6 +36,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls import pushpull
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.early_data import EarlyData, Repetition
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY, PushPullHandle
 from gradsum.worker.calls.same_names import CHECK_TIMEOUT
@@ -175,6 +177,7 @@ class Negotiator(Component):
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.channels: dict[str, _Channel] = {}
+        self.early_data = EarlyData()
         self.is_ahead = False
         """Whether the other ranks were late for the last call that could be detached."""
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradsum-calls")
@@ -206,6 +209,10 @@ class Negotiator(Component):
         for call in pending:
             call.wait_for_header(None if deadline is None else max(deadline - time.monotonic(), 0))
 
+    def catch_up(self) -> None:
+        with self.lock:
+            self.early_data.forget()
+
     def prepare_to_leave(self, timeout: float) -> None:
         with contextlib.suppress(GradsumError):
             self.settle(timeout)
@@ -226,6 +233,8 @@ class Call:
         device: torch.device | None = None,
         any_order: bool = False,
         pads: bool = False,
+        slots: int = 0,
+        early_stage: Callable[[Header], Stage] | None = None,
     ) -> None:
         """Send the header of a call.
 
@@ -239,6 +248,10 @@ class Call:
             any_order: Whether ranks may make the channel's calls with different descriptions in
                 different orders. It excludes ``sizes``.
             pads: This rank's vote for ``Header.pads``. Ranks that joined late may vote otherwise.
+            slots: The number of turns after which the second stage of an equal call has the same
+                names, unless it pads. With 0, no rank may have an ``early_stage``.
+            early_stage: Starts the same sums as ``second_stage`` before the header has arrived. It
+                must use copies of the data, and ignore ``Header.present``.
         """
         client = domain.client
         client.session.check()
@@ -248,6 +261,8 @@ class Call:
         self._pads = False
         self._descriptions: Sum | None = None
         self._second_stage = second_stage
+        self._slots = slots
+        self._early: Stage | None = None
         self._stream = _current_stream(device)
         self._stage: Stage | None = None
         self._error: BaseException | None = None
@@ -265,6 +280,8 @@ class Call:
         entry = self._register("header", header)
         with self._negotiator.lock:
             self._turn = entry.count
+            if early_stage is not None and channel not in self._negotiator.channels:
+                self._start_early(early_stage)
             self.header = self._start_sum(entry, header)
             self._negotiator.channels.setdefault(channel, _Channel()).calls.append(self)
         if not waits:
@@ -294,6 +311,15 @@ class Call:
         session = self._domain.client.session
         return entry.sum(session, tensor, tensor, average=False, priority=HIGHEST_PRIORITY)
 
+    def _identify(self, description: str, slots: int) -> Repetition:
+        return Repetition(self._channel, description, self._turn % slots)
+
+    def _start_early(self, stage: Callable[[Header], Stage]) -> None:
+        if self._identify(self._description, self._slots) in self._negotiator.early_data:
+            header = Header(self._channel, self._turn, len(self._domain.ranks), {}, False)
+            with torch.no_grad():
+                self._early = stage(header)
+
     def _continue_in_background(self) -> None:
         negotiator, channel = self._negotiator, self._channel
         self.awaited.add_done_callback(lambda: negotiator.advance_soon(channel))
@@ -320,6 +346,8 @@ class Call:
         elif self._description == _IDLE:
             channel.fail_unmatched(channel.mismatch)
             self._stage = _NOTHING
+        elif self._early is not None:
+            self._stage, self._early = self._early, None
         else:
             width, rows = self._width, values[_COUNTS + 1 :]
             sizes = {
@@ -328,20 +356,22 @@ class Call:
                 if rows[place * width]
             }
             channel.unmatched.append(self)
-            self._start_oldest(channel, self._description, present, sizes)
+            self._start_oldest(channel, self._description, present, sizes, is_alike=True)
 
     def _collect_descriptions(self) -> None:
         domain, text = self._domain, self._description.encode()
         with torch.inference_mode(False):
-            shape = len(domain.ranks), _DESCRIPTION_WORDS
+            shape = len(domain.ranks), _DESCRIPTION_WORDS + 1
             rows = torch.zeros(shape, dtype=torch.int64, device="cpu")
         wire_bytes(rows[domain.place])[: len(text)] = text
+        rows[domain.place, -1] = 0 if self._early is None else self._slots
         entry = self._register(f"descriptions/{len(rows)}", rows)
         self._descriptions = self._start_sum(entry, rows)
         self._continue_in_background()
 
     def _read_descriptions(self, channel: _Channel, rows: torch.Tensor) -> None:
-        texts = [bytes(wire_bytes(row)).rstrip(b"\0").decode(errors="replace") for row in rows]
+        texts = [bytes(wire_bytes(row[:-1])).rstrip(b"\0").decode(errors="replace") for row in rows]
+        self._discard_early(texts, rows[:, -1].tolist())
         seen = {rank: text for rank, text in zip(self._domain.ranks, texts, strict=True) if text}
         first = min(seen)
         others = {rank: text for rank, text in seen.items() if text != seen[first]}
@@ -362,8 +392,20 @@ class Call:
         for description in channel.match(seen):
             self._start_oldest(channel, description, len(seen), {})
 
+    def _discard_early(self, descriptions: list[str], slots: list[int]) -> None:
+        """Discard this turn's early data. A rank's ``slots`` are 0 unless it has sent any."""
+        calls = [self._identify(*pair) for pair in zip(descriptions, slots, strict=True) if pair[1]]
+        (own, _), self._early = self._early or _NOTHING, None
+        self._negotiator.early_data.discard(self._domain.client.session, calls, own)
+
     def _start_oldest(
-        self, channel: _Channel, description: str, present: int, sizes: dict[int, list[int]]
+        self,
+        channel: _Channel,
+        description: str,
+        present: int,
+        sizes: dict[int, list[int]],
+        *,
+        is_alike: bool = False,
     ) -> None:
         """Start the second stage of the oldest unmatched call with a description, in this turn."""
         call = next(call for call in channel.unmatched if call._description == description)
@@ -371,7 +413,12 @@ class Call:
         header = Header(self._channel, self._turn, present, sizes, self._pads)
         try:
             with call._stream(), torch.no_grad():
-                call._stage = call._second_stage(header)
+                stage = call._second_stage(header)
+            if is_alike and self._slots and not self._pads:  # so no rank will vote to pad it
+                repetition = self._identify(description, self._slots)
+                session = self._domain.client.session
+                self._negotiator.early_data.remember(session, repetition, stage[0])
+            call._stage = stage  # from now on, another thread may take the result
         except (Exception, SystemExit) as error:
             call._error = error
 

@@ -48,6 +48,7 @@ class _Part(NamedTuple):
     """An unfused tensor of a push_pull, with its position in the list and its pending sum."""
 
     position: int
+    entry: Entry
     tensor: torch.Tensor
     watch: VersionGuard
     sum: Sum
@@ -62,6 +63,11 @@ class PushPullHandle:
         self._many = many
         self._result: Result | None = None
         self._lock = threading.Lock()
+
+    @property
+    def entries(self) -> list[Entry]:
+        """The names of the sums, until their result has been taken."""
+        return [part.entry for part in self._parts] + [fused.entry for fused in self._fused]
 
     def poll(self) -> bool:
         """Return whether the result is ready; if so, the tensors may be modified again.
@@ -197,7 +203,7 @@ class _PushPullCall(NamedTuple):
             is_atomic=self.inplace,
         )
         self.client.memory.add(entry.spec.name, tensor, self.inplace, started.handle)
-        return _Part(position, tensor, watch, started)
+        return _Part(position, entry, tensor, watch, started)
 
     def many(self, fusion: Fusion, tensors: Sequence[torch.Tensor]) -> PushPullHandle:
         """Start the sums of a tensor list, fusing the small tensors."""

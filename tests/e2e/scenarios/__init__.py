@@ -22,6 +22,7 @@ KINDS: Final = (
     "ddp",
     "drift",
     "dtypes",
+    "early_data",
     "freezing",
     "grouped",
     "habits",
