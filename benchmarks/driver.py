@@ -97,7 +97,7 @@ def compute_result(row: Row, timings: Mapping[Spec, Timing], options: Options) -
         seconds["limit"] = row.claim.compute_limit(comparison)
     if options.peer and fastest and comparison.ours.spec == Spec(comparison.ours.nbytes):
         seconds["peer"] = _time_peer(options.peer, comparison.ours.spec)
-    return _describe_row(row) | Result(
+    result = _describe_row(row) | Result(
         figure=None if math.isnan(figure.value) else figure.value,
         reached=row.measure.meets_target(figure.value, row.target),
         seconds=seconds,
@@ -105,6 +105,9 @@ def compute_result(row: Row, timings: Mapping[Spec, Timing], options: Options) -
         contenders={label: list(map(describe_job, jobs)) for label, jobs in ranked.items()},
         missing=missing,
     )
+    if figure.calls:
+        result["calls"] = {name: dict(times) for name, times in figure.calls.items()}
+    return result
 
 
 def _describe_row(row: Row) -> Result:

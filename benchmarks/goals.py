@@ -49,7 +49,7 @@ def list_goal_lines(rows: Sequence[Row], measured: Mapping[str, Result]) -> Iter
 
     Raises Failed if a row with a target was not measured.
     """
-    targets = [(row, row.target) for row in rows if row.target is not None]
+    targets = [(row, row.target) for row in rows if row.target is not None and row.is_goal]
     reached = 0
     for row, target in targets:
         if row.name not in measured:

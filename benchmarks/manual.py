@@ -63,7 +63,7 @@ def list_cited_rows() -> set[str]:
     texts = [page.read_text("utf-8") for page in PAGES]
     names = [*map(_list_names, texts), *list_plots().values()]
     if any(_GOALS.search(text) for text in texts):
-        names.append([row.name for row in ROWS if row.target is not None])
+        names.append([row.name for row in ROWS if row.target is not None and row.is_goal])
     return set[str]().union(*names)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import mean, stdev
 from typing import Final
 
@@ -91,6 +91,25 @@ def compare_calls(*names: str) -> Measure:
         return Figure(speedups[worst], values=values | speedups if len(names) > 1 else values)
 
     return Measure(compute, ">=")
+
+
+def compare_jobs(calls: Mapping[str, tuple[str, str]]) -> Measure:
+    """Return the measure of the smallest speedup over Gloo among calls that several jobs time.
+
+    Each call has the suffix of its contenders "gradsum" and "Gloo", and its quantity in their jobs.
+    """
+
+    def compute(jobs: Comparison) -> Figure:
+        seconds = {}
+        for name, (suffix, quantity) in calls.items():
+            timings = {label: jobs.timings[label + suffix] for label in ("gradsum", "Gloo")}
+            if "before" in jobs.timings and timings["gradsum"] is jobs.ours:
+                timings["before"] = jobs.timings["before"]
+            seconds[name] = {label: job.compute_median(quantity) for label, job in timings.items()}
+        worst = min(times["Gloo"] / times["gradsum"] for times in seconds.values())
+        return Figure(worst, calls=seconds)
+
+    return Measure(compute, ">=", noise=0.25)  # a round's spread hides that of its short calls
 
 
 def ask_simulator(spec: Spec, model: str, compute: float) -> Measure:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from benchmarks.harness.results import JobResult, Result
+from benchmarks.harness.results import JobResult, Result, compute_speedup
 
 NAME_WIDTH: Final = 21
 TITLE_WIDTH: Final = 76
@@ -23,7 +23,10 @@ def format_row(row: Result) -> Iterator[str]:
     if row["target"] is not None:
         verdict = f"  {row['relation']} {row['target']:g}  {'ok' if row['reached'] else 'MISSED'}"
     yield f"{title}{math.nan if row['figure'] is None else row['figure']:5.2f}{verdict}"
-    lines = [(label, _format_time(row, label)) for label in row["seconds"]]
+    if "calls" in row:
+        lines = list(_format_calls(row["calls"]))
+    else:
+        lines = [(label, _format_time(row, label)) for label in row["seconds"]]
     values = list(row["values"].items())
     for first in range(0, len(values), 2):
         (label, value), *rest = values[first : first + 2]
@@ -34,6 +37,18 @@ def format_row(row: Result) -> Iterator[str]:
     width = max(10, *(len(label) + 1 for label, _ in lines))
     for label, text in sorted(lines, key=lambda line: {"before": 1, "peer": 2}.get(line[0], 0)):
         yield f"{'':{NAME_WIDTH}}{label:{width}}{text}"
+
+
+def _format_calls(calls: Mapping[str, Mapping[str, float]]) -> Iterator[tuple[str, str]]:
+    """Yield each call's name with its speedup and times, and then the name of the worst."""
+    speedups = {}
+    for name, seconds in calls.items():
+        speedups[name] = compute_speedup(seconds, next(iter(seconds)))
+        times = (f"  {label} {1e3 * each:9.3f} ms" for label, each in seconds.items())
+        yield name, f"{speedups[name]:6.2f}{''.join(times)}"
+    if len(calls) > 1:
+        worst = min(speedups, key=speedups.__getitem__)
+        yield "worst", f"{speedups[worst]:6.2f}  {worst}"
 
 
 def _format_time(row: Result, label: str) -> str:

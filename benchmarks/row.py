@@ -38,6 +38,7 @@ class Figure:
     value: float
     seconds: Mapping[str, float] = field(default_factory=dict)
     values: Mapping[str, float] = field(default_factory=dict)
+    calls: Mapping[str, Mapping[str, float]] = field(default_factory=dict)  # see Result
 
 
 class Measure(NamedTuple):
@@ -93,6 +94,7 @@ class Row:
     claim: Claim | None = None
     runs: int = 1  # with new processes each; the one with the median figure counts
     group: str = ""  # rows of a group take turns together and share equal jobs
+    is_goal: bool = True  # whether the manual counts its target, which needs a published figure
     section: str = ""  # of docs/reference/measurements.md
 
     @property

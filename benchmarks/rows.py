@@ -434,13 +434,18 @@ def _list_real_rate_rows() -> Iterator[Row]:
     )
 
 
+_CALLS: Final = replace(
+    Spec(64 * MB, workload="calls.Calls", front_end="backend", keys=True, servers=0),
+    colocated=True,
+    tcp=SHORT_QUEUES,
+    network=SMALL_BURSTS,
+).with_settings(TRANSPORT="auto", PROBE_LINKS="0")
+
+
 def _list_call_rows() -> Iterator[Row]:
     """Yield the rows of the general path. Those of one group share two jobs."""
     large = {"broadcast": "broadcast", "all_to_all": "a2a", "send": "send"}
     small = (*large, "all_gather", "reduce_scatter", "maximum")
-    job = Spec(64 * MB, workload="calls.Calls", front_end="backend", keys=True, servers=0)
-    job = replace(job, colocated=True, tcp=SHORT_QUEUES, network=SMALL_BURSTS)
-    job = job.with_settings(TRANSPORT="auto", PROBE_LINKS="0")
 
     def compare(name: str, title: str, ours: Spec, target: float | None, *calls: str) -> Row:
         jobs = {"gradsum": ours, "Gloo": ours.with_gloo()}
@@ -449,10 +454,10 @@ def _list_call_rows() -> Iterator[Row]:
     for machines, mbit, target in (2, 1000, 1.25), (4, 1000, 1.25), (2, 5000, 1.0), (4, 5000, None):
         short, rate = _name_rate(mbit)
         where = f"{machines} machines, {rate}"
-        ours = replace(job, workers=machines, mbit=mbit).with_options(large=tuple(large))
+        ours = replace(_CALLS, workers=machines, mbit=mbit).with_options(large=tuple(large))
         rows = []
         if mbit == 5000:
-            ours = ours.with_options(small=(*small, "sum"))
+            ours = ours.with_options(sized=(*small, "sum"))
             title = f"the worst small call, {where}"
             sized = [f"{call}, {size}" for call in small for size in ("16 B", "16 kB")]
             rows.append(compare(f"small-calls-{machines}", title, ours, 0.5, *sized))
@@ -463,11 +468,53 @@ def _list_call_rows() -> Iterator[Row]:
             name, title = f"call-{word}-{machines}-{short}", f"{call} of 64 MB, {where}"
             rows.append(compare(name, title, ours, target, call))
         yield from _group(7, *rows)
-    ours = replace(job, nbytes=16 * MB, workers=8, per_machine=4, mbit=5000)
+    ours = replace(_CALLS, nbytes=16 * MB, workers=8, per_machine=4, mbit=5000)
     ours = ours.with_options(large=("broadcast",)).with_settings(CONDENSE="0")
     title = "broadcast, 2 machines of 4 ranks: copies on the link"
     jobs = {"gradsum": ours, "Gloo": ours.with_gloo()}
     yield Row("call-copies", title, jobs, measures.COPIES, 1.05, turns=1)
+
+
+def _list_width_rows(machines: int) -> Iterator[Row]:
+    """Yield the row of the worst among all kinds of calls, and those of some that it includes."""
+    own = ("push_pull", "hvd.allreduce")
+    sized = ("sum", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "send", *own)
+    sizes = ("8 B", "16 kB", "256 kB", "4 MB", "64 MB")
+    others = ("sum of a new size", "200 asynchronous sums", "barrier", "all_gather_object")
+    job = replace(_CALLS, workers=machines, mbit=10_000)
+    steps = replace(job, workload="model_steps.ModelSteps")
+    whole = replace(job.with_gloo(), nbytes=0, system="local", workload="whole_job.WholeJob")
+    front_ends = {
+        "DDP": steps,
+        "FSDP2": steps.with_options(is_sharded=True),
+        "DistributedOptimizer": replace(steps, front_end="optimizer"),
+    }
+    job = job.with_options(sized=sized, sizes=sizes, others=others, repeats=50, gradients=True)
+    pairs = {"": (job, job.with_gloo())}
+    calls = {name: ("", name) for name in (*map(", ".join, product(sized, sizes)), *others)}
+    for name, ours in front_ends.items():
+        pairs[f", {name}"] = ours, ours.with_gloo()
+        calls |= {f"{name}, {size} model": (f", {name}", size) for size in ("small", "large")}
+    pairs[", whole job"] = (
+        whole.with_keys().with_settings(TRANSPORT="auto", LOCAL="auto"),
+        whole.with_options(launcher="torchrun"),
+    )
+    calls["a job's start and end"] = ", whole job", "seconds"
+
+    def compare(name: str, title: str, target: float, names: Iterable[str]) -> Row:
+        chosen, jobs = {name: calls[name] for name in names}, {}
+        for suffix, _ in chosen.values():
+            jobs[f"gradsum{suffix}"], jobs[f"Gloo{suffix}"] = pairs[suffix]
+        title += f", {machines} machines, 10 Gbit/s: speedup"
+        measure = measures.compare_jobs(chosen)
+        return Row(f"{name}-{machines}", title, jobs, measure, target, is_goal=False)
+
+    rows = [compare("width", "the worst of all calls", 0.5, calls)]
+    if machines == 2:
+        sums = (*(f"sum, {size}" for size in sizes[:3]), others[0])
+        rows.append(compare("width-sums", "the worst small sum", 1.2, sums))
+        rows.append(compare("width-ddp", "a small DDP step", 0.75, ["DDP, small model"]))
+    yield from _group(5, *rows)
 
 
 def _list_ring_rows() -> Iterator[Row]:
@@ -1041,7 +1088,7 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Stock DDP": (*_list_condensing_rows(), *_list_division_rows(), *_list_ddp_rows()),
     "Real rates": _list_real_rate_rows(),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
-    "Other calls": _list_call_rows(),
+    "Other calls": (*_list_call_rows(), *_list_width_rows(2), *_list_width_rows(4)),
     "Emulated GPUs": _list_cuda_rows(),
     "A scale model of real machines": list_scale_rows(),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),

@@ -62,6 +62,7 @@ class Result(TypedDict, total=False):
     reached: bool
     seconds: dict[str, float]  # of each contender, ours first, then the calculated times
     values: dict[str, float]  # further figures
+    calls: dict[str, dict[str, float]]  # if it compares many: the seconds of each, ours first
     contenders: dict[str, list[JobResult]]  # the variants of each, fastest first
     missing: list[str]  # contenders that are not installed
     run: dict[str, Any]  # what has measured it, if not the file's run

@@ -8,29 +8,25 @@ always on the last one.
 
 from __future__ import annotations
 
-import os
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
 
 import psutil
 
-from benchmarks.harness.launched import kill_tree
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import node_training, step_log
+from benchmarks.workloads.machines import name_machine, start_python
 from benchmarks.workloads.node_training import FINISH, RANKS_PER_NODE
 from gradsum.deploy.launch.preload import PROCESS_NAME
 from gradsum.scheduler.estimator.rates import GOODPUT
-from gradsum.system.parent_death import end_with_parent
 
 WITHIN: Final = 150.0  # seconds for all nodes to start, or to return after the last kill
 RESTARTS: Final = "--max-restarts=1000"
@@ -67,11 +63,7 @@ class KilledNode(Workload):
     preload: bool = False  # of gradsum's launcher
 
     def set_up(self) -> None:
-        if not self.spec.needs_lab:
-            raise ValueError("KilledNode needs a network namespace for each machine: set mbit")
-        addresses = psutil.net_if_addrs()["eth0"]
-        self._address = next(a.address for a in addresses if a.family == socket.AF_INET)
-        socket.sethostname(self._address)  # the peers publish their host names, and there is no DNS
+        self._address = name_machine(self.spec)
         (self.folder / f"address{self.rank}").write_text(self._address)
         self._ranks = self.ranks_per_node * self.spec.workers
 
@@ -144,23 +136,10 @@ class KilledNode(Workload):
 
     def _start(self, words: list[str], stack: ExitStack) -> subprocess.Popen[bytes]:
         service = f"{self._first}:{SERVICE_PORT}"
-        env = {
-            name: value
-            for name, value in os.environ.items()
-            if not name.endswith(("RANK", "WORLD_SIZE"))
-        }
-        env |= {"GRADSUM_COORDINATOR": service, "TORCHFT_LIGHTHOUSE": f"http://{service}"}
+        env = {"GRADSUM_COORDINATOR": service, "TORCHFT_LIGHTHOUSE": f"http://{service}"}
         env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # else a restart reads stale addresses
-        env["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # a warning for each address without a name
         env["STATE_DIRECTORY"] = str(self._run)  # for the journal of this round's coordinator
-        process = subprocess.Popen(
-            [sys.executable, *words],
-            stdin=subprocess.DEVNULL,
-            env=env | {"TMPDIR": str(self.folder)},
-            preexec_fn=partial(end_with_parent, os.getpid()),
-        )
-        stack.callback(kill_tree, process)
-        return process
+        return start_python(words, env | {"TMPDIR": str(self.folder)}, stack)
 
     def _find_start(self) -> float | None:
         """Return when the last rank completed its warm-up, which all machines compute alike."""

@@ -12,6 +12,15 @@ from gradsum.torch import attach
 from gradsum.worker.public import wrappers
 
 
+def shard_model(model: nn.Sequential, lr: float) -> tuple[nn.Module, Any]:
+    """Return the model under FSDP2, with a unit for each block, and its SGD optimizer."""
+    from torch.distributed.fsdp import fully_shard  # slow to import, and few jobs need it
+
+    for module in (*model, model):
+        fully_shard(module)
+    return model, torch.optim.SGD(model.parameters(), lr=lr)
+
+
 def distribute_model(spec: Spec, model: nn.Module, lr: float) -> tuple[nn.Module, Any]:
     """Return the model and its SGD optimizer, wrapped for the job's system and front end."""
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)

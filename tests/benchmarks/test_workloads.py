@@ -17,6 +17,7 @@ from tests.benchmarks.timings import find_row
 
 TINY = {
     "bits.GradientBits": {"tokens": 2},
+    "calls.Calls": {"repeats": 3},
     "trainer_nodes.TrainerNodes": {"steps": 16},
     "trainer_nodes.LostCoordinator": {"steps": 16},
     "trainer_nodes.LostMachine": {"steps": 16},
@@ -36,6 +37,7 @@ TINY = {
     "large_shards.LargeShards": {"layers": 2},
     "large_jobs.LargeJobs": {"machines": 3, "kinds": ("run",), "layers": 1, "quiet": 0.5},
     "members.ManyMembers": {"members": 20, "quiet": 0.1},
+    "model_steps.ModelSteps": {"repeats": 2},
     "moe.MixtralStep": {"batch": 1, "width": 16},
     "pipelines.EqualStages": {"width": 16, "length": 8},
     "pipelines.FrozenHalf": {"batch": 12, "seconds": 1e-5},
@@ -64,7 +66,7 @@ NAMES = """
     trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-cpu python-int8
     net-longest net-sites-hook failover diff-encode diff-apply bytes-lora fsdp-2-1g last-bytes-3
     lost-machine shards-host machines-growth machines-16-keys real-bytes-2+0-10g real-server
-    moe-bytes-8 links-4-gloo pipeline-auto small-calls-2 call-copies
+    moe-bytes-8 links-4-gloo pipeline-auto small-calls-2 call-copies width-2
 """.split()
 DOWNLOADING = "finetune-384 freeze-cache amp-bits ring-ddp-last ring-lora ring-zero2".split()
 
