@@ -1,12 +1,15 @@
 """DistributedOptimizer, and the calls that it is made of."""
 
+import contextlib
 from functools import partial
 
+import pytest
 import torch
 from torch import nn
 
 import gradsum
 import gradsum.horovod as hvd
+from gradsum.errors import MismatchError
 from tests.device.run import device_scenario
 from tests.support.polling import until
 
@@ -103,6 +106,19 @@ def horovod(run):
         handles.append(hvd.allreduce_async(x, op=hvd.Max, name="max"))
         results += [*map(hvd.synchronize, handles), hvd.alltoall(x), hvd.reducescatter(x)]
         assert {each.device for each in results} == {run.device}
+    return results
+
+
+@device_scenario()
+def horovod_mismatch(run):
+    """Rank 0 sends its data early, which must be discarded."""
+    results = []
+    for step in range(5):
+        is_odd = step in (2, 3)
+        given = [run.draw(step, 3), run.draw(step, 2 + (is_odd and run.rank))]
+        with pytest.raises(MismatchError) if is_odd else contextlib.nullcontext():
+            hvd.grouped_allreduce_(given, name="pair")
+        results += given
     return results
 
 
