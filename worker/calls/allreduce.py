@@ -55,6 +55,7 @@ from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import PushSource, inbound_stream, stage_tensor
 from gradsum.worker.tensors.wire_bytes import (
     SUMMABLE,
+    borrow_memory,
     dtype_name,
     require_dense,
     require_writable,
@@ -192,9 +193,13 @@ class AllReduce:
         kind = tensor.dtype, require_dense(tensor, "all_reduce").numel()
         if series is None and self.one_hop and self.one_hop.accepts(self.ranks, tensor.nbytes):
             return self._start_in_one_hop(self.one_hop, tensor, place, average)
+        alias = borrow_memory(tensor)
         if self._budgets[place].admit(kind, MAX_IN_FLIGHT, MAX_IN_FLIGHT * tensor.nbytes):
-            return self._start_all([tensor], place, average, staging, series)[0]
-        return self._start_in_parts(tensor, place, average, series)
+            (started,) = self._start_all([alias], place, average, staging, series)
+        else:
+            started = self._start_in_parts(alias, place, average, series)
+        started.tensor = tensor
+        return started
 
     def _start_in_one_hop(
         self, one_hop: OneHop, tensor: torch.Tensor, place: str, average: bool

@@ -18,9 +18,9 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.lanes import lanes_of
-from gradsum.worker.tensors.sinks import TensorSink
+from gradsum.worker.tensors.sinks import IdentitySink, TensorSink
 from gradsum.worker.tensors.staging import PushSource
-from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
+from gradsum.worker.tensors.wire_bytes import host_copy, view_bytes
 
 type Stage = Callable[[torch.Tensor], tuple[TensorSink, PushSource]]
 """Starts to copy a chunk to pinned memory, from which its sink later uploads the sum."""
@@ -70,10 +70,11 @@ def sum_in_one_hop(
     handles, sinks = [], []
     if lanes is None:
         flat = host_copy(tensor)
-        memory, step = wire_bytes(flat), route.chunk_bytes
+        memory, step = view_bytes(flat), route.chunk_bytes
+        owner = IdentitySink(flat)  # keeps that memory alive while the sum runs
         for number, name in enumerate(_name_chunks(route, spec)):
             source = memory[number * step : (number + 1) * step]
-            handles.append(route.start_sum(name, spec, source, average=average))
+            handles.append(route.start_sum(name, spec, source, average=average, sink=owner))
     else:
         lanes.require_no_capture(spec.name)
         flat = flatten(tensor)

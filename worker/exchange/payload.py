@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from gradsum.worker.exchange.pieces import copy_piece
 from gradsum.worker.tensors.lanes import lanes_of
-
-_WRITABLE: Final = 0x200  # PyBUF_WRITE
-_view_memory: Final = ctypes.PYFUNCTYPE(
-    ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int
-)(("PyMemoryView_FromMemory", ctypes.pythonapi))
+from gradsum.worker.tensors.wire_bytes import view_bytes
 
 
 def create_payload(tensors: Sequence[Tensor]) -> Payload:
     """Return the payload of flat, contiguous tensors of one dtype and device."""
     if tensors and not tensors[0].is_cpu:
         return _DevicePayload(tensors)
-    return Payload(tensors, [_view_bytes(tensor) for tensor in tensors if tensor.numel()])
+    return Payload(tensors, [view_bytes(tensor) for tensor in tensors if tensor.numel()])
 
 
 class Payload:
@@ -92,7 +87,7 @@ class _DevicePayload(Payload):
             return []
         self._staged = self._allocate(parts)
         self._copy(self._staged, parts, is_download=True)
-        return list(map(_view_bytes, self._staged))
+        return list(map(view_bytes, self._staged))
 
     def write(self, pieces: Sequence[Any]) -> None:
         if not pieces:
@@ -100,7 +95,7 @@ class _DevicePayload(Payload):
         parts = [self._take(len(piece)) for piece in pieces]
         staged = self._allocate(parts)
         for target, piece in zip(staged, pieces, strict=True):
-            copy_piece(_view_bytes(target), piece)
+            copy_piece(view_bytes(target), piece)
         self._copy(parts, staged, is_download=False)
 
     def release(self) -> None:
@@ -132,8 +127,3 @@ class _DevicePayload(Payload):
             lanes.run_download(launch, start).wait()
         else:
             lanes.run_upload(launch).wait()
-
-
-def _view_bytes(tensor: Tensor) -> Any:
-    """Return a memoryview that is valid while a tensor lives. ``numpy()`` would forbid resizing."""
-    return _view_memory(tensor.data_ptr(), tensor.nbytes, _WRITABLE)

@@ -13,8 +13,9 @@ Rules:
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
@@ -56,6 +57,11 @@ WIRE: Final[Mapping[str, torch.dtype]] = {
 
 _OPAQUE: Final = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
 """Element size in bytes -> the integer type used to broadcast a dtype that cannot be summed."""
+
+_WRITABLE: Final = 0x200  # PyBUF_WRITE
+_view_memory: Final = ctypes.PYFUNCTYPE(
+    ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int
+)(("PyMemoryView_FromMemory", ctypes.pythonapi))
 
 
 def dtype_name(dtype: torch.dtype) -> str:
@@ -166,6 +172,11 @@ def reals(dense: torch.Tensor) -> torch.Tensor:
 def wire_bytes(dense: torch.Tensor) -> memoryview:
     """Return a writable byte view of a contiguous CPU tensor."""
     return reals(dense.data).view(torch.uint8).numpy().data
+
+
+def view_bytes(dense: torch.Tensor) -> Any:
+    """Return a memoryview that is valid while a tensor lives. ``numpy()`` would forbid resizing."""
+    return _view_memory(dense.data_ptr(), dense.nbytes, _WRITABLE)
 
 
 def source_bytes(tensor: torch.Tensor, spec: TensorSpec) -> memoryview:

@@ -116,7 +116,6 @@ from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import find_accelerator_type, is_capturing
 from gradsum.worker.tensors.nested import list_tensors
 from gradsum.worker.tensors.shared_gpus import TORCH_LOCAL_RANK, check_gpu
-from gradsum.worker.tensors.wire_bytes import borrow_memory
 
 _ROUTES: Final = {
     "_forward_barrier": "barrier",
@@ -636,9 +635,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             )
         if series is None and not request.is_async and not isinstance(sums, MachineAllReduce):
             await_small_input(tensors)
-        started = [sums.begin(borrow_memory(t), average=average, series=series) for t in tensors]
-        for each, tensor in zip(started, tensors, strict=True):
-            each.tensor = tensor
+        started = [sums.begin(tensor, average=average, series=series) for tensor in tensors]
         call.is_bucket = isinstance(series, GpuSums)
         work = self._calls.add_sums(call, started, timeout, limit)
         if caller is None and not call.is_ordered:

@@ -53,6 +53,7 @@ SMALL_BYTES: Final = 256 << 10
 
 _CHANNEL: Final = "sums"
 _ANNOUNCEMENT: Final = -1  # in place of a message's first piece
+_LEAST_BATCH: Final = 4  # pieces, over which the cost of a message in Python is spread
 _SHORT_PAUSE: Final = 0.00005  # seconds between looks at a device that has a new small sum
 _SHORT_WAIT: Final = 0.005  # seconds for which a sum is new
 _DEVICE_PAUSE: Final = 0.001
@@ -87,9 +88,10 @@ class OneHopSums(Resource):
         self._touching = threading.RLock()  # held while the thread reads or writes a tensor
 
         # The thread owns the rest.
-        batch = 2 * max(count_payload_threads(settings, is_worker=True), 1)
+        batch = max(2 * count_payload_threads(settings, is_worker=True), _LEAST_BATCH)
         window = min(job.staging_bytes // 8, MAX_WINDOW) // PIECE_BYTES
-        self._matching = Matching(max(window, 2 * batch), batch)
+        batch = max(min(batch, window // 2), 1)
+        self._matching = Matching(max(window, 2), batch)
         self._sums: dict[Progress, _Sum] = {}
         self._partners: set[int] = set()
         flows = settings.connections or choose_connections(1, count_nccl_sockets(os.environ))
