@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import reduce
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,14 +29,14 @@ def add_in_order(batch: Sequence[tuple[Bytes, tuple[Any, ...]]], wire: str, divi
             out.view(wire)[:] = _add_arrays(arrays, divisor)
 
 
-def _add_arrays(arrays: Sequence[NDArray[Any]], divisor: int) -> NDArray[Any]:
+def _add_arrays(arrays: Sequence[NDArray[Any]], divisor: int) -> Any:
     if divisor == 1:
         return reduce(np.add, arrays)
     if arrays[0].dtype.kind == "f":
         divided_last = reduce(np.add, arrays) / divisor
         if np.isfinite(divided_last).all():
-            return cast(NDArray[Any], divided_last)
+            return divided_last
         divided_first = reduce(np.add, [array / divisor for array in arrays])
         return np.where(np.isfinite(divided_last), divided_last, divided_first)
     quotients, remainders = np.divmod(np.stack(arrays, dtype=np.int64), divisor)
-    return cast(NDArray[Any], quotients.sum(0) + remainders.sum(0) // divisor)
+    return quotients.sum(0) + remainders.sum(0) // divisor
