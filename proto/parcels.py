@@ -52,6 +52,11 @@ class Parcels:
         """The state of the cipher for arrivals, if there is one."""
         return self._incoming.state if type(self._incoming) is Cipher else None
 
+    def rewind(self, state: KeyState | None) -> None:
+        """Return to the ``key_state`` from before a damaged message, which will come again."""
+        if state is not None and type(self._incoming) is Cipher:
+            self._incoming.rewind(state)
+
     def encode(self, header: Any, payloads: Sequence[Any] = ()) -> Iterator[Message]:
         """Yield the messages of a parcel."""
         views = [_view_bytes(each) for each in payloads]

@@ -53,6 +53,10 @@ class Cipher:
         """What another implementation needs to continue with the next message."""
         return self._name, self._key, self._messages, self._budget
 
+    def rewind(self, state: KeyState) -> None:
+        """Expect a damaged message again. Only a receiver may do so, or a nonce would repeat."""
+        _, self._key, self._messages, self._budget = state
+
     def _derive_key(self) -> None:
         label = b"gradsum 2 key" + self._messages.to_bytes(8, "little")
         self._key = hmac.digest(self._secret, label, "sha256")[:KEY_BYTES]
@@ -75,8 +79,6 @@ class Cipher:
         self._count_message()
         plain = self._sealer.unseal(self._key, self._messages, head, body)
         if plain is None:
-            self._messages -= 1  # only the authentic message can take this number
-            self._budget += 1
             raise CorruptFrame("a data frame has failed authentication")
         return head, plain or None
 

@@ -69,7 +69,7 @@ def test_what_is_no_setting_is_refused_with_what_was_meant(name: str, meant: str
 def test_every_option_of_a_command_is_known_to_be_one(capsys: pytest.CaptureFixture[str]) -> None:
     settings = {option.name for option in options()} | {"config"}
     settings |= {"no_encrypt", "no_differentiable", "no_condense", "no_survivor_saves"}
-    settings |= {"no_probe_links"}
+    settings |= {"no_probe_links", "no_divide_last"}
     for command in _COMMANDS.keys() - {"bench", "plan"}:
         with pytest.raises(SystemExit):
             parse([command, "--help"])

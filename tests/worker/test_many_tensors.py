@@ -33,7 +33,8 @@ def list_pulls(worker):
 
 
 def create_watchdog():
-    return watchdog.Watchdog(5.0, Mock(), Mock(plan=None), Mock(has_failover=False), Mock())
+    job = Mock(one_hop={}, notes={})
+    return watchdog.Watchdog(5.0, Mock(), Mock(plan=None), Mock(has_failover=False), job)
 
 
 def test_stalled_rounds_are_asked_about_in_turn_and_the_oldest_at_once():

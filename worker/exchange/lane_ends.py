@@ -106,10 +106,12 @@ class Inlet:
         """
         if self.pipe is None or self._has_failed:  # no message may replace an invalid one
             return None
+        before = self.parcels.key_state
         try:
             parcel = self.parcels.decode(head, body)
         except ProtocolError as error:
             if isinstance(error, CorruptFrame) and self.tally.reject():
+                self.parcels.rewind(before)
                 raise
             self._has_failed = True
             raise ProtocolError(error.message, peer=f"rank {self.link.rank}") from None
