@@ -1,5 +1,6 @@
 """An unedited script whose sums can take one hop. Each argument names a case to run."""
 
+import dataclasses
 import hashlib
 import json
 import os
@@ -143,6 +144,24 @@ def join():
 def other_sizes():
     with pytest.raises(RuntimeError, match="ranks disagree on all_reduce"):
         dist.all_reduce(torch.ones(3 + RANK))
+
+
+def early_exit():
+    """Rank 1 exits with an open sum, which rank 0 starts well after ``shutdown_timeout``."""
+    session, tensor = default.get().session, draw(RANK, LARGE)
+    if RANK == 1:
+        dist.all_reduce(tensor, async_op=True)
+        session.settings = dataclasses.replace(session.settings, shutdown_timeout=0.5)
+        return
+    settings = session.settings
+
+    def has_waited():
+        status = ask(settings.coordinator, 60, keys_of(settings, "worker"), settings.job)
+        return session.departed or any(wait["seconds"] > 2 for wait in status["waits"])
+
+    until(has_waited, 200, "rank 1 waits")
+    dist.all_reduce(tensor)
+    assert torch.equal(tensor, add_up(LARGE))
 
 
 def departure():

@@ -31,5 +31,9 @@ def test_sums_take_any_layout_and_order_and_name_a_late_rank(tmp_path):
     run_cases(tmp_path, cases, GRADSUM_CONNECTIONS="3", GRADSUM_PAYLOAD_THREADS="2")
 
 
+def test_a_rank_that_exits_finishes_its_open_sum_for_a_late_one(tmp_path):
+    run_cases(tmp_path, "early_exit")
+
+
 def test_sums_without_keys_and_ranks_that_disagree(tmp_path):
     run_cases(tmp_path, "layouts resets other_sizes", launcher="keyless")

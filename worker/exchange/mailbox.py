@@ -21,7 +21,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -93,6 +93,7 @@ class Mailbox:
         self.port = port = Port(host, settings, credentials, ports)
         self.identity, self.address = credentials.identity, port.listeners.data_address
         self._wake_reader = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake_lock = threading.RLock()
         # Shards are encrypted and decrypted without the GIL, on the payload threads.
         threads = count_payload_threads(settings, is_worker=True) if settings.carries_calls else 0
         self._new_poller = partial(create_poller, defers=settings.carries_calls, threads=threads)
@@ -277,9 +278,10 @@ class Mailbox:
 
     def wake_reader(self) -> None:
         """End the wait of the threads in ``read``, or else the next one."""
-        with self._turn:
-            if not self._is_closed:
-                os.eventfd_write(self._wake_reader, 1)
+        # A signal handler may run here and close the mailbox. So the lock is reentrant, no reader
+        # needs it, and the descriptor may be -1.
+        with self._wake_lock, suppress(OSError, ValueError):
+            os.eventfd_write(self._wake_reader, 1)
 
     def _end_reading(self) -> None:
         self._reader = None
@@ -419,5 +421,6 @@ class Mailbox:
             self._callback_outbox.close()
             self._reading.close()
             self.port.close()
-        with self._turn:
+        with self._turn, self._wake_lock:
             os.close(self._wake_reader)
+            self._wake_reader = -1

@@ -179,6 +179,11 @@ class Handle:
         """Replace ``stall_timeout`` for this operation."""
         self._timeout = seconds
 
+    @property
+    def deadline(self) -> float:
+        """When this operation's timeout ends, counted from its start, in monotonic seconds."""
+        return self.op.since + self._timeout
+
     def overdue(self, now: float) -> GradsumError | None:
         """Return a StallTimeout if this handle has a callback and has timed out, otherwise None."""
         late = self._callbacks is not None and now - self.op.since > self._timeout

@@ -169,9 +169,16 @@ class OneHopSums(Resource):
                 handle.wait()
 
     def prepare_to_leave(self, timeout: float) -> None:
-        """Let the open sums end, since the other ranks need this rank's pieces for them."""
-        deadline = time.monotonic() + timeout
-        for handle in self._list_handles():
+        """Let the open sums end, since the other ranks need this rank's pieces for them.
+
+        Pieces that do not travel with their announcement wait for a late rank, as with Gloo.
+        """
+        soon = time.monotonic() + timeout
+        for op in list(self._session.job.one_hop):
+            if (handle := op.handle) is None:
+                continue
+            is_sent_at_once = op.nbytes <= SMALL_BYTES and op.ready is None
+            deadline = soon if is_sent_at_once else max(soon, handle.deadline)
             with suppress(StallTimeout, PeerLost):
                 handle.wait(max(deadline - time.monotonic(), 0.0))
         self.close()
@@ -205,8 +212,8 @@ class OneHopSums(Resource):
         has_sent = self._send_pieces()
         has_added = self._add_pieces()
         if time.monotonic() > self._inspected + CHECK_INTERVAL:
-            self._inspect_sums()
-        if not self._sums and not self._session.joined:
+            self._inspect_sums()  # which may bring work for the next turn
+        elif not self._sums and not self._session.joined:
             with suppress(Empty):
                 self._open(self._inbox.get(timeout=CHECK_INTERVAL))
         elif has_sent or has_added:
