@@ -420,7 +420,8 @@ def _list_real_rate_rows() -> Iterator[Row]:
         compare_with_link("4+1", title, ours, 1.5),
         rate("server", f"{title}: a core's speed, Gbit/s", ours, measures.SERVER_RATE, 20),
     )
-    ours, title = job.with_options(precision="bf16"), "2 + 1, bfloat16, 200 MB, 10 Gbit/s"
+    ours = job.with_options(precision="bf16").with_settings(ONE_HOP="0")  # it measures the server
+    title = "2 + 1, bfloat16, 200 MB, 10 Gbit/s"
     yield from _group(
         turns,
         *compare("2+1-bf16", title, ours, None, 0.729),

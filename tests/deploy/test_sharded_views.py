@@ -108,7 +108,8 @@ def test_the_summary_has_the_waiting_and_suggests_no_connections(tmp_path):
             file.write(Totals(8, 1.0, 8.0, 4, 0, 800, 400, 100, 50, 6.0 + rank, 2.0))
     (over,) = [action for action in driver.actions if isinstance(action, JobOver)]
     assert over.outcome.shards == TOTALS
-    job = {"shards": TOTALS, "network": {"gradients": 4, "sums": 0}}
+    network = {"gradients": 4, "gradients_condensed": 4, "sums": 0, "sums_condensed": 0}
+    job = {"shards": TOTALS, "network": network}
     assert describe_run(tmp_path, job | {"bottleneck": {"kind": "link", "text": "why"}})[-2:] == [
         "shards: the script waited 6.50 s in these calls, of which its host worked on them for "
         "2.00 s",
