@@ -339,17 +339,12 @@ class Slot:
         round_.mask |= push.mask
         if round_.sum is None:
             mean = not self.wants_sum
-            seed = self._compute_seed(round_.version)
+            # Random codings count on from the seed of a slice's first block, so a block gets the
+            # same seed however the tensor is sliced.
+            seed = 1_000_003 * self.key + 0x5BD1E995 * round_.version + self.first_element
             round_.sum = adder.start(self.wire, push.payload, mean, wide=push.wide, turn=seed)
         else:
             round_.sum.add(push.payload, push.wide)
-
-    def _compute_seed(self, version: int) -> int:
-        """Return the seed of a random coding for this slice's first block.
-
-        Codings count on from it, so a block gets the same seed however the tensor is sliced.
-        """
-        return 1_000_003 * self.key + 0x5BD1E995 * version + self.first_element
 
     def _take_parked(self, round_: OpenRound, adder: Adder, parking: ByteBudget) -> None:
         """Add the parked pushes whose turn has come."""
