@@ -7,6 +7,7 @@ from tests.support.daemons import START, running
 SCRIPT = """
 import torch
 import gradsum
+from gradsum.worker.session.global_session import default
 
 gradsum.torch.init_node_group()
 total = torch.tensor(gradsum.rank() + 1)
@@ -18,9 +19,16 @@ optimizer = gradsum.DistributedOptimizer(optimizer, model=model)
 model(torch.ones(2)).sum().backward()
 optimizer.step()
 model.bias.data += gradsum.rank()
+# The verdict must come after the last call, which would otherwise raise it on a slow rank.
+session, held = default.get().session, []
+session.report_fingerprints = held.append
 optimizer.zero_grad()
 model(torch.ones(2)).sum().backward()
 optimizer.step()
+del session.report_fingerprints
+assert held
+for message in held:
+    session.report_fingerprints(message)
 print("total", total.item(), end="")
 """
 
