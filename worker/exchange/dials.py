@@ -45,7 +45,7 @@ class Dial[End: (Inlet, Outlet)]:
 class Dials[End: (Inlet, Outlet)]:
     """Opens connections, verifies their answers, and replaces those that fail. Not thread-safe.
 
-    A lane that has never had a connection is given up after its patience. Any other is dialed
+    A lane that has never had a connection fails after its patience. Any other is dialed
     again until its rank is gone, since the calls that need it have their own deadline.
     ``hurry`` is called at the start of each attempt.
     """

@@ -102,7 +102,7 @@ class Inlet:
 
         Raises:
             CorruptFrame: The message is damaged, and a new connection can bring it again.
-            ProtocolError: The lane has failed for good.
+            ProtocolError: The lane has failed permanently.
         """
         if self.pipe is None or self._has_failed:  # no message may replace an invalid one
             return None
