@@ -41,19 +41,24 @@ static const char *read_input(Piece *x, Input *input, size_t at, size_t nbytes, 
 /* Add a range of the inputs, or return false and leave `out`, which may be an input, unchanged. */
 static bool add_range(Piece *x, size_t at, size_t nbytes) {
     _Alignas(LINE) char next[SUM_BYTES], totals[2][2 * SUM_BYTES];
+    char *out = (char *)x->out.buf + at;
     Type type = x->format, total_type = type;
     size_t count = nbytes / SIZE(type);
     const char *total = read_input(x, x->inputs, at, nbytes, totals[0]);
     for (Py_ssize_t i = 1; i < x->input_count; i++) {
-        bool rounds = i == x->input_count - 1 && type != FLOAT32;
+        bool is_last = i == x->input_count - 1, rounds = is_last && type != FLOAT32;
+        size_t divisor = rounds ? x->divisor : 1;
         const char *part = read_input(x, &x->inputs[i], at, nbytes, next);
+        if (is_last && divisor == (size_t)x->divisor && (total == out || part == out))
+            return can_add_in_place(type, total, total_type, part, type, count, divisor) &&
+                   add_elements(out, type, total, total_type, part, type, count, divisor, false);
         if (!add_elements(totals[i % 2], rounds ? type : FLOAT32, total, total_type, part, type, count,
-                          rounds ? x->divisor : 1, false))
+                          divisor, false))
             return false;
         total = totals[i % 2], total_type = FLOAT32;
     }
-    if (type == FLOAT32) divide_elements((char *)x->out.buf + at, total, type, count, x->divisor, false);
-    else copy_ahead((char *)x->out.buf + at, total, nbytes);
+    if (type == FLOAT32) divide_elements(out, total, type, count, x->divisor, false);
+    else copy_ahead(out, total, nbytes);
     return true;
 }
 
