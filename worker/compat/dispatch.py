@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Final
+from contextlib import AbstractContextManager
+from typing import Any, Final, cast
 
 import torch
 
@@ -19,6 +20,11 @@ def has_dispatch_mode() -> bool:
     if _native._len_torch_dispatch_stack():
         return True
     return bool(_native._dispatch_tls_is_dispatch_key_included(_native.DispatchKey.PreDispatch))
+
+
+def writing_any_tensor() -> AbstractContextManager[None]:
+    """Enter inference mode, in which every tensor can be written, without its Python wrapper."""
+    return cast("AbstractContextManager[None]", _native._InferenceMode(True))
 
 
 def is_tracing() -> bool:
@@ -36,6 +42,12 @@ class OperatorLog(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.calls: list[tuple[Any, tuple[Any, ...]]] = []
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Keep torch from importing Dynamo for this mode, which takes over a second."""
+        return False
+
+    @untraced
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:

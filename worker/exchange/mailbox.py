@@ -116,6 +116,7 @@ class Mailbox:
         self._reader: int | None = None  # the thread that holds it
         self._turn = threading.Lock()  # held by a thread that asks the reader to make way
         self._has_read = threading.Condition()  # wakes the threads whose messages another reads
+        self._waiters = 0  # the number of those threads
         self._arrived: deque[Received] = deque()  # kept here, so that Ctrl-C does not drop them
         self._called_back: deque[CalledBack] = deque()
         self._is_closed = False
@@ -286,8 +287,10 @@ class Mailbox:
     def _end_reading(self) -> None:
         self._reader = None
         self._read_lock.release()
-        with self._has_read:
-            self._has_read.notify_all()
+        # A waiter is counted before it looks at the lock, so one of the two sees the other.
+        if self._waiters:
+            with self._has_read:
+                self._has_read.notify_all()
 
     def read(self, ready: Callable[[], object], timeout: float) -> bool:
         """Deliver the messages that have arrived, or wait for one unless ``ready()`` is true.
@@ -300,9 +303,13 @@ class Mailbox:
                 pass
         if not self._read_lock.acquire(blocking=False):
             with self._has_read:
-                has_changed = self._has_read.wait_for(
-                    lambda: ready() or not self._read_lock.locked(), timeout
-                )
+                self._waiters += 1
+                try:
+                    has_changed = self._has_read.wait_for(
+                        lambda: ready() or not self._read_lock.locked(), timeout
+                    )
+                finally:
+                    self._waiters -= 1
             return bool(has_changed)
         try:
             self._reader = threading.get_ident()

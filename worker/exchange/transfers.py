@@ -33,7 +33,7 @@ DEVICE_PAUSE: Final = 2e-4
 """Seconds between queries of a device, which cannot wake a thread."""
 
 _BATCHES: Final = 4  # in a window
-_CONFIRM_BYTES: Final = MIN_WINDOW // 2  # so a full window always leads to a confirmation
+_CONFIRMATIONS: Final = 16  # in a large window
 _MESSAGE_BYTES: Final = 512  # what a message takes of a window, besides its pieces
 
 
@@ -98,6 +98,8 @@ class Transfers:
         share = terms.staging_bytes // (4 * len(terms.members))
         self._window = min(max(share, MIN_WINDOW), MAX_WINDOW)
         self._batch_bytes = self._window // _BATCHES // 4096 * 4096
+        # All members have the same window, so a full one always leads to a confirmation.
+        self._confirm_bytes = max(self._window // _CONFIRMATIONS, MIN_WINDOW // 2)
         self._sends: dict[_Key, deque[Transfer]] = {}
         self._receives: dict[_Key, deque[Transfer]] = {}
         self._arrived: dict[_Key, deque[Message]] = {}
@@ -115,9 +117,20 @@ class Transfers:
         return not self._sends and not self._receives
 
     def start_send(self, transfer: Transfer) -> None:
-        """Queue a send. Its tensors must not change until it is done."""
+        """Send a first batch if it can leave, and queue the rest.
+
+        The tensors must not change until the transfer is done.
+        """
+        key = transfer.rank, transfer.tag
         with self._lock:
-            self._sends.setdefault((transfer.rank, transfer.tag), deque()).append(transfer)
+            if key not in self._sends and transfer.payload.is_ready():
+                try:
+                    self._send_batch(transfer)
+                except BaseException as error:
+                    self._report_interruption(error)
+                    raise
+            if not transfer.is_done:
+                self._sends.setdefault(key, deque()).append(transfer)
 
     def start_receive(self, transfer: Transfer) -> None:
         """Queue a receive."""
@@ -182,8 +195,9 @@ class Transfers:
 
         def has_news() -> bool:
             # Another thread may take the messages, so the counter is read after the queues.
-            if any(self._peers.has_arrived(rank, self._channel) for rank in self._watched):
-                return True
+            for rank in self._watched:
+                if self._peers.has_arrived(rank, self._channel):
+                    return True
             return self._arrivals != arrivals or is_over()
 
         if self._waits_for_device:
@@ -228,13 +242,15 @@ class Transfers:
             try:
                 self._waits_for_device = False
                 self._sort_arrivals()
-                has_sent = self._advance_each(self._sends, self._send_batch)
+                has_sent = bool(self._sends) and self._advance_each(self._sends, self._send_batch)
                 return self._advance_each(self._receives, self._receive_batch) or has_sent
-            except GradsumError:
-                raise
             except BaseException as error:
-                self._peers.report_interruption("a transfer between workers", error)
+                self._report_interruption(error)
                 raise
+
+    def _report_interruption(self, error: BaseException) -> None:
+        if not isinstance(error, GradsumError):
+            self._peers.report_interruption("a transfer between workers", error)
 
     def _advance_each(
         self, queues: dict[_Key, deque[Transfer]], step: Callable[[Transfer], bool]
@@ -254,11 +270,12 @@ class Transfers:
 
     def _sort_arrivals(self) -> None:
         """Apply confirmations, and file the other messages by their tags."""
-        ranks = {rank for rank, _ in (*self._sends, *self._receives)}
-        has_any_source = None in ranks
-        for queue in self._receives.values():
+        ranks = {rank for rank, _ in self._sends}
+        for (rank, _), queue in self._receives.items():
+            ranks.add(rank)
             if queue[0].relay is not None:
                 ranks.add(queue[0].relay)
+        has_any_source = None in ranks
         self._watched = self._terms.members if has_any_source else ranks
         for rank in self._watched:
             if self._peers.has_arrived(rank, self._channel):
@@ -362,6 +379,6 @@ class Transfers:
             self._written[rank] = Counter()
         written = self._written[rank]
         written[tag] += nbytes
-        if written.total() >= _CONFIRM_BYTES:
+        if written.total() >= self._confirm_bytes:
             self._peers.send(rank, self._channel, (None, list(written.items())))
             written.clear()

@@ -9,6 +9,7 @@ from typing import Final
 import torch
 
 from gradsum.worker.compat.tensors import get_sparse_values
+from gradsum.worker.tensors.nested import list_tensors
 
 MAX_SCALAR: Final = 8
 """The bytes up to which a collective is taken for a metric or a flag, not for gradients."""
@@ -77,10 +78,11 @@ class Traffic:
 
 
 def _count_bytes(value: object) -> int:
-    if isinstance(value, torch.Tensor):
-        stored = get_sparse_values(value) if value.is_sparse else value
-        return stored.numel() * stored.element_size()
-    return sum(map(_count_bytes, value)) if isinstance(value, list | tuple) else 0
+    nbytes = 0
+    for tensor in list_tensors(value):
+        stored = get_sparse_values(tensor) if tensor.is_sparse else tensor
+        nbytes += stored.numel() * stored.itemsize
+    return nbytes
 
 
 traffic: Final = Traffic()

@@ -11,6 +11,12 @@ def list_tensors(value: object) -> list[Tensor]:
         return [value]
     if isinstance(value, dict):
         value = list(value.values())
-    if isinstance(value, list | tuple):
-        return [tensor for item in value for tensor in list_tensors(item)]
-    return []
+    elif not isinstance(value, (list, tuple)):
+        return []
+    tensors = []
+    for item in value:
+        if type(item) is Tensor:  # most are, and this saves a call
+            tensors.append(item)
+        else:
+            tensors += list_tensors(item)
+    return tensors

@@ -1,5 +1,8 @@
 """What happens under dispatch modes if a release of torch does not run the backend's kernels."""
 
+import subprocess
+import sys
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -43,3 +46,14 @@ def test_a_program_without_modes_registers_no_kernel(monkeypatch):
     with process_group("gradsum", dist.HashStore(), 0, 1):
         assert total(torch.ones(2)).tolist() == [1.0, 1.0]
     gradsum.shutdown()
+
+
+def test_the_trial_does_not_import_dynamo():
+    """That import takes over a second, and many scripts never need it."""
+    script = (
+        "import sys\n"
+        "from gradsum.worker.data_parallel.backend import dispatch_modes\n"
+        "assert dispatch_modes._load_kernels() is not None\n"
+        "assert 'torch._dynamo' not in sys.modules\n"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=120)

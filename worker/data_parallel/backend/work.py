@@ -399,6 +399,28 @@ class CarriedWork(BackgroundWork):
         return raw.then(lambda done: done.value())  # C++ sees only an error that a callback raises
 
 
+class EndedWork(BackgroundWork):
+    """The Work of a call on CPU tensors that has already run on the caller's thread."""
+
+    def __init__(self, outputs: list[torch.Tensor]) -> None:
+        super().__init__()
+        self._outputs = outputs
+
+    def wait(self, timeout: timedelta = NO_TIMEOUT) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def result(self) -> list[torch.Tensor]:
+        return self._outputs
+
+    def follow_outputs(self) -> torch.futures.Future[Any]:
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(self._outputs)
+        return future
+
+
 class QueuedWork(CarriedWork):
     """The Work of a call that a thread runs, also on a GPU. Only the host waits for it."""
 

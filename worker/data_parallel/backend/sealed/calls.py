@@ -8,8 +8,7 @@ through host memory in pieces, except for what NCCL can move within the machine.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -17,13 +16,19 @@ import torch
 
 from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.dispatch import hidden_from_modes
+from gradsum.worker.compat.dispatch import hidden_from_modes, writing_any_tensor
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.early_gathers import LaunchedWork
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.sealed.requests import NO_ENCRYPT, Request
 from gradsum.worker.data_parallel.backend.sealed.sends import Sends
-from gradsum.worker.data_parallel.backend.work import CarriedWork, QueuedWork, TransferWork
+from gradsum.worker.data_parallel.backend.work import (
+    BackgroundWork,
+    CarriedWork,
+    EndedWork,
+    QueuedWork,
+    TransferWork,
+)
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.exchange.collectives import Collectives, Nearby
 from gradsum.worker.features.components import Resource
@@ -103,16 +108,18 @@ class SealedCalls(Resource):
         self._client.session.mark_active()
         return self._sends[self._choose_order(values[0][0].device)].start(name, values, timeout)
 
-    def run_call(self, request: Request, timeout: float, nearby: Nearby | None) -> CarriedWork:
+    def run_call(self, request: Request, timeout: float, nearby: Nearby | None) -> BackgroundWork:
         """Run a collective on this thread. Its last kernels may still be on the current stream."""
         device = request.device
         order = self._choose_order(device)
-        run = partial(self._run, order, request.what, request.run, timeout, nearby)
-        if (queue := self._queues.get(order)) is not None:
-            queue.run_call(run)
+        if order in self._queues:
+            run = partial(self._run, order, request.what, request.run, timeout, nearby)
+            self._queues[order].run_call(run)
         else:
-            run()
-        if device.type != "cpu" and (lanes := lanes_of(device)) is not None:
+            self._run(order, request.what, request.run, timeout, nearby)
+        if device.type == "cpu":
+            return EndedWork(request.results)
+        if (lanes := lanes_of(device)) is not None:
             return LaunchedWork(request.what, request.results, lanes)
         work = CarriedWork(request.what, request.results)
         work.complete(None)
@@ -146,13 +153,7 @@ class SealedCalls(Resource):
     ) -> None:
         self._client.session.mark_active()  # or a job without all-reduces would seem stalled
         group = self._groups[order]
-        # In inference mode every tensor can be written.
-        with self._use_order(order, what), torch.inference_mode():
-            group.run_call(what, timeout, partial(run, group), nearby)
-
-    @contextmanager
-    def _use_order(self, order: str, what: str) -> Iterator[None]:
-        """Let one thread at a time run the calls of an order."""
+        # One thread at a time runs the calls of an order. Only a signal handler can enter twice.
         with self._locks[order]:
             if order in self._running:
                 raise UsageError(
@@ -161,7 +162,8 @@ class SealedCalls(Resource):
                 )
             self._running.add(order)
             try:
-                yield
+                with writing_any_tensor():
+                    group.run_call(what, timeout, partial(run, group), nearby)
             finally:
                 self._running.discard(order)
 

@@ -20,6 +20,8 @@ def flatten(tensor: Tensor) -> Tensor:
     """Return a tensor's elements in their logical order, as a view if it is contiguous."""
     if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
         tensor = tensor.resolve_conj().resolve_neg().contiguous()
+    if tensor.stride() == (1,):
+        return tensor
     return tensor.as_strided((tensor.numel(),), (1,))
 
 

@@ -81,6 +81,8 @@ class Request(NamedTuple):
 
 def list_arguments(args: Sequence[Any], kwargs: dict[str, Any]) -> list[Any]:
     """Return the arguments of a group's method as if all were positional."""
+    if not kwargs:
+        return list(args)
     if unknown := kwargs.keys() - _KEYWORDS:
         raise TypeError(f"a process group's method got the unknown arguments {sorted(unknown)}")
     return [*args, *(kwargs[name] for name in sorted(kwargs, key=_KEYWORDS.index))]

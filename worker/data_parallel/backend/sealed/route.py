@@ -82,7 +82,7 @@ class SealedRoute:
         if request.operation == "ALLREDUCE":
             traffic.count_sealed_sum(tensors)
         else:
-            traffic.count_forwarded(method, values, is_sealed=True)
+            traffic.count_forwarded(method, (request.inputs, request.outputs), is_sealed=True)
         return request
 
     def start_call(self, group: GroupBase, call: OpenCall, request: Request) -> Any:

@@ -53,7 +53,8 @@ class Sends:
         transfer = Transfer(create_payload([flat]), rank, tag)
         if name == "send":
             self.transfers.start_send(transfer)
-            self.transfers.advance()
+            if not self.transfers.is_idle:
+                self.transfers.advance()
         else:
             if flat.data_ptr() != tensor.data_ptr():
                 transfer.finish = partial(_write_strided, tensor, flat)
