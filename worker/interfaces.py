@@ -7,6 +7,7 @@ implement them. Code above the session does not distinguish between these.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
@@ -402,6 +403,9 @@ class Session(Protocol):
         The job goes on. Once this returns, nothing more is pushed or written for those sums.
         If they ``were_steps``, ranks may have passed different numbers of fence points.
         """
+
+    def submit_together(self) -> AbstractContextManager[None]:
+        """Return a context whose sums share their messages. It must not wait for any of them."""
 
     def excuse_lost_pushes(self, key: int) -> None:
         """Do not report that a running value has lost the last pushes of a departed rank (R6)."""

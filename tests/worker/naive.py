@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -401,6 +402,9 @@ class NaiveSession:
 
     def abort(self, message: str) -> None:
         raise NotImplementedError
+
+    def submit_together(self):
+        return nullcontext()
 
     def excuse_lost_pushes(self, key: int) -> None: ...
 

@@ -278,7 +278,7 @@ class Call:
         with torch.inference_mode(False):
             header = torch.tensor(values, dtype=torch.int64, device="cpu")
         entry = self._register("header", header)
-        with self._negotiator.lock:
+        with self._negotiator.lock, client.session.submit_together():
             self._turn = entry.count
             if early_stage is not None and channel not in self._negotiator.channels:
                 self._start_early(early_stage)

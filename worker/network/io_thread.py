@@ -14,7 +14,8 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import zmq
@@ -97,6 +98,7 @@ class IOThread:
         self._wake_lock = threading.Lock()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._sleeping = False
+        self._batching: set[int] = set()  # the threads in ``submit_together``
         self._stopping = False
         self._context = new_context(settings.io_threads)
         warn_of_slow_transfers(settings)
@@ -165,6 +167,9 @@ class IOThread:
     def post(self, work: Op | Callable[[float], None]) -> None:
         """Queue a tensor operation or a callback ``work(now)`` for the I/O thread, and wake it."""
         self._inbox.append(work)
+        self._wake_up()
+
+    def _wake_up(self) -> None:
         if self._sleeping:
             self._sleeping = False  # one wake-up is enough for all work posted until it is awake
             with self._wake_lock:
@@ -174,7 +179,20 @@ class IOThread:
     def submit(self, op: Op) -> None:
         """Hand a sum or broadcast to the I/O thread. Its handle fails if the thread does."""
         self._job.handles.add(op.handle)
-        self.post(op)
+        self._inbox.append(op)
+        if threading.get_ident() not in self._batching:
+            self._wake_up()
+
+    @contextmanager
+    def submit_together(self) -> Iterator[None]:
+        """Wake the I/O thread only once for the sums that this thread submits meanwhile."""
+        thread = threading.get_ident()
+        self._batching.add(thread)
+        try:
+            yield
+        finally:
+            self._batching.discard(thread)
+            self._wake_up()
 
     def fail(self, error: GradsumError) -> None:
         """Have the I/O thread fail the job with ``error``."""

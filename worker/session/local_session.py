@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -297,6 +298,9 @@ class LocalSession:
         self, prefixes: tuple[str, ...], error: GradsumError, *, were_steps: bool
     ) -> None:
         """Do nothing, since the sums of a single rank wait for no other."""
+
+    def submit_together(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def excuse_lost_pushes(self, key: int) -> None:
         """Do nothing, since no push is lost without a server."""

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn, Self
 
@@ -538,6 +538,9 @@ class Session:
         highest = max(self.gather("steps after an abort", gate.step).values())
         gate.raise_counters(gate.counters() | {"step": highest})
         self.are_steps_aligned = True
+
+    def submit_together(self) -> AbstractContextManager[None]:
+        return self.io_thread.submit_together()
 
     def excuse_lost_pushes(self, key: int) -> None:
         if (core := self.io_thread.core) is not None:
