@@ -3,8 +3,8 @@
 The coordinator reports ranks that crash or stop responding, and a rank that exits says so itself.
 It tells only the ranks that it is connected to, and the others learn it from the coordinator.
 
-A connection that breaks is opened again. If that fails for a lease, the job fails only if a call
-needs the connection.
+A connection that breaks is opened again. If that fails for as long as the job waits for a silent
+machine, the job fails only if a call needs the connection.
 
 Deadlocks are found by edge chasing (Chandy, Misra and Haas): a blocked rank sends a probe that
 states what it needs. A rank that has not provided this and is itself blocked, here or in the
@@ -483,8 +483,7 @@ class Peers:
             if is_connecting and now > self._tried.setdefault(rank, now) + settings.connect_timeout:
                 self.fail(self._describe_unreachable(rank))
         for rank, since in contacts.disconnected.items():
-            # If the process has died, the coordinator knows the cause and reports it in a lease.
-            if rank in gone or now < since + settings.lease:
+            if rank in gone or now < since + self._find_patience(rank):
                 continue
             may_lack_message = self._last_sent.get(rank, -math.inf) > since - _RESET_DELAY
             if rank in self._needed or may_lack_message:
@@ -492,6 +491,18 @@ class Peers:
                     self.fail(self._describe_unreachable(rank))
                 text = f"rank {self.rank} has lost its connection to {self.describe(rank)}"
                 self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
+
+    def _find_patience(self, rank: int) -> float:
+        """Return the seconds for which a rank may take to be connected again.
+
+        If its process has died, the coordinator knows the cause and reports it within a lease. A
+        job that waits longer for a silent machine also waits longer for its connections.
+        """
+        settings, contacts = self.session.settings, self._contacts
+        has_ended = rank in contacts.closed or rank in self.session.departed
+        if settings.extend_lease and rank in contacts.reached and not has_ended:
+            return max(settings.stall_timeout, settings.lease)
+        return settings.lease
 
     def flush(self) -> None:
         """Announce this rank's exit, and wait until the others have received all its messages.
@@ -528,7 +539,7 @@ class Peers:
                     closed = set(self._contacts.closed)
                     # The answer travels on another connection than the receipts, and may be lost.
                     self._flushed.update(filterfalse(self.mailbox.is_sending, list_awaited()))
-                    lost = (rank for rank in down if now > down[rank] + settings.lease)
+                    lost = (rank for rank in down if now > down[rank] + self._find_patience(rank))
                     told.difference_update(closed, lost)
                 self.check("", ())
                 self.read(flushed, CHECK_INTERVAL)

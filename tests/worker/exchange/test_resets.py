@@ -1,8 +1,10 @@
 """A connection that is reset is opened again, and each message arrives once and in order."""
 
 import itertools
+import math
 import random
 import threading
+import time
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -197,6 +199,31 @@ def test_a_stream_continues_after_connections_were_refused_for_a_while(run, clos
         peers.session.barrier()
 
     run(work, closed, lease=LIMIT)
+
+
+def test_a_job_that_waits_for_silent_machines_outlasts_a_reset_and_an_outage(run):
+    def is_past_lease(peers):
+        since = peers.mailbox.contacts.disconnected.get(1, math.inf)
+        is_past = time.monotonic() > since + 2 * peers.session.settings.lease
+        peers.poll()  # raises if the connection counts as lost
+        return is_past
+
+    def work(peers):
+        peers.session.barrier()
+        if peers.rank == 1:
+            admit_again = refuse_tickets(peers.mailbox)
+            assert reset_accepted(peers.mailbox, 0)
+        peers.session.barrier()
+        if peers.rank == 0:
+            send_numbered(peers, 1, FOREGROUND, 3)
+            until(lambda: is_past_lease(peers), LIMIT)
+        peers.session.barrier()
+        if peers.rank == 1:
+            admit_again()
+            check_numbered(receive(peers, 0, str(FOREGROUND)), 0, FOREGROUND, 3)
+        peers.session.barrier()
+
+    run(work, extend_lease=True, **HASTY)
 
 
 @DIRECTIONS
