@@ -3,8 +3,8 @@
 A sum has the handle of a sum on the servers, and the job tracks it like one. So timeouts, stall
 reports, flight records and the end of the job treat both alike.
 
-Announcements and small sums keep their order on the foreground lane. Large pieces take turns on
-lanes of their own, so a small sum never queues behind them.
+Announcements and small sums keep their order on the foreground lane. Large pieces, and all but the
+shortest from a device, take turns on lanes of their own, so a small sum never queues behind them.
 """
 
 from __future__ import annotations
@@ -49,7 +49,11 @@ from gradsum.worker.tensors.wire_bytes import WIRE
 log = logging.getLogger("gradsum.worker")
 
 SMALL_BYTES: Final = 256 << 10
-"""Up to this size, a sum travels with its announcement."""
+"""Up to this size, a sum of host memory travels with its announcement."""
+
+SMALL_DEVICE_BYTES: Final = 64 << 10
+"""The same for a sum from a device. A longer one is usually a shard of a bucket, which would delay
+the sums for which the backward pass waits, such as those of SyncBatchNorm."""
 
 _CHANNEL: Final = "sums"
 _ANNOUNCEMENT: Final = -1  # in place of a message's first piece
@@ -242,10 +246,11 @@ class OneHopSums(Resource):
         progress = started.progress
         self._sums[progress] = started
         self._partners.update(progress.others)
-        if not progress.is_small:
+        is_foreground = _takes_foreground(started.op)
+        if not is_foreground:
             for rank in progress.others:
                 self._peers.open_lanes(rank, self._lanes)
-        is_sent = progress.is_small and progress.count > 0 and self._is_ready(progress)
+        is_sent = is_foreground and progress.count > 0 and self._is_ready(progress)
         number = progress.number if progress.count else ABSENT
         numbers = dict.fromkeys(progress.others, number)
         self._send(started, numbers, _ANNOUNCEMENT, range(1 if is_sent else 0), FOREGROUND)
@@ -284,8 +289,9 @@ class OneHopSums(Resource):
             return False
         progress, indices = chosen
         numbers = {rank: progress.numbers[rank] for rank in progress.list_present()}
-        lane = FOREGROUND if progress.is_small else next(self._next_lanes)
-        self._send(self._sums[progress], numbers, indices.start, indices, lane)
+        started = self._sums[progress]
+        lane = FOREGROUND if _takes_foreground(started.op) else next(self._next_lanes)
+        self._send(started, numbers, indices.start, indices, lane)
         return True
 
     def _send(
@@ -374,6 +380,10 @@ class OneHopSums(Resource):
             if started.handle.done():
                 self._close_sum(progress)
                 op.release_references()
+
+
+def _takes_foreground(op: Op) -> bool:
+    return op.nbytes <= (SMALL_BYTES if op.ready is None else SMALL_DEVICE_BYTES)
 
 
 def _cut_pieces(data: Bytes, indices: Iterable[int]) -> list[Any]:
