@@ -372,10 +372,12 @@ def _list_condensing_rows() -> Iterator[Row]:
     fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
     fast = fast.with_options(precision="amp")
     threaded, title_3 = fast.with_settings(PAYLOAD_THREADS="3"), f"{title}, 3 threads"
+    pair = replace(fast, workers=2)
     yield from _group(
         10,
         _gloo("amp-cpu", title, fast, 1.3, measures.CPU_PER_RANK),
         _gloo("amp-cpu-3", title_3, threaded, None, measures.CPU_PER_RANK),
+        _gloo("hop-cpu", "2 + 0, 40 Gbit/s, in one hop", pair, None, measures.CPU_PER_RANK),
     )
     rounded = in_one_process("bits.GradientBits", needs=TRANSFORMERS)
     jobs = {"rounded": rounded, "autocast": rounded.with_options(autocast=True)}

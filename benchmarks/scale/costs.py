@@ -65,7 +65,7 @@ def compute_gain(machine: Machine, threads: int) -> float:
 
 
 def count_shard_threads(machine: Machine) -> int:
-    """Return the payload threads for a rank's gathers and scatters."""
+    """Return the payload threads for a rank's gathers, scatters and sums in one hop."""
     if machine.threads is not None:
         return machine.threads
     settings = Settings(collectives="all", local_size=machine.gpus)
@@ -76,6 +76,11 @@ def count_shard_threads(machine: Machine) -> int:
 def uses_relay(machine: Machine, kind: str) -> bool:
     """Return whether each GPU sends a whole all-reduce, as for callers other than DDP and FSDP2."""
     return machine.gpus > 1 and kind not in ("ddp", "hsdp")
+
+
+def takes_one_hop(machine: Machine, kind: str, sums: str = "") -> bool:
+    """Return whether each GPU sums with its counterpart on the other machine, without servers."""
+    return sums != "group" and not uses_relay(machine, kind)
 
 
 def list_costs(machine: Machine, kind: str, sums: str = "") -> dict[str, Cost]:
@@ -92,6 +97,10 @@ def list_costs(machine: Machine, kind: str, sums: str = "") -> dict[str, Cost]:
             tree = 2 * (1 - 1 / (2 * gpus)) * 8 / machine.nccl
         tree = max(tree, 2 * local)
     cores = gpus * compute_gain(machine, count_shard_threads(machine) + 1)  # the caller works too
+    if takes_one_hop(machine, kind, sums):
+        sum_costs = _list_hop_costs(machine)
+    else:
+        sum_costs = _list_sum_costs(machine, "ddp" if sums == "group" else kind)
     return {
         "forward": Cost("gpu", machine.compute / 3 / MODEL_GB),
         "backward": Cost("gpu", machine.compute * 2 / 3 / MODEL_GB),
@@ -104,8 +113,15 @@ def list_costs(machine: Machine, kind: str, sums: str = "") -> dict[str, Cost]:
         "changed gather": Cost("host", CORE_SECONDS["changed gather"] / cores),
         "repeated gather": Cost("host", CORE_SECONDS["repeated gather"] / cores),
         "scatter": Cost("host", CORE_SECONDS["scatter"] / cores),
-        **_list_sum_costs(machine, "ddp" if sums == "group" else kind),
+        **sum_costs,
     }
+
+
+def _list_hop_costs(machine: Machine) -> dict[str, Cost]:
+    """Return the charges of sums in one hop, whose thread waits for those of the exchange."""
+    cores = machine.gpus * compute_gain(machine, count_shard_threads(machine))
+    half = Cost("host", CORE_SECONDS["hop"] / 2 / cores)
+    return {"hop send": half, "hop add": half}
 
 
 def _list_sum_costs(machine: Machine, kind: str) -> dict[str, Cost]:
@@ -159,6 +175,8 @@ def expect_bytes(
     expected.update({"local gather": gathered, "local scatter": scattered})
     expected.update(download=gathered // 2 + scattered, upload=(gathered + scattered) // 2)
     charges = ["download", "send", "serve", "upload"]
+    if takes_one_hop(machine, kind, sums):
+        charges = ["download", "hop send", "hop add", "upload"]
     if sums == "nccl":
         charges = ["tree"]
     elif sums == "group":  # which scatters 16-bit values as float32

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -24,11 +24,13 @@ from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums, sums_of
+from gradsum.worker.data_parallel.one_hop.sums import OneHopSums
 from gradsum.worker.data_parallel.optimizer import gradients, machine_buckets
 from gradsum.worker.data_parallel.sharded import pieces, windows
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.neighbors import Neighbors
 from gradsum.worker.data_parallel.sharded.scatter_queue import Scatter
+from gradsum.worker.exchange.transfers import PIECE_BYTES
 from gradsum.worker.tensors import large_copies, staging
 from gradsum.worker.tensors.lanes import Lanes
 
@@ -39,6 +41,7 @@ def charge_gradsum(resources: Resources) -> None:
     charge_bus(resources)
     _charge_shards(resources)
     _charge_service(resources, lambda device, host: device.data_ptr())
+    _charge_one_hop(resources)
     _charge_gpu_sums(resources)
     _charge_other_paths(resources)
 
@@ -181,6 +184,31 @@ def _charge_service(resources: Resources, find_address: Callable[[Tensor, Tensor
             downloads[target.data_ptr()] = [stream.record_event() for stream in streams]
 
     wrap_calls(Lanes, "copy", copy)
+
+
+def _charge_one_hop(resources: Resources) -> None:
+    """Charge the thread of the sums in one hop for each piece that it sends, and that it adds.
+
+    Two ranks would always take that path. But where each stands for several GPUs that send whole
+    tensors, real machines use their relays and servers, and so must these ranks.
+    """
+
+    def accept_sum(original: Callable[..., bool], *args: Any) -> bool:
+        return resources.takes_one_hop and original(*args)
+
+    def charge_pieces(charge: str, started: Any, indices: Iterable[int]) -> None:
+        sizes = (min(started.data.size - index * PIECE_BYTES, PIECE_BYTES) for index in indices)
+        resources.delay_thread(charge, sum(sizes))
+
+    def charge_send(sums: Any, started: Any, numbers: Any, first: int, sent: range, _: int) -> None:
+        charge_pieces("hop send", started, sent)
+
+    def charge_addition(sums: Any, started: Any, arrived: Iterable[int]) -> None:
+        charge_pieces("hop add", started, arrived)
+
+    wrap_calls(OneHopSums, "accepts", accept_sum)
+    precede_calls(OneHopSums, "_send", charge_send)
+    precede_calls(OneHopSums, "_add_batch", charge_addition)
 
 
 def _charge_gpu_sums(resources: Resources) -> None:

@@ -34,7 +34,8 @@ class Machine:
         local: GB/s, NCCL's bus bandwidth within the machine, if it has several GPUs.
         compute: Seconds for which a step computes on the GPUs.
         nccl: Gbit/s, NCCL's bus bandwidth between the machines, if it does not fill the link.
-        threads: Payload threads for a rank's gathers and scatters. None leaves them to gradsum.
+        threads: Payload threads for a rank's gathers, scatters and sums in one hop. None leaves
+            them to gradsum.
         threaded: The share of the host's work that payload threads divide, in all kinds of calls.
             With 0, they gain nothing.
     """

@@ -22,6 +22,7 @@ class Resources:
     Attributes:
         kind: The kind of training of the running row.
         sums: The path of its all-reduces, if that is not the default one.
+        takes_one_hop: Whether the all-reduces of its machines would go past the servers.
         ledger: That of the running step, or None between steps.
         is_timed: Whether charges take time. During the warm-up they are only counted.
         streams: For each resource, the stream on which work waits for its turn.
@@ -30,6 +31,7 @@ class Resources:
     def __init__(self) -> None:
         self.kind = ""
         self.sums = ""
+        self.takes_one_hop = False
         self.ledger: Ledger | None = None
         self.is_timed = False
         self.streams = {name: torch.cuda.Stream(priority=_PRIORITY) for name in RESOURCES}

@@ -85,8 +85,8 @@ def list_costs(
     *, uses_relay: bool, has_cpu_servers: bool, computes: bool = True
 ) -> dict[str, Cost]:
     """Return the cost of each charge at full size."""
-    # ZeRO-2's all-reduces take the same path through the relay, and DDP's through the GPUs.
-    charges = costs.list_costs(MACHINE, "zero2" if uses_relay else "ddp")
+    # ZeRO-2's all-reduces take the same paths to the servers, through the relay or the GPUs.
+    charges = costs.list_costs(MACHINE, "zero2", "" if uses_relay else "group")
     compute = MACHINE.compute / (FULL_BYTES / 1e9) if computes else 0.0
     charges["forward"] = Cost("gpu", compute / 3)
     charges["backward"] = Cost("gpu", compute * 2 / 3)

@@ -77,6 +77,7 @@ class ScaledSteps(CudaSteps):
         self._resources.kind = self.kind
         self._resources.is_timed = False
         self._resources.sums = self.sums
+        self._resources.takes_one_hop = costs.takes_one_hop(self.machine, self.kind, self.sums)
         if self.sums == "nccl" and self._system == "gradsum":
             self._settle_comparison()
         self._costs = costs.list_costs(self.machine, self.kind, self.sums)

@@ -17,6 +17,8 @@ from gradsum.deploy.plan.wording import (
 )
 from gradsum.scheduler.estimator.collective_times import (
     REPLICATED,
+    SERVED,
+    takes_one_hop,
 )
 from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 
@@ -90,7 +92,9 @@ def _list_job_assumptions(inputs: Inputs) -> Iterator[str]:
             "and NCCL does not. The estimate omits the CPU time of compression."
         )
     threads = machines.threads.for_shards
-    if training.strategy in REPLICATED:
+    if training.strategy in SERVED and takes_one_hop(machines, training):
+        yield "The two machines send their gradients directly to each other, without servers."
+    elif training.strategy in REPLICATED:
         threads = machines.threads.for_sums
     yield (
         f"gradsum encrypts, and has {threads} payload threads for each GPU. A vCPU is as fast as a "
@@ -127,7 +131,7 @@ def _list_network_assumptions(inputs: Inputs, args: argparse.Namespace) -> Itera
         )
     elif args.sites is not None:
         yield "gradsum run ignores a single site, and so does the plan."
-    if not has_servers(args):
+    if not has_servers(args) or takes_one_hop(inputs.machines, inputs.training):
         return
     text = "The training machines' own servers sum the bytes that the CPU machines do not."
     if args.spare_gbps is None:

@@ -18,6 +18,7 @@ from gradsum.deploy.plan.wording import (
     pluralize,
     wrap,
 )
+from gradsum.scheduler.estimator.collective_times import takes_one_hop
 
 
 def describe_servers(found: Comparison, servers: ServerAdvice) -> Iterator[str]:
@@ -76,6 +77,8 @@ def _explain_none(found: Comparison, servers: ServerAdvice) -> str:
     text = f"They make a step at most {gain - 1:.1%} faster"
     if gain < 1.001:
         text = "They do not shorten the step"
+    if takes_one_hop(found.inputs.machines, found.inputs.training):
+        return f"{text}, since two training machines sum in one hop, without servers."
     if found.inputs.machines.count == 2 and alone.limited_by == "link":
         return f"{text}, since they cannot relieve the links of only two training machines."
     return f"{text}. Without them, it is limited by {RESOURCES[alone.limited_by]}."

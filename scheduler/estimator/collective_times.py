@@ -12,7 +12,14 @@ from typing import Final, NamedTuple
 
 from gradsum.scheduler.estimator.link_bytes import Encoding, estimate_bits
 from gradsum.scheduler.estimator.rates import CORE_SECONDS, GOODPUT, THREADED_SHARE
-from gradsum.scheduler.estimator.topology import DividedSum, Network, Work, divide_sum, time_link
+from gradsum.scheduler.estimator.topology import (
+    DividedSum,
+    Network,
+    Work,
+    divide_sum,
+    load_one_hop,
+    time_link,
+)
 
 STRATEGIES: Final = {
     "ddp": "DDP",
@@ -44,8 +51,8 @@ class Threads(NamedTuple):
     """What ``gradsum run`` starts on a machine.
 
     Attributes:
-        for_shards: Payload threads for a rank's gathers and scatters.
-        for_sums: Payload threads of each process that takes part in an all-reduce.
+        for_shards: Payload threads for a rank's gathers, scatters and sums in one hop.
+        for_sums: Payload threads of each process that takes part in an all-reduce on the servers.
     """
 
     for_shards: int
@@ -253,6 +260,20 @@ def time_scatter(machines: Machines, training: Training) -> Busy:
     )
 
 
+def takes_one_hop(machines: Machines, training: Training) -> bool:
+    """Return whether each GPU sums with its counterpart on the only other machine.
+
+    Sites, compression and GPUs that each send all of their gradients keep the servers.
+    """
+    if machines.count != 2 or machines.network.names_sites:
+        return False
+    return training.encoding.compression == "none" and not _needs_relay(machines, training)
+
+
+def _needs_relay(machines: Machines, training: Training) -> bool:
+    return training.strategy not in REPLICATED and machines.gpus > 1
+
+
 def time_sum(machines: Machines, training: Training, *, is_grouped: bool = False) -> Busy:
     """Return the times of gradsum's all-reduce, without NCCL's calls before and after it.
 
@@ -263,9 +284,12 @@ def time_sum(machines: Machines, training: Training, *, is_grouped: bool = False
     divided = divide_gradients(machines, training)
     link = divided.link_seconds
     servers = divided.server_seconds
+    copy = _time_copy(machines, gb)
+    if takes_one_hop(machines, training):
+        host = gb / _find_gain(threads.for_shards) * CORE_SECONDS["hop"] / machines.gpus
+        return Busy(down=copy, host=host, link=link, up=copy)
     threaded = gb / _find_gain(threads.for_sums)
-    if is_grouped or training.strategy in REPLICATED or machines.gpus == 1:
-        copy = _time_copy(machines, gb)
+    if is_grouped or not _needs_relay(machines, training):
         host = threaded * CORE_SECONDS["send"] / machines.gpus
         return Busy(down=copy, host=host, link=link, up=copy, servers=servers)
     # Each GPU sends all of its gradients to the machine's relay.
@@ -279,6 +303,8 @@ def time_sum(machines: Machines, training: Training, *, is_grouped: bool = False
 def divide_gradients(machines: Machines, training: Training) -> DividedSum:
     """Return what each link carries in gradsum's all-reduce."""
     gb = training.gradient_gb
+    if takes_one_hop(machines, training):
+        return load_one_hop(machines.network, gb, find_sum_ratio(machines, training, 1))
     threads = machines.threads
     home_seconds = _time_serving(gb, threads.servers, threads.for_sums)
     spare_seconds = math.inf

@@ -14,6 +14,7 @@ CORE_SECONDS: Final[Mapping[str, float]] = MappingProxyType(
         "changed gather": 0.69,  # shards-host
         "repeated gather": 0.31,  # shards-host
         "scatter": 0.73,  # shards-host
+        "hop": 1.05,  # hop-cpu: a worker sends its tensor to the other machine, and adds that one's
         "send": 1.22,  # amp-cpu: a worker pushes over the network, and receives the sum
         "serve": 1.12,  # amp-cpu: the servers of one machine
         "send locally": 0.45,  # shm: a worker

@@ -3,11 +3,12 @@
 Every machine has a full-duplex link and runs servers. The machines of a site also share the site's
 link to the other sites, and CPU machines are outside all sites. One copy of the gradients leaves
 each training machine. ``placement.balance`` divides the sums among the servers, as in a job.
+In one hop, no server has a share.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final, Literal, NamedTuple
@@ -124,6 +125,19 @@ def divide_sum(network: Network, work: Work) -> DividedSum:
     if network.names_sites:
         return _divide_among_sites(network, work)
     return _divide_among_machines(network, work)
+
+
+def load_one_hop(network: Network, gb: float, ratio: float) -> DividedSum:
+    """Return the loads if two machines send their gradients, shrunk by ``ratio``, to each other."""
+
+    def load(kind: Kind, rates: Sequence[float], copies: float) -> Iterator[LinkLoad]:
+        for number, gbps in enumerate(rates):
+            yield LinkLoad(kind, number, gbps, 0.0, copies, time_link(gbps, copies * gb))
+
+    machines = load("machine", network.machines, ratio)
+    spares = load("spare", network.spares, 0.0)
+    sites = load("site", [site.gbps for site in network.sites], ratio)
+    return DividedSum((*machines, *spares, *sites), 0.0)
 
 
 def _divide_among_machines(network: Network, work: Work) -> DividedSum:

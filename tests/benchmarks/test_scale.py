@@ -13,6 +13,7 @@ from benchmarks.scale import costs, split
 from benchmarks.scale.ledger import Ledger
 from benchmarks.scale.machines import CORE_SECONDS, MACHINES, Assumed, Machine, Reported
 from tests.benchmarks.timings import find_row
+from tests.deploy.plans import plan
 
 
 def charge_step(name, kind, system):
@@ -53,6 +54,7 @@ def test_the_hosts_rates_are_those_of_published_rows():
         "changed gather": read_median("shards-host", "changed"),
         "repeated gather": read_median("shards-host", "repeated"),
         "scatter": read_median("shards-host", "scatter"),
+        "hop": read_median("real-2+0-10g", "workers_cpu"),  # the job of hop-cpu, on a slower link
         "send": read_median("amp-cpu", "workers_cpu"),
         "serve": read_median("amp-cpu", "servers_cpu"),
         "send locally": read_median("shm", "workers_cpu"),
@@ -73,10 +75,8 @@ def test_the_hosts_rates_are_those_of_published_rows():
         ("4x40 hsdp nccl", {"link": 16 / 4.78, "local": 36 / 7}),
         ("1x10 fsdp gradsum", {"down": 32 / 12, "host": 16 * 1.73 / 2.3, "up": 2}),
         ("4x40 fsdp gradsum", {"down": 0.8, "host": 4 * 1.73 / 2.3, "up": 0.6, "local": 36 / 7}),
-        (
-            "8x25 ddp gradsum",
-            {"down": 0.4, "host": 2.44, "up": 0.4, "local": 0.28, "servers": 2.24},
-        ),
+        ("1x10 ddp gradsum", {"down": 32 / 12, "host": 32 * 1.05 / 2, "up": 32 / 12}),
+        ("8x25 ddp gradsum", {"down": 0.4, "host": 4 * 1.05 / 2, "up": 0.4, "local": 0.28}),
         (
             "8x25 zero2 gradsum",
             {"down": 1.7, "host": 4.2, "up": 1.7, "local": 0.07, "servers": 1.12, "relay": 2.74},
@@ -87,6 +87,17 @@ def test_the_busy_times_are_those_of_the_full_size(case, seconds):
     ledger, _ = charge_step(*case.split())
     expected = dict.fromkeys(costs.RESOURCES, 0) | {"gpu": 5} | seconds
     assert ledger.sum_busy_times() == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "hsdp", "zero2"])
+@pytest.mark.parametrize("name", MACHINES)
+def test_the_planner_has_the_path_and_the_hosts_time_of_the_model(name, kind):
+    machine = MACHINES[name]
+    words = f"--strategy {kind} --parameters 8B --memory 128GiB --vcpus {machine.vcpus}"
+    planned = plan(f"{words} --workers-per-machine {machine.gpus}").gradsum.busy
+    busy = charge_step(name, kind, "gradsum")[0].sum_busy_times()
+    for resource in ("host", "servers", "relay"):
+        assert planned[resource] == pytest.approx(busy[resource], rel=0.03), resource
 
 
 @pytest.mark.parametrize(("threads", "gain"), [(0, 1), (2, 2), (3, 2.3)])

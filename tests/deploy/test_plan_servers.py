@@ -120,7 +120,8 @@ def test_the_recommended_number_is_the_fewest_that_is_about_as_fast_as_any(strat
         (f"{VGG} --step-ms 170 --servers 0 --no-condense", 0, 4, "NCCL. With 4, use gradsum."),
         (f"{VGG} --step-ms 170 --servers 4 --server-vcpus 64", 4, 4, "16 vCPUs would be enough"),
         (f"{VGG} --step-ms 2s --servers 4", 4, 0, "it is limited by the GPU's computation"),
-        (f"{BERT} --servers 2", 2, 0, "only two training machines"),
+        (f"{BERT} --servers 2", 2, 0, "two training machines sum in one hop"),
+        (f"{BERT} --compression bf16 --servers 2", 2, 0, "only two training machines"),
         (f"{BERT} --workers 4 --servers 4 --nccl-step-ms 0.5s", 4, 0, "over NCCL is at most 0."),
     ],
 )

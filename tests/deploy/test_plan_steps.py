@@ -8,11 +8,13 @@ import math
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from gradsum.cli import arguments
 from gradsum.config import load
+from gradsum.scheduler.estimator import collective_times
 from gradsum.scheduler.estimator.collective_times import STRATEGIES
 from gradsum.scheduler.estimator.step_times import list_zero2_steps
 from tests.deploy.plans import build_parsers_once as build_parsers_once
@@ -52,8 +54,17 @@ def describe_row(row, *, knows_rates=True):
     return f"{words} --interconnect {interconnect} --step-ms {machine['compute']}s"
 
 
+def plan_row(row, **options):
+    """Return the plan for the path that a row was measured on, which may have been the servers."""
+    words = describe_row(row, **options)
+    if not row.get("busy", {}).get("servers_s"):
+        return plan(words)
+    with patch.object(collective_times, "takes_one_hop", return_value=False):
+        return plan(words)
+
+
 def find_errors(row, **options):
-    found = plan(describe_row(row, **options))
+    found = plan_row(row, **options)
     seconds = row["seconds"]
     return found.gradsum.seconds / seconds["gradsum"] - 1, found.nccl.seconds / seconds["NCCL"] - 1
 
@@ -74,7 +85,7 @@ def test_the_default_rates_suffice_for_the_published_rows(row):
 
 @pytest.mark.parametrize("row", PUBLISHED, ids=name_row)
 def test_each_resource_is_as_busy_as_in_the_scale_model(row):
-    for resource, seconds in plan(describe_row(row)).gradsum.busy.items():
+    for resource, seconds in plan_row(row).gradsum.busy.items():
         assert seconds == pytest.approx(row["busy"][f"{resource}_s"], rel=0.1, abs=0.05), resource
 
 
@@ -85,7 +96,7 @@ def test_the_manual_has_the_further_machines():
     assert len({str(row["machine"]) for row in FURTHER}) >= 3
     page = (DOCS / "internals/benchmarks.md").read_text()
     for row in FURTHER:
-        found = plan(describe_row(row))
+        found = plan_row(row)
         seconds = row["seconds"]
         times = seconds["gradsum"], found.gradsum.seconds, seconds["NCCL"], found.nccl.seconds
         line = "".join(f"| {each:.2f} s " for each in times)
@@ -135,7 +146,8 @@ def find_share_of_bytes(words):
         ("--strategy fsdp2 --gather-cache-bytes 4e9", 0.60),  # a trial with a quarter cached
         ("--strategy fsdp2 --gather-cache-bytes 4e9 --lora", 0.54),
         ("--strategy fsdp2 --no-condense", 1),
-        ("--strategy ddp", 0.43),  # ring-ddp
+        ("--strategy ddp", 0.353),  # hop-cpu
+        ("--strategy ddp --workers 4", 0.458),  # ring-ddp
         ("--strategy ddp --workers 3", 0.447),  # ring-ddp-last
         ("--strategy ddp --precision bf16", 0.71),
         ("--strategy ddp --precision fp32", 27.3 / 32),
@@ -143,6 +155,35 @@ def find_share_of_bytes(words):
 )
 def test_the_bytes_are_those_of_real_jobs(words, measured):
     assert find_share_of_bytes(words) == pytest.approx(measured, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("words", "takes_one_hop"),
+    [
+        ("--strategy ddp", True),
+        ("--strategy hsdp", True),
+        ("--strategy zero2 --workers-per-machine 1", True),
+        ("--strategy ddp --servers 2", True),
+        ("--strategy zero2", False),
+        ("--strategy ddp --workers 3", False),
+        ("--strategy ddp --compression int8", False),
+        ("--strategy ddp --sites 1,1 --site-gbps 1", False),
+    ],
+)
+def test_the_servers_are_idle_where_sums_take_one_hop(words, takes_one_hop):
+    found = plan(f"--parameters 8B {words}")
+    assert (found.gradsum.busy["servers"] == 0) == takes_one_hop
+    assert any("directly to each other" in line for line in found.assumptions) == takes_one_hop
+
+
+def test_one_hop_puts_one_push_on_each_link_of_its_way():
+    job = "--parameters 8B --workers-per-machine 1"
+    found = plan(f"{job} --gbps 10,1 --spare-gbps 10")
+    loads = [(link.kind, link.share, round(link.copies, 2)) for link in found.network.links]
+    assert loads == [("machine", 0, 0.35), ("machine", 0, 0.35), ("spare", 0, 0)]
+    assert found.gradsum == plan(f"{job} --gbps 1").gradsum
+    sites = plan(f"{job} --gbps 10 --sites 1,1 --site-gbps 1")
+    assert sites.network.without_site_seconds == pytest.approx(found.gradsum.seconds)
 
 
 def test_only_ddp_sums_once_for_all_micro_batches():
