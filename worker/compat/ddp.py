@@ -39,6 +39,14 @@ def has_16_bit_hook(ddp: Any) -> bool:
     return any(_is_16_bit_hook(hook) for hook, _ in get_comm_hooks(ddp)[-1:])
 
 
+def has_allreduce_hook(ddp: Any) -> bool:
+    """Return whether the model's communication hook is torch's ``allreduce_hook``."""
+    # imported when it is used: torch can be built without torch.distributed
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+    return any(hook is allreduce_hook for hook, _ in get_comm_hooks(ddp)[-1:])
+
+
 def find_hook_group(ddp: Any) -> Any:
     """Return the process group of the model's 16-bit hook, or else the model's own."""
     if not has_16_bit_hook(ddp):

@@ -4,8 +4,9 @@ These are known to have one order on all ranks, and it is known when their resul
 may pass through bounded host memory, be summed on the GPUs first, and complete at the end of the
 backward pass. Any other call keeps the path of its job, and waits where its caller does.
 
-Torch's 16-bit hooks count as the reducer, unless some rank has another hook, as when rank 0 wraps
-it for a log. Such a hook may wait for its sum at once, and so may a wrapper of ``all_reduce``.
+Torch's 16-bit hooks count as the reducer. Any other hook may wait for its sum at once, and so may a
+wrapper of ``all_reduce``. If only some ranks have a hook, as when rank 0 has one for a log, all
+ranks still take one path (same_hooks.py).
 """
 
 from __future__ import annotations
@@ -13,9 +14,8 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import Enum, auto
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
@@ -29,7 +29,9 @@ from gradsum.worker.compat.autograd import call_after_backward, get_running_node
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.compat.ddp import (
     delays_buckets,
+    get_comm_hooks,
     has_16_bit_hook,
+    has_allreduce_hook,
     is_inside_join,
     read_reducer,
 )
@@ -46,6 +48,7 @@ from gradsum.worker.compat.stack import (
     is_torch_collective,
     read_all_variables,
 )
+from gradsum.worker.data_parallel.backend.same_hooks import Hook, SameHooks
 from gradsum.worker.data_parallel.fsdp.deferred_shards import DeferredShards
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
@@ -59,19 +62,7 @@ from gradsum.worker.data_parallel.slow_paths import (
     explain_own_all_reduces,
     explain_relay_on,
 )
-from gradsum.worker.polling import poll
 from gradsum.worker.steps.parallel_models import ParallelModels
-
-_HOOK_PATIENCE: Final = 20.0
-"""Seconds after which a rank is assumed to have the same hook. It may be in ``gradsum.join()``."""
-
-
-class Hook(Enum):
-    """The kinds of DDP's communication hooks."""
-
-    NONE = auto()
-    HALF = auto()  # one of torch's, which only casts to 16 bits
-    OTHER = auto()
 
 
 @dataclass(eq=False)
@@ -82,14 +73,29 @@ class _Reducer:
     parameters: frozenset[int]
     total: int = 0  # bytes; 0 if the model keeps the path of its job
     left: int = 0
-    has_hook: bool = False
-    hook: Hook = Hook.OTHER  # behind any calls from torch's default hooks
+    hook: Hook = Hook.NONE
+    listed_hooks: int = 0  # in DDP's own list, when ``hook`` was read
+    may_wait: bool = False  # its hook may wait for a sum within the backward pass
     obstacle: str = ""  # why the GPUs do not sum its buckets
     is_delayed: bool = False  # all buckets follow the pass, and DDP waits at once
     is_countable: bool = True  # ``left`` reaches 0 at the last bucket
     is_new: bool = True  # it has started no bucket yet
-    hook_key: str = ""  # under which the ranks store the kinds of their hooks
-    hooks_differ: bool | None = None  # between the ranks; None until they have been compared
+    path: Hook | None = None  # the hook whose path the ranks have chosen, once they have
+    compared: Hook = Hook.NONE  # this rank's hook at that time
+
+    @property
+    def must_compare(self) -> bool:
+        """Whether the ranks compare their hooks at the next bucket."""
+        if self.path is Hook.OTHER:
+            return False
+        return self.path is None or (self.compared is Hook.NONE and self.hook is not Hook.NONE)
+
+    @property
+    def is_routed(self) -> bool:
+        """Whether its buckets take the path of models, as far as the ranks have compared."""
+        if self.path is Hook.OTHER:
+            return False
+        return self.hook is not Hook.OTHER or self.compared is Hook.OTHER
 
 
 class Caller(NamedTuple):
@@ -100,7 +106,8 @@ class Caller(NamedTuple):
         is_last: Whether no bucket may follow the end of the running backward pass.
         waits: Whether DDP waits for the result before the callbacks of the backward pass run.
         is_new: Whether this is the first bucket of a DDP model.
-        hook: The communication hook that has made the call.
+        hook: The communication hook whose path the call takes.
+        is_foreign: Whether a hook of the script has made the call, and may add any callback to it.
     """
 
     shards: Any = None
@@ -108,6 +115,7 @@ class Caller(NamedTuple):
     waits: bool = False
     is_new: bool = False
     hook: Hook = Hook.NONE
+    is_foreign: bool = False
 
 
 class ModelCalls:
@@ -120,6 +128,7 @@ class ModelCalls:
         self._seats = seats
         self._reducers: weakref.WeakKeyDictionary[Any, _Reducer] = weakref.WeakKeyDictionary()
         self._series: dict[bool, GpuSums | ChunkedSums] = {}  # by whether it serves FSDP2
+        self._hooks = SameHooks(client.session, store, sums.name, len(seats))
         self._order = Order.FIXED
         self._uncollected: list[Series] = []
         self._shards = DeferredShards(
@@ -144,8 +153,6 @@ class ModelCalls:
             self._order = max(self._order, judge_order(ddp))
         was_routed = reducer.total > 0 and not reducer.obstacle
         _update_reducer(reducer, ddp)
-        if reducer.has_hook and not reducer.hook_key:
-            self._announce_hook(reducer)
         if reducer.obstacle:
             if was_routed:
                 require_relays(self._client)
@@ -154,26 +161,11 @@ class ModelCalls:
         elif isinstance(series := self._series.get(False), GpuSums):
             series.expect_pass(ddp)
 
-    def _announce_hook(self, reducer: _Reducer) -> None:
-        name = f"hook of {reducer.total} bytes in {self._sums.name}"
-        reducer.hook_key = f"{name} #{self._client.turn(name)}"
-        self._store.set(f"{reducer.hook_key}/{self._client.session.rank}", reducer.hook.name)
-
-    def _compare_hooks(self, reducer: _Reducer) -> None:
-        """Wait until all ranks have begun a pass of this model, and compare their hooks."""
-        keys = [f"{reducer.hook_key}/{rank}" for rank in self._seats]
-        for _ in poll(_HOOK_PATIENCE, longest_pause=0.01):
-            if self._store.check(keys):
-                break
-            self._client.session.check()
-        else:
-            keys = [key for key in keys if self._store.check([key])]
-        reducer.hooks_differ = len(set(self._store.multi_get(keys))) > 1
-        if reducer.hooks_differ:
-            reducer.total = 0
-
-    def find_caller(self, origin: Origin, tensor: torch.Tensor, *, is_async: bool) -> Caller | None:
+    def find_caller(
+        self, origin: Origin, tensor: torch.Tensor, timeout: float, *, is_async: bool
+    ) -> Caller | None:
         """Return the model that is all-reducing ``tensor``, if any. Call it once for each call."""
+        self._hooks.count_sum(tensor)
         if not is_in_backward():
             self._explain_relay([tensor], is_async)  # ZeRO-1 sums after the pass
             return None
@@ -184,44 +176,68 @@ class ModelCalls:
             return Caller(origin.shards)
         if not tensor.is_floating_point() and not tensor.is_complex():
             return None
-        bucket = None
-        if not origin.is_autograd:
-            if origin.module == DEFAULT_HOOKS and not origin.is_wrapped:
-                bucket = _find_bucket()
-            if bucket is None:
+        bucket = None if origin.is_autograd else self._find_bucket(origin)
+        reducer = None
+        if origin.is_autograd or bucket is not None:
+            reducer = self._find_reducer(bucket)
+        if reducer is not None and reducer.must_compare:
+            self._compare_hooks(reducer, tensor, timeout)
+        if reducer is None or reducer.path is None or not reducer.is_routed:
+            if not origin.is_autograd and (bucket is None or not _is_from_torch_hook(origin)):
                 self.explain_call(origin, [tensor], is_async=is_async)
-                return None
-        if (reducer := self._find_reducer(bucket)) is None:
             return None
-        hook = Hook.NONE if bucket is None else reducer.hook
+        caller = Caller(hook=reducer.path, is_foreign=reducer.may_wait)
         if get_running_node() is None:
-            return Caller(None, True, True, hook=hook)
+            return caller._replace(is_last=True, waits=True)
         if bucket is None:
             is_last = _count_bucket(reducer, tensor) or not calling_module()  # no pass encloses it
         else:
             is_last = bucket.is_last() or not reducer.is_countable
         is_new, reducer.is_new = reducer.is_new, False
-        return Caller(None, is_last, is_new=is_new, hook=hook)
+        return caller._replace(is_last=is_last, is_new=is_new)
+
+    def _find_bucket(self, origin: Origin) -> GradBucket | None:
+        """Return the bucket that a hook is summing on this thread, if that can change its path."""
+        for ddp, reducer in list(self._reducers.items()):
+            if len(get_comm_hooks(ddp)) > reducer.listed_hooks:  # since the forward pass
+                _read_hook(reducer, ddp, has_hook=True)
+        if _is_from_torch_hook(origin):
+            return _search_bucket(DEFAULT_HOOKS)
+        others = (each for each in self._reducers.values() if each.hook is Hook.OTHER)
+        if any(each.total and (each.must_compare or each.is_routed) for each in others):
+            return _search_bucket("")
+        return None
 
     def _find_reducer(self, bucket: GradBucket | None) -> _Reducer | None:
-        """Return the reducer of a 16-bit hook's bucket, or else the one that calls from C++."""
-        reducers = [each for each in self._reducers.values() if each.total]
+        """Return the reducer of a hook's bucket, or else the one that calls from C++."""
+        # The newest comes first, since only some ranks may have freed an earlier wrapper.
+        reducers = [each for each in self._reducers.values() if each.total][::-1]
         if bucket is not None:
             parameter = id(next(iter(bucket.parameters()), None))
             owners = [each for each in reducers if parameter in each.parameters]
-            owners = [each for each in owners if each.has_hook] or owners
             # Of several wrappers with hooks around one model, any may be calling.
-            owners = [each for each in owners if each.hook is Hook.OTHER] or owners
-            if not owners or owners[0].hook is not Hook.HALF:
-                return None
-            if owners[0].hook_key and owners[0].hooks_differ is None:
-                self._compare_hooks(owners[0])
-            return None if owners[0].hooks_differ else owners[0]
-        reducers = [each for each in reducers if not each.has_hook]
+            others = [each for each in owners if each.hook is Hook.OTHER]
+            halves = [each for each in owners if each.hook is Hook.HALF]
+            return next(iter(others + halves), None)
+        reducers.sort(key=lambda each: each.hook is not Hook.NONE)  # a built-in hook is C++ too
         if (node := get_running_node()) is None:
             return next((each for each in reducers if each.is_delayed), None)
         parameter = id(getattr(node, "variable", None))
         return next((each for each in reducers if parameter in each.parameters), None)
+
+    def _compare_hooks(self, reducer: _Reducer, bucket: torch.Tensor, timeout: float) -> None:
+        """Choose the path of a model together with the other ranks.
+
+        After a model's first pass, ranks without a new hook stay on their path and do not answer.
+        A new hook then follows them, unless it may wait for a sum that only ``collect`` completes.
+        """
+        needs_collect = isinstance(self._sums, MachineAllReduce)
+        needs_collect |= isinstance(self._series.get(False), GpuSums)
+        assumed = reducer.path or reducer.hook
+        if needs_collect and reducer.may_wait:
+            assumed = Hook.OTHER
+        reducer.path = self._hooks.choose_path(bucket, reducer.hook, assumed, timeout)
+        reducer.compared = reducer.hook
 
     def explain_call(self, origin: Origin, tensors: list[torch.Tensor], *, is_async: bool) -> None:
         """Say why an all-reduce of gradients from another module is slower."""
@@ -291,6 +307,7 @@ class ModelCalls:
 
     def abort(self, error: GradsumError) -> None:
         """End the series of the group's models, after ``AllReduce.abort``."""
+        self._hooks.abort(error)
         for series in list(self._series.values()):
             series.abort(error)
 
@@ -318,21 +335,38 @@ def explain_model(client: Client, reason: str, ddp: Any, remedy: str = "") -> No
 def _update_reducer(reducer: _Reducer, ddp: Any) -> None:
     """Read how the next backward pass will sum. A copy of a model lists hooks that it lacks."""
     total, hook = read_reducer(ddp)
-    reducer.has_hook = bool(hook)
-    reducer.hook = Hook.HALF if has_16_bit_hook(ddp) else Hook.OTHER
+    _read_hook(reducer, ddp, has_hook=bool(hook))
     reducer.obstacle = ""
     if is_inside_join(ddp):  # a rank that has joined makes its calls from elsewhere
         total, reducer.obstacle = 0, "the model uses DDP's join()"
-    elif reducer.hooks_differ:
-        total, reducer.obstacle = 0, "the ranks have different communication hooks"
     elif not total:
         reducer.obstacle = "DDP uses its Python reducer, or delays all of its all-reduces"
-    elif reducer.has_hook and reducer.hook is Hook.OTHER:
-        reducer.obstacle = f"the communication hook {hook} is not one of torch's 16-bit hooks"
-    elif reducer.has_hook and not is_torch_collective(torch.distributed.all_reduce):
-        reducer.hook, reducer.obstacle = Hook.OTHER, WRAPPED_ALL_REDUCE
+    elif not reducer.is_routed:
+        reducer.obstacle = _describe_hook(reducer, ddp, hook)
     reducer.total = reducer.left = total
     reducer.is_delayed = delays_buckets(ddp)
+
+
+def _read_hook(reducer: _Reducer, ddp: Any, *, has_hook: bool) -> None:
+    is_unwrapped = is_torch_collective(torch.distributed.all_reduce)
+    reducer.listed_hooks = len(get_comm_hooks(ddp))
+    if not has_hook:
+        reducer.hook = Hook.NONE
+    elif is_unwrapped and has_16_bit_hook(ddp):
+        reducer.hook = Hook.HALF
+    else:
+        reducer.hook = Hook.OTHER
+    is_plain = is_unwrapped and has_allreduce_hook(ddp)
+    reducer.may_wait = reducer.hook is Hook.OTHER and not is_plain
+
+
+def _describe_hook(reducer: _Reducer, ddp: Any, name: str) -> str:
+    """Return why a hook keeps a model on the path of its job."""
+    if reducer.hook is not Hook.OTHER:
+        return "the ranks have different communication hooks"
+    if has_16_bit_hook(ddp):
+        return WRAPPED_ALL_REDUCE
+    return f"the communication hook {name} is not one of torch's 16-bit hooks"
 
 
 def _count_bucket(reducer: _Reducer, tensor: torch.Tensor) -> bool:
@@ -344,7 +378,11 @@ def _count_bucket(reducer: _Reducer, tensor: torch.Tensor) -> bool:
     return is_last
 
 
-def _find_bucket() -> GradBucket | None:
-    """Return the bucket that one of torch's default hooks is summing on this thread."""
-    values = read_all_variables(DEFAULT_HOOKS)
-    return next((value for value in values if isinstance(value, GradBucket)), None)
+def _is_from_torch_hook(origin: Origin) -> bool:
+    return origin.module == DEFAULT_HOOKS and not origin.is_wrapped
+
+
+def _search_bucket(package: str) -> GradBucket | None:
+    """Return the bucket that a hook in a package is summing on this thread."""
+    values = read_all_variables(package)
+    return next((value for value in values if type(value) is GradBucket), None)

@@ -445,7 +445,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         call = self._open_call("all_reduce", tensors)
         origin = find_origin(self)
         is_captured = self._is_captured(call)
-        caller = None if is_captured else self._find_caller(origin, tensors, request)
+        caller = None if is_captured else self._find_caller(call, origin, tensors, request)
         is_bucket = caller is not None and caller.shards is None
         if not is_bucket and not origin.is_autograd:
             backward_calls.note_call()
@@ -459,7 +459,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if (scaled := self._match_scale(origin, tensors, request)) is not None:
             request = request._replace(after_division=scaled.checks)
         work = None
-        if caller is not None and not origin.is_wrapped:
+        if caller is not None and (is_bucket or not origin.is_wrapped):
             work = self._start_model_sum(call, tensors[0], request, caller)
         elif len(tensors) == 1:  # several tensors in one call are also added to each other
             work = self._start_sums(call, tensors, request, caller)
@@ -526,12 +526,13 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return is_captured
 
     def _find_caller(
-        self, origin: Origin, tensors: list[torch.Tensor], request: _Request
+        self, call: OpenCall, origin: Origin, tensors: list[torch.Tensor], request: _Request
     ) -> Caller | None:
         """Return the model that has called an all-reduce, if the group has a path for models."""
         if self.parts.models is None or len(tensors) != 1:
             return None
-        return self.parts.models.find_caller(origin, tensors[0], is_async=request.is_async)
+        timeout = self._get_timeout(call).timeout.total_seconds()
+        return self.parts.models.find_caller(origin, tensors[0], timeout, is_async=request.is_async)
 
     def _inspect_sum(self, origin: Origin, tensors: list[torch.Tensor]) -> None:
         """Show an all-reduce to the group's checks."""
@@ -638,7 +639,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         started = [sums.begin(tensor, average=average, series=series) for tensor in tensors]
         call.is_bucket = isinstance(series, GpuSums)
         work = self._calls.add_sums(call, started, timeout, limit)
-        if caller is None and not call.is_ordered:
+        if (caller is None or caller.is_foreign) and not call.is_ordered:
             if call.uses_gloo:
                 work.create_script_future = self._callbacks.create_future
             else:
