@@ -28,9 +28,13 @@ MIN_PAYLOAD_BYTES: Final = 4096  # smaller payloads are sent unchanged
 MAX_FRACTION: Final = 0.98  # of a payload, beyond which its condensed form is not used
 MAX_RUN: Final = 0xFFFF  # rows that one word of the directory skips or stores
 PROBES: Final = 32  # rows in the sample that is searched for zeros
+SAMPLE_BLOCKS: Final = 32  # of float32, from which the ratio of a payload is estimated
 
+_BLOCK: Final = 4 * ROW  # bytes of float32 whose bit planes are chosen together
 _WIDTHS: Final = {CODES["float32"]: 4, CODES["bfloat16"]: 2, CODES["float16"]: 2}
 _ZEROS: Final = bytes(ROW)
+# Multiples of the golden ratio cover a payload evenly, and do not follow the rows of a matrix.
+_SAMPLE_PLACES: Final = sorted(n * (5**0.5 - 1) / 2 % 1 for n in range(SAMPLE_BLOCKS))
 
 
 class Body(Protocol):
@@ -78,6 +82,16 @@ def condense(
     odd_part = ranks // (ranks & -ranks)  # a power of two changes only the exponents
     body: Body = kernels.native.Condenser(view, width, odd_part, most, is_shared)
     return body
+
+
+def estimate_ratio(payload: Any, ranks: int) -> float:
+    """Return the fraction to which a sample of a payload of float32 shrinks."""
+    view = memoryview(payload).cast("B")
+    count = view.nbytes // _BLOCK
+    starts = (int(count * fraction) * _BLOCK for fraction in _SAMPLE_PLACES)
+    sample = b"".join([view[start : start + _BLOCK] for start in starts])
+    body: Any = condense(sample, CODES["float32"], ranks, EVERYTHING)
+    return 1.0 if body is None else len(body) / len(sample)
 
 
 def open_body(body: memoryview, length: int) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -20,12 +19,6 @@ _FLOW_HINT: Final = (
     "hint: if the network limits each TCP flow, as clouds do, raise --connections on all machines, "
     f"up to {MAX_CONNECTIONS}"
 )
-_CONDENSING_HINT: Final = (
-    "hint: processors limit this job, and condensing saves only {saved:.0%} of its bytes; "
-    "--no-condense on all machines saves that work, and changes no result"
-)
-_CONDENSED: Final = 0.95  # a larger part of the bytes is left only if nothing is condensed
-_BARELY_CONDENSED: Final = 0.8  # plain float32 shrinks to 0.85, and bfloat16 to 0.71
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
@@ -63,36 +56,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     sums, gathers = _list_blocked_calls(folder, job or {}, verdict)
     lines.append(". Also, ".join([bottleneck, *map(printable, [*sums, *gathers])]))
     lines += map(printable, _describe_slow(job or {}, has_blocked_sums=bool(sums)))
-    lines += _advise_on_condensing(job or {})
     return lines
-
-
-def describe_launch(status: Mapping[str, Any] | None, name: str) -> list[str]:
-    """Return the hints with which ``gradsum launch`` ends its job ``name``.
-
-    The coordinator may have added a suffix to that name, to tell it from another job.
-    """
-    if status is None:
-        return []
-    finished = (status.get("service") or {}).get("finished") or ()
-    for job in (status, *status.get("jobs", ()), *finished):
-        if re.fullmatch(rf"{re.escape(name)}(-[0-9a-f]{{8}})?", job.get("job") or ""):
-            return _advise_on_condensing(job)
-    return []
-
-
-def _advise_on_condensing(job: Mapping[str, Any]) -> list[str]:
-    """Return a hint if processors limit the job, and condensing saves few of its bytes."""
-    if (job.get("bottleneck") or {}).get("kind") not in ("processor", "server"):
-        return []
-    network = job.get("network") or {}
-    shards = job.get("shards") or {}
-    plain = network.get("gradients", 0) + network.get("sums", 0) + shards.get("plain", 0)
-    sent = network.get("gradients_condensed", 0) + network.get("sums_condensed", 0)
-    sent += shards.get("sent", 0)
-    if not _BARELY_CONDENSED * plain < sent < _CONDENSED * plain:
-        return []
-    return [_CONDENSING_HINT.format(saved=1 - sent / plain)]
 
 
 def _list_blocked_calls(

@@ -24,6 +24,7 @@ from gradsum.scheduler.transfer.batching import (
     Batcher,
 )
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
+from gradsum.scheduler.transfer.float32_rule import FLOAT32, MIN_SKIPPED_BYTES
 from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.scheduler.transfer.savings import Savings
 from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
@@ -47,6 +48,7 @@ class Link[T]:
         self.connected = connected
         self.local = local
         self.condensing = condensing
+        self.has_paused = False  # whether the peer's last large float32 has come uncondensed
         self.inflow = Inflow()
         self.window = 0  # the credit window that the peer is given
         self.last_grant = (0, 0, 0)  # on a received frame; a burst of frames repeats it
@@ -293,6 +295,8 @@ class Links[T]:
         header = frame.header
         inflow.seen += header.length + FRAME_COST
         inflow.last, self._priority = now, header.priority
+        if header.encoding == FLOAT32 and header.length >= MIN_SKIPPED_BYTES:
+            link.has_paused = not frame.saved
         self._has_received = True
         self._expected = 0
         if link.lane.unanswered.nbytes:
@@ -416,14 +420,17 @@ class Links[T]:
         savings = self.savings
         length = frame.header.length
         if link.condensing and frame.payload is not None:
-            if self._is_server:
+            rule = savings.rule
+            if not self._is_server:
+                given = frame.payload, frame.header.encoding, frame.ranks
+                is_skipped = rule.is_paused and rule.shrinks_little(*given)
+                frame.condensed = None if is_skipped else savings.condense(*given, link.condensing)
+            elif (rule.is_paused or link.has_paused) and savings.skips_sum(frame):
+                frame.condensed = None
+            else:
                 # For speed, a sum is condensed once for all its readers.
                 kept = savings.sums.get((id(frame.payload), link.condensing))
                 _, frame.condensed = kept or savings.condense_sum(frame, link.condensing)
-            else:
-                encoding = frame.header.encoding
-                body = savings.condense(frame.payload, encoding, frame.ranks, link.condensing)
-                frame.condensed = body
         size = length if frame.condensed is None else frame.condensed.size
         if length and not size:
             self._estimated[frame.peer, len(link.lane.frames)] = frame

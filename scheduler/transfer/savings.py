@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from typing import Any, Final
 
-from gradsum.proto.condensing import Body, condense
+from gradsum.proto.condensing import NOTHING, Body, condense
 from gradsum.proto.data import Frame
+from gradsum.scheduler.transfer.float32_rule import Float32Rule, Times
 
 SPARSE: Final = 0.25
 """A payload that shrinks below this fraction has rows of zeros, and says nothing about the next."""
@@ -35,14 +36,17 @@ class Savings:
     Attributes:
         ratio: The recent bytes on the link, divided by those of their payloads.
         condense: Returns the body for a payload. The tests' simulator replaces it.
+        rule: Decides when plain float32 is not condensed.
         slice_bytes: The slice size of the plan.
-        sums: A server's latest payloads and their bodies, by id and level.
+        sums: A server's latest payloads and their bodies, by id and level. The level
+            ``NOTHING`` has the answer of ``skips_sum``.
         defers: Whether payload threads condense those bodies, when they are sent.
     """
 
     def __init__(self, counters: dict[str, int], name: str) -> None:
         self.ratio = 1.0
         self.condense: Callable[..., Body | None] = condense
+        self.rule = Float32Rule()
         self.slice_bytes = 0
         self.defers = False
         self.sums: dict[tuple[int, int], tuple[Any, Any]] = {}
@@ -54,6 +58,21 @@ class Savings:
     def totals(self) -> list[int]:
         """The values of the three counters."""
         return [self._counters[name] for name in self._names]
+
+    def observe(self, read_times: Callable[[], Times]) -> None:
+        """Let the rule see the bytes that have been sent over TCP. Call it for each heartbeat."""
+        sent, plain, shared = self.totals
+        self.rule.observe(plain - shared, sent - shared, read_times)
+
+    def skips_sum(self, frame: Frame) -> bool:
+        """Return whether a pause applies to a sum, which is sampled once for all its readers."""
+        key = id(frame.payload), NOTHING
+        if key not in self.sums:
+            if len(self.sums) == KEPT_SUMS:
+                del self.sums[next(iter(self.sums))]
+            is_skipped = self.rule.shrinks_little(frame.payload, frame.header.encoding, 1)
+            self.sums[key] = frame.payload, is_skipped
+        return bool(self.sums[key][1])
 
     def condense_sum(self, frame: Frame, level: int) -> tuple[Any, Any]:
         """Condense a sum once, for all readers of this level. Return its entry in ``sums``."""

@@ -38,6 +38,7 @@ from gradsum.proto.transport.pump import NativePoller, create_poller
 from gradsum.proto.transport.slow_paths import warn_of_slow_sums
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.credit import Bounds
+from gradsum.scheduler.transfer.float32_rule import Times
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.network.monitoring import Monitoring
 from gradsum.server.network.recorder import Recorder
@@ -55,6 +56,7 @@ from gradsum.server.relay.servers_io import ServersIO
 from gradsum.settings.save_notes import UNSAVED
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files
+from gradsum.system.sending_time import SendingTime
 from gradsum.system.service_notify import notify
 from gradsum.tracing.trace import Trace
 
@@ -114,6 +116,7 @@ class Shard:
         self._timeline = None if trace is None else Timeline(trace, self._engine)
         self._recorder = Recorder(settings.flight, self._engine, role)
         self._monitoring = Monitoring(settings, role)
+        self._sending = SendingTime()
         self._tell, self._told, self._link = tell, "", link
         self._advice = advice
         self._exit: int | None = None
@@ -355,6 +358,7 @@ class Shard:
         info = above.describe(now) if above else engine.info()
         report = above.report(now) if above else control.EMPTY_REPORT
         info = self._monitoring.report(self._protocol.welcome, engine, info, report)
+        engine.links.savings.observe(lambda: Times(info["busy_seconds"], self._sending.read()))
         if self._advice is not None and (text := self._advice.observe(info, now)):
             log.info("%s", text)
         self._protocol.record_activity(self._workers.heard)

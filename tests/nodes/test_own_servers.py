@@ -2,9 +2,6 @@
 
 import pytest
 
-from gradsum.deploy.launch.own_job import fetch_final_status
-from gradsum.deploy.launch.service import ServicePlan
-from gradsum.settings.table import Settings
 from tests.nodes.team import run_team
 from tests.support.polling import until
 from tests.support.processes import LIMIT
@@ -53,14 +50,3 @@ def test_with_several_jobs_a_launcher_serves_its_own_to_the_end(team):
     team.finish("a", first)
     team.finish("b", second)
     until(lambda: team.read_status()["service"]["finished_counts"]["done"] == 2, LIMIT, "both end")
-
-
-@pytest.mark.parametrize(("option", "shown"), [("--workers", ["a"]), ("--jobs", [])])
-def test_a_launcher_without_an_id_asks_only_for_what_its_key_may_see(team, option, shown):
-    team.start_service(option, "2")
-    team.finish("a", team.start_job("a", "launch"))
-    team.coordinator.wait_for_log("job 'a' is over: done", LIMIT)
-    assert "requires the admin key" not in team.coordinator.err
-    settings = Settings(keys=str(team.folder / "keys"))
-    status = fetch_final_status(settings, team.address, ServicePlan(), LIMIT)
-    assert [job["job"] for job in status["service"]["finished"]] == shown

@@ -1,5 +1,6 @@
 """Jobs at the rates and sizes of real machines, on the simulator's virtual time."""
 
+import math
 from dataclasses import dataclass, replace
 from functools import cache
 from types import SimpleNamespace
@@ -18,6 +19,7 @@ BUCKET = 25 << 20  # of DDP
 BUCKETS = 16
 LATENCY = 150e-6
 BEAT = 0.5  # seconds between heartbeats
+DECIDING = 4  # heartbeats until a sender stops condensing plain float32
 SETTLING = 240  # heartbeats, which exceed the slice controller's memory
 
 # With keys on an AMD EPYC (Zen 3), a slice costs 50 µs on the protocol's thread and 35 µs on
@@ -88,7 +90,7 @@ class Case:
 
 
 @cache
-def run_steps(case, slice_bytes, window=None):
+def run_steps(case, slice_bytes, window=None, **options):
     """Simulate steps with this slice size, and a fixed ``window`` of slices if there is one."""
     schedule = SCHEDULES["fifo"]._replace(slices=window)  # DDP's buckets have one priority
     return simulate(
@@ -98,10 +100,15 @@ def run_steps(case, slice_bytes, window=None):
         barrier=True,
         slice_bytes=slice_bytes,
         pack_bytes=0,
-        warmup=2,
-        steps=1,
         layer_ratios=case.layer_ratios,
+        **{"warmup": 2, "steps": 1} | options,
     )
+
+
+def run_with_rule(case, slice_bytes):
+    """Simulate steps after the senders have had the heartbeats to decide about plain float32."""
+    warmup = math.ceil(DECIDING * BEAT / run_steps(case, slice_bytes).seconds)
+    return run_steps(case, slice_bytes, heartbeat=BEAT, warmup=warmup)
 
 
 def settle_slices(case):

@@ -10,7 +10,14 @@ import pytest
 
 from gradsum.proto.condensing import ZERO_ROWS
 from gradsum.scheduler.transfer.links import Links
-from tests.scheduler.real_rates import CORES, Case, measure_losses, run_steps, settle_slices
+from tests.scheduler.real_rates import (
+    CORES,
+    Case,
+    measure_losses,
+    run_steps,
+    run_with_rule,
+    settle_slices,
+)
 
 MOST_LOSS = 1.12  # of a rule, against its best fixed setting
 MOST_BYTES = 1.03  # on the links, against a job that condenses every payload
@@ -76,6 +83,31 @@ def test_condensing_speeds_up_autocast_on_every_link(gbit, cores):
     plain = replace(case, condense=False)
     seconds = [run_steps(each, settle_slices(each)).seconds for each in (case, plain)]
     assert seconds[0] < 0.95 * seconds[1]
+
+
+FLOAT32_JOBS = [Case(*shape) for shape in product(GBITS, (2, 4), SENDERS, ["fp32"], CORES)]
+LIMITED_BY_LINKS = Case(25, 2, 1, "fp32", "fast")
+LIMITED_BY_CORES = Case(25, 2, 1, "fp32", "slow")
+
+
+@pytest.mark.parametrize(
+    "case", list(mark_long(FLOAT32_JOBS, (LIMITED_BY_LINKS, LIMITED_BY_CORES)))
+)
+def test_the_rule_for_float32_is_as_fast_as_the_better_fixed_setting(case):
+    size = settle_slices(case)
+    fixed = [run_steps(each, size).seconds for each in (case, replace(case, condense=False))]
+    seconds = run_with_rule(case, size).seconds
+    print(case, fixed, seconds)
+    assert seconds <= 1.03 * min(fixed)
+    if case in (LIMITED_BY_LINKS, LIMITED_BY_CORES):  # each defeats one fixed setting
+        assert max(fixed) > 1.12 * seconds
+
+
+@pytest.mark.parametrize("precision", ["amp", "bf16"])
+def test_gradients_that_shrink_by_a_quarter_stay_condensed_on_slow_cores(precision):
+    case = Case(100, 2, 1, precision, "slow", "float32")
+    found = run_with_rule(case, settle_slices(case)).ratios
+    assert found == pytest.approx(case.ratios, rel=0.005)
 
 
 @pytest.mark.parametrize("case", QUICK_JOBS[:2], ids=str)

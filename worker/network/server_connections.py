@@ -18,8 +18,10 @@ from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.keys import RELAY
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.batching import Batch
+from gradsum.scheduler.transfer.float32_rule import Times
 from gradsum.settings.table import Settings
 from gradsum.system import busy_time, open_files, tcp_limits
+from gradsum.system.sending_time import SendingTime
 from gradsum.worker.network.connection import Connection
 from gradsum.worker.network.flows import choose_connections, count_nccl_sockets, list_parts
 from gradsum.worker.network.timeline import Timeline
@@ -57,6 +59,7 @@ class ServerConnections:
         self._epoch = 0
         self._terms = read_terms(settings)
         self._nccl_sockets = count_nccl_sockets(os.environ)
+        self._sending = SendingTime()
 
     def turn(self, events: Container[Any], now: float) -> None:
         """Process the messages of the readable sockets in ``events``, and handle timeouts."""
@@ -173,11 +176,13 @@ class ServerConnections:
         return {place: c.transport for place, c in found if c is not None}
 
     def describe(self) -> dict[str, Any]:
-        """Return the counters for heartbeats, and the transports."""
+        """Return the counters and transports for a heartbeat, and advance the rule for float32."""
+        busy = busy_time.read_thread_busy_time()
+        self._core.links.savings.observe(lambda: Times(busy, self._sending.read()))
         counters = self._core.describe() | tcp_limits.describe_limits()
         known = {place: c for place, c in self.by_server.items() if not c.is_new}
         return counters | {
-            "busy_seconds": round(busy_time.read_thread_busy_time(), 3),
+            "busy_seconds": round(busy, 3),
             "tcp_connections": sum(c.count for c in known.values() if not c.local),
             "links": {str(place): c.transport for place, c in known.items()},
         }

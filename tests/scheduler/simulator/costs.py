@@ -23,12 +23,17 @@ class Cost:
 
     frame: float = 0.0
     byte: float = 0.0
+    condensing: float = 0.0  # the part of ``byte`` that a skipped payload does not cost
 
-    def seconds(self, frames: float, nbytes: float) -> float:
+    def seconds(self, frames: float, nbytes: float, skipped: float = 0.0) -> float:
         """Return the modeled CPU seconds to send or receive ``frames`` frames totaling
-        ``nbytes``.
+        ``nbytes``, of which the sender has chosen not to condense ``skipped``.
         """
-        return frames * self.frame + nbytes * self.byte
+        return frames * self.frame + nbytes * self.byte - skipped * self.condensing
+
+    def scale(self, factor: float) -> Cost:
+        """Return the cost of ``factor`` times the work."""
+        return Cost(factor * self.frame, factor * self.byte, factor * self.condensing)
 
     def cores(self, rate: float, slice_bytes: float) -> float:
         """Return the number of cores needed to send and receive ``rate`` bytes/s."""
@@ -45,7 +50,8 @@ class ProcessCosts:
     @property
     def total(self) -> Cost:
         """The combined CPU cost of a simulated process's protocol and I/O threads."""
-        return Cost(self.protocol.frame + self.io.frame, self.protocol.byte + self.io.byte)
+        protocol, io = self.protocol, self.io
+        return replace(protocol, frame=protocol.frame + io.frame, byte=protocol.byte + io.byte)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +87,9 @@ class Processors:
             return self
 
         def add(role: ProcessCosts, part: float) -> ProcessCosts:
-            byte = role.protocol.byte + part * self.condensing / average_ratios(ratios)
-            return replace(role, protocol=replace(role.protocol, byte=byte))
+            extra = part * self.condensing / average_ratios(ratios)
+            protocol = Cost(role.protocol.frame, role.protocol.byte + extra, extra)
+            return replace(role, protocol=protocol)
 
         worker, server = add(self.worker, 1), add(self.server, (senders + 1) / (2 * senders))
         return replace(self, worker=worker, server=server, condensing=0.0)

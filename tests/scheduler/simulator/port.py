@@ -11,7 +11,9 @@ from typing import Any, NamedTuple, cast
 from gradsum.proto import data, peer
 from gradsum.proto.condensing import EVERYTHING, NOTHING, Body
 from gradsum.proto.data import Frame, new_header
+from gradsum.proto.dtypes import CODES
 from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds
+from gradsum.scheduler.transfer.float32_rule import Times
 from gradsum.scheduler.transfer.links import Links
 from tests.scheduler.simulator.clock import VirtualClock
 from tests.scheduler.simulator.job import SimulatedJob, SliceVersion
@@ -35,9 +37,10 @@ class Route(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Payload:
-    """Stands for a payload, which has ``size`` bytes once it is condensed."""
+    """Stands for a payload of ``nbytes``, which has ``size`` bytes once it is condensed."""
 
     size: int
+    nbytes: int
 
     def __len__(self) -> int:
         return self.size
@@ -74,6 +77,9 @@ class Port:
         self.machine = machine
         self.links = Links(self._build_frame, Bounds(), job.schedule, is_server=is_server)
         self.links.savings.condense = _condense
+        self.links.savings.rule.estimate_ratio = lambda payload, _: payload.size / payload.nbytes
+        self._sending = 0.0  # seconds, as TCP counts them for each connection
+        self._acknowledged: dict[Port, float] = {}  # when the last frame to each peer is
         self._kind = data.SUM if is_server else data.PUSH
         self._clock = clock
         self._network = network
@@ -97,6 +103,16 @@ class Port:
         links.resize(self._job.slice_bytes)
         self._wake_at(self._clock.now)
 
+    def observe(self) -> None:
+        """Show the times so far to the rule for float32, as each heartbeat does."""
+        self.links.savings.observe(lambda: Times(self.thread.worked, self._sending))
+
+    def _record_flight(self, other: Port, departed: float) -> None:
+        """Count the time from a frame's departure until TCP acknowledges it, as it arrives."""
+        acknowledged = self._clock.now + self._job.trip / 2
+        self._sending += acknowledged - max(departed, self._acknowledged.get(other, 0.0))
+        self._acknowledged[other] = acknowledged
+
     def push(self, number: int, piece: SliceVersion) -> None:
         """Queue a slice for a peer."""
         priority = self._job.priority(piece.unit)
@@ -112,11 +128,13 @@ class Port:
         self._queued.remove((number, piece))
         name = piece.unit, piece.slice.number, piece.version
         header = new_header((self._kind, 0, *name, 0, 0, 0, piece.slice.length, 0, 0, b""))
+        header = header._replace(encoding=CODES["float32"])
         frame = Frame(number, header, None, origin=piece, awaits_sum=self._kind == data.PUSH)
         ratios = self._job.find_ratios(piece.unit)
         ratio = ratios.push if frame.awaits_sum else ratios.sum
         if ratio < 1:
-            frame.payload = cast("memoryview", _Payload(math.ceil(header.length * ratio)))
+            payload = _Payload(math.ceil(header.length * ratio), header.length)
+            frame.payload = cast("memoryview", payload)
         return frame
 
     def _wake_at(self, when: float) -> None:
@@ -133,7 +151,7 @@ class Port:
             other, frame.peer = route.other, self.number
             sent = self.thread.charge(self._count_traffic(route, frame))
             loads = nbytes * route.out, nbytes * route.into
-            arrive = partial(other._arrive, frame, sent)
+            arrive = partial(other._arrive, frame, now, sent)
             self._network.send(self.machine, other.machine, *loads, arrive)
         for number, records in self.links.drain(now).items():
             other = self._routes[number].other
@@ -145,16 +163,21 @@ class Port:
         """Return the real frames of a slice, and their bytes that do not use shared memory."""
         remote = 1 - 1 / self.machine.count if route.other.machine is self.machine else 1
         nbytes = remote * route.frames * _count_link_bytes(frame)
-        return self._job.frames(frame.origin, route.frames), nbytes
+        is_skipped = frame.payload is not None and frame.condensed is None
+        is_skipped &= not self.links.by_peer[route.other.number].local
+        return self._job.frames(frame.origin, route.frames), nbytes, nbytes if is_skipped else 0.0
 
-    def _arrive(self, frame: Frame, sent: float) -> None:
+    def _arrive(self, frame: Frame, departed: float, sent: float) -> None:
         """Receive a frame, but not before its sender has done the work for it at ``sent``."""
         route = self._routes[frame.peer]
+        if not self.links.by_peer[frame.peer].local:
+            route.other._record_flight(self, departed)
         traffic, added = self._count_traffic(route, frame), route.added * frame.header.length
         received = max(self.thread.charge(traffic, added), sent)
         self._clock.at(received, partial(self._receive_frame, frame))
 
     def _receive_frame(self, frame: Frame) -> None:
+        frame.saved = frame.header.length - _count_link_bytes(frame)
         self.links.receive(frame, self._clock.now)
         self._received(frame.peer, frame.origin)
         self._wake_at(self._clock.now)

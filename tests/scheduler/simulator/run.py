@@ -16,7 +16,6 @@ from gradsum.scheduler.estimator.link_bytes import Ratios
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from tests.scheduler.simulator.clock import VirtualClock
 from tests.scheduler.simulator.cluster import ADDS, Cluster
-from tests.scheduler.simulator.costs import Cost
 from tests.scheduler.simulator.job import SimulatedJob, build_job
 from tests.scheduler.simulator.members import (
     SimulatedClient,
@@ -68,11 +67,13 @@ def simulate(
     warmup: int = WARMUP,
     steps: int = TIMED,
     layer_ratios: Mapping[int, Ratios] | None = None,
+    heartbeat: float = 0.0,
 ) -> Simulated:
     """Simulate training and return the steady-state step time and traffic.
 
     ``slice_bytes`` defaults to the preset's size, or else to the best size for the cluster.
     ``layer_ratios`` has the layers whose gradients shrink otherwise than the cluster's, by number.
+    With a ``heartbeat`` in seconds, the senders follow their rule for plain float32.
     """
     size = slice_bytes or schedule.slice_bytes or cluster.slice_bytes(profile.nbytes)
     workers, extras = cluster.groups()
@@ -95,6 +96,8 @@ def simulate(
     threads = [port.thread for port in (*senders, *servers)]
     for replica in replicas:
         replica.begin()
+    if heartbeat:
+        _beat(clock, heartbeat, [*senders, *servers])
     clock.run(lambda: all(len(replica.begins) > warmup for replica in replicas))
     before = [(machine.up.carried, machine.down.carried) for machine in machines]
     waited = [replica.waited for replica in replicas]
@@ -115,6 +118,12 @@ def simulate(
     )
 
 
+def _beat(clock: VirtualClock, seconds: float, ports: Sequence[Port]) -> None:
+    for port in ports:
+        port.observe()
+    clock.at(clock.now + seconds, lambda: _beat(clock, seconds, ports))
+
+
 def _measure_ratio(ports: Sequence[Port]) -> float:
     """Return the bytes that these processes have put on their links, for each plain byte."""
     totals = zip(*(port.links.savings.totals for port in ports), strict=True)
@@ -129,14 +138,14 @@ def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -
     cpu = cluster.cpu
     costs, shards = cpu.server, cpu.shards
     pools = (Cores(shards * cpu.io_threads), costs.io, inf), (cores, costs.total, ADDS)
-    own = Cost(costs.protocol.frame / shards, costs.protocol.byte / shards)
+    own = costs.protocol.scale(1 / shards)
     return SimulatedThread(clock, own, ADDS * shards, pools)
 
 
 def _create_worker_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> SimulatedThread:
     """Create a simulated worker's thread, which uses CPU time for all workers of its machine."""
     costs, count = cluster.cpu.worker, cluster.per_machine
-    together = Cost(count * costs.total.frame, count * costs.total.byte)
+    together = costs.total.scale(count)
     pools = (Cores(cluster.cpu.io_threads), costs.io, inf), (cores, together, inf)
     return SimulatedThread(clock, costs.protocol, pools=pools)
 

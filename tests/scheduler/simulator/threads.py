@@ -8,8 +8,8 @@ from math import inf
 from tests.scheduler.simulator.clock import VirtualClock
 from tests.scheduler.simulator.costs import Cost
 
-Traffic = tuple[float, float]
-"""A number of real frames, and the bytes of them that pass through sockets."""
+Traffic = tuple[float, float, float]
+"""A number of real frames, their bytes that pass through sockets, and those left uncondensed."""
 
 
 class Cores:
