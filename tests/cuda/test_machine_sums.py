@@ -58,12 +58,13 @@ def test_each_use_of_the_relay_names_the_setting(tmp_path):
     for name in *OWN, "manual_sum", "large_all_reduce":
         for rank in job.read(f"machine_sums.{name}"):
             assert rank["error"] < 1e-5
-            assert rank["copies"] == pytest.approx(2, abs=0.05)
+            assert rank["copies"] == pytest.approx(1 if name in OWN else 2, abs=0.05)
     lines = re.findall("gradients take the relay.*", job.log)
-    reasons = ["own optimizer", "sums them itself", "neither from DDP", "join()"]
+    reasons = ["sums them itself", "neither from DDP", "join()", "are compressed"]
     assert [sum(reason in line for line in lines) for reason in reasons] == [1] * len(lines), lines
     for line in lines:  # the setting would make the sums of join() block the backward pass
-        assert line.endswith(REMEDY) == ("--local group" in line) == ("join()" not in line), line
+        needs_group = "join()" not in line and "itself" not in line
+        assert line.endswith(REMEDY) == ("--local group" in line) == needs_group, line
     for record in job.read_records("machine_sums.error_feedback"):
         assert REMEDY in record["error"]
 

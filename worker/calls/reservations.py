@@ -87,6 +87,18 @@ class _Registered(dict[str, Entry]):
     """The entries that ``register_ahead`` has made, by name. They count toward no pool."""
 
 
+class _Optimizers(set[str]):
+    """The prefixes of ``declare_gradients``."""
+
+
+def declare_gradients(client: Client, prefix: str) -> None:
+    """Say that a wrapped optimizer sums the names with this prefix.
+
+    They do not count as all-reduces, whose names ranks could not align after ``join()``.
+    """
+    client.features.get(_Optimizers).add(prefix)
+
+
 def register_ahead(client: Client, specs: Sequence[TensorSpec]) -> None:
     """Register tensors in one request, so that ``enter_sums`` need not ask the coordinator."""
     entries = client.enter(specs)
@@ -109,6 +121,7 @@ def pool_of(client: Client, spec: TensorSpec) -> MemoryReservation:
     name = f"{prefix}/{ranks[0]}+{len(ranks)}" if ranks else prefix
     pools = client.features.get(_Pools)
     if name not in pools:
-        client.features.enabled.add(ALL_REDUCES)
+        if prefix not in client.features.get(_Optimizers):
+            client.features.enabled.add(ALL_REDUCES)
         pools.setdefault(name, MemoryReservation(client, name))
     return pools[name]

@@ -79,7 +79,7 @@ def explain_manual_sum(client: Client, tensors: object) -> None:
     given = tensors if isinstance(tensors, list | tuple) else (tensors,)
     on_gpus = [each for each in given if isinstance(each, torch.Tensor) and each.is_cuda]
     if on_gpus and client.session.relayed and count_gradient_elements(on_gpus) >= LARGE_ELEMENTS:
-        remedy = f"sum them with DistributedOptimizer, and {advise_group(client)}"
+        remedy = "sum them with DistributedOptimizer"
         explain_relay_on(client, on_gpus[0].device, "the script sums them itself", remedy)
 
 

@@ -16,7 +16,7 @@ from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import OrderedStage, SumInFlight
 from gradsum.worker.data_parallel.optimizer import machine_buckets as buckets
 from gradsum.worker.data_parallel.optimizer.machine_buckets import assign_buckets
-from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes
+from gradsum.worker.data_parallel.optimizer.machine_pushes import GroupPushes
 from gradsum.worker.data_parallel.optimizer.window import WindowEnd
 from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.session.local_session import LocalSession
@@ -65,9 +65,7 @@ def test_a_bucket_for_which_memory_is_lacking_begins_at_the_end_of_the_window(fu
     rows = [tracked(key, 2) for key in range(2)]
     for each in rows:
         each.parameter.requires_grad_()
-    pushes = BucketPushes(
-        session, rows, (), True, CompressionState(session, Compression.none), sums
-    )
+    pushes = GroupPushes(session, rows, (), True, CompressionState(session, Compression.none), sums)
     pushes.grow(2, "opt0")
     for index, each in enumerate(rows):
         each.parameter.grad = torch.full((2,), index + 1.0)
@@ -162,7 +160,7 @@ def test_a_step_that_waits_for_all_buckets_lets_none_overtake_another(
         each.parameter.requires_grad_()
         each.parameter.grad = torch.ones(2)
     compression = CompressionState(session, Compression.none)
-    pushes = BucketPushes(session, rows, (), True, compression, sums)
+    pushes = GroupPushes(session, rows, (), True, compression, sums)
     pushes.grow(3, "opt0")
     pushes.end(WindowEnd(1, [2, 1, 0], []))
     assert [call.kwargs["priority"] for call in sums.begin.call_args_list] == priorities

@@ -273,6 +273,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         super().__init__(store, rank, size, parts.device)
         self.parts = parts
         self.has_nccl = parts.nccl is not None
+        self.gpu_calls: int | None = 0  # its collectives on GPUs, or None after a send or receive
         self.is_replacement = parts.is_replacement
         self.job_start = parts.job_start
         self._calls = parts.calls
@@ -334,6 +335,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         gpu = _find_gpu(arguments) if self.has_nccl else None
         if gpu is not None:
             check_gpu(self.parts.client.session, gpu, TORCH_LOCAL_RANK)
+            if self.gpu_calls is not None:
+                self.gpu_calls = None if name in TRANSFERS else self.gpu_calls + 1
             if name not in TRANSFERS and self.parts.nccl_links is not None:
                 self.parts.nccl_links.has_had_collective = True
         return OpenCall(name, self._calls.peers, gpu)

@@ -138,7 +138,7 @@ def choose_series(
     if machines is None:
         is_crowded = len({seat.machine for seat in seats.values()}) < len(seats)
         if is_crowded and device.type == "cuda":
-            _explain_seats(client, seats, is_sharded=not may_reduce)
+            explain_seats(client, seats, is_sharded=not may_reduce)
         return ChunkedSums(client, one_hop=one_hop)
     first, size = seats[machines.column[0]], len(machines.here)
     index, count = machines.here.index(session.rank), size
@@ -161,7 +161,7 @@ def choose_series(
     )
 
 
-def _describe_settings(client: Client) -> str:
+def describe_settings(client: Client) -> str:
     """Return the setting for which this rank keeps the path of its job, or ""."""
     session = client.session
     if session.deterministic:
@@ -169,16 +169,16 @@ def _describe_settings(client: Client) -> str:
     return "" if is_auto(session.settings) else f"the setting local is {session.settings.local}"
 
 
-def _advise_settings(client: Client) -> str | None:
-    """Return the remedy for the reason of ``_describe_settings``, or None for ``local=group``."""
+def advise_settings(client: Client) -> str | None:
+    """Return the remedy for the reason of ``describe_settings``, or None for ``local=group``."""
     return None if client.session.deterministic else advise_local("auto")
 
 
-def _explain_seats(client: Client, seats: Seats, *, is_sharded: bool) -> None:
+def explain_seats(client: Client, seats: Seats, *, is_sharded: bool) -> None:
     """Say why ``arrange_seats`` has failed."""
     lacking = [rank for rank, seat in seats.items() if not seat.gpu]
-    if reason := _describe_settings(client):
-        remedy = _SHARD if is_sharded else _advise_settings(client)
+    if reason := describe_settings(client):
+        remedy = _SHARD if is_sharded else advise_settings(client)
     elif lacking:
         reason = f"rank {lacking[0]} has no GPU, or its setting local is not auto"
         remedy = f"give each rank a GPU, and {advise_local('auto')}"
@@ -204,7 +204,7 @@ def arrange_seats(seats: Seats, rank: int) -> MachineRanks | None:
 
 def exchange_seats(client: Client, device: torch.device) -> Seats:
     """Tell all ranks of the job where this one runs. Collective."""
-    seen = client.session.gather("machines and GPUs", list(_describe_seat(client, device)))
+    seen = client.session.gather("machines and GPUs", list(describe_seat(client, device)))
     return Seats((rank, Seat(*seen[rank])) for rank in sorted(seen))
 
 
@@ -213,14 +213,15 @@ def exchange_group_seats(client: Client, ranks: Sequence[int], store: Store) -> 
 
     The script may not have chosen its device yet, but NCCL will refuse one that is shared.
     """
-    own = _describe_seat(client, None)._replace(token=0)  # the store is the group's own
+    own = describe_seat(client, None)._replace(token=0)  # the store is the group's own
     store.set(f"seat/{client.session.rank}", json.dumps(own))
     ordered = sorted(ranks)
     seen = store.multi_get([f"seat/{rank}" for rank in ordered])
     return Seats(zip(ordered, (Seat(*json.loads(each)) for each in seen), strict=True))
 
 
-def _describe_seat(client: Client, device: torch.device | None) -> Seat:
+def describe_seat(client: Client, device: torch.device | None) -> Seat:
+    """Return where this rank runs. Without a ``device``, it is assumed to have its own GPU."""
     session, gpu = client.session, _digest(_find_gpu(client, device))
     place = _digest(machine() or f"unknown {session.rank}")
     return Seat(place, gpu, session.local_rank, session.local_size, secrets.randbits(56))
@@ -233,9 +234,19 @@ def _digest(text: str) -> int:
 def _find_gpu(client: Client, device: torch.device | None) -> str:
     """Return the ID of this rank's GPU, or "" if the rank must keep the path of its job."""
     session = client.session
-    if _describe_settings(client):
+    if describe_settings(client):
         return ""
     return f"of rank {session.rank}" if device is None else identify_gpu(device)
+
+
+def announce_gpu_sums(client: Client, machines: MachineRanks, *, is_quiet: bool = False) -> None:
+    """Ask for the route past the relays, and say once that the GPUs sum first."""
+    is_spread = len(machines.rows) > 1
+    if is_spread:
+        request_direct_route(client)
+    if client.session.rank == 0 and not is_quiet and not client.turn("note on GPU sums"):
+        rest = "each sends only its part" if is_spread else "they need no server"
+        log.info("the %d GPUs of a machine sum with NCCL first; %s", len(machines.here), rest)
 
 
 def _sum_on_gpus(
@@ -250,12 +261,7 @@ def _sum_on_gpus(
     uses_gloo: bool = False,
     one_hop: OneHop | None = None,
 ) -> GpuSums:
-    is_spread = len(machines.rows) > 1
-    if is_spread:
-        request_direct_route(client)
-    if client.session.rank == 0 and not uses_gloo and not client.turn("note on GPU sums"):
-        rest = "each sends only its part" if is_spread else "they need no server"
-        log.info("the %d GPUs of a machine sum with NCCL first; %s", len(machines.here), rest)
+    announce_gpu_sums(client, machines, is_quiet=uses_gloo)
     attendance = Attendance(client, name, machines, policy)
     return GpuSums(
         client, machines, device, store, route, attendance, uses_gloo=uses_gloo, one_hop=one_hop
@@ -283,8 +289,8 @@ def choose_node_series(
     gpus = [store.get(str(rank)).decode() for rank in range(node.size)]
     is_able = all(gpus) and len(set(gpus)) == node.size
     if not _agree(client, f"{name} goes past the relays", is_able):
-        if not is_sharded and (reason := _describe_settings(client)):
-            explain_relay_on(client, device, reason, _advise_settings(client))
+        if not is_sharded and (reason := describe_settings(client)):
+            explain_relay_on(client, device, reason, advise_settings(client))
         elif not is_sharded:
             lack = "a node lacks NCCL, a GPU for each worker, or GRADSUM_LOCAL=auto"
             explain_relay_on(client, device, lack, "give every node all three")

@@ -19,7 +19,7 @@ import logging
 import secrets
 import socket
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 import torch
 import torch.distributed as dist
@@ -32,11 +32,15 @@ from gradsum.worker.features.conflicts import ELASTIC_RANKS, MACHINE_GROUPS, ref
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.accelerators import identify_gpu
+from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 if TYPE_CHECKING:
     from gradsum.worker.compat.c10d import Store
 
 log = logging.getLogger(__name__)
+
+SHARD_UNIT: Final = 8
+"""NCCL is much slower unless a shard has a multiple of 16 bytes, as this many elements have."""
 
 _REMEDY = "set GRADSUM_LOCAL=relay, or off, for all workers"
 
@@ -89,8 +93,7 @@ class MachineRanks(NamedTuple):
 
     def measure_shard(self, length: int) -> int:
         """Return the elements in each of a machine's equal shards, which may leave a remainder."""
-        unit = 8  # NCCL is much slower unless a shard has a multiple of 16 bytes
-        return length // (unit * len(self.here)) * unit
+        return length // (SHARD_UNIT * len(self.here)) * SHARD_UNIT
 
     def among(self, ranks: Collection[int]) -> Self | None:
         """Return the grouping by machine restricted to ``ranks``.
@@ -113,6 +116,15 @@ def locate_rank(device: torch.device, ready: bool) -> RankLocation:
 def can_sum_on(device: torch.device) -> bool:
     """Return whether the ranks of a machine can sum a device's tensors among themselves."""
     return device.type == "cpu" or bool(identify_gpu(device))
+
+
+def can_reduce(tensor: torch.Tensor, device: torch.device) -> bool:
+    """Return whether ranks that sum on ``device`` can sum a tensor.
+
+    They cannot sum integer and complex tensors, whose means are computed differently.
+    """
+    is_here = tensor.device == device and tensor.numel() > 0
+    return is_here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
 
 
 def warn_direct_sums(rank: int, device_type: str) -> None:

@@ -45,6 +45,7 @@ from gradsum.worker.data_parallel.hierarchical.communicators import (
 )
 from gradsum.worker.data_parallel.hierarchical.ranks import (
     MachineRanks,
+    can_reduce,
     group_by_machine,
     open_store,
 )
@@ -55,7 +56,7 @@ from gradsum.worker.protocol.handle import Handle as NetworkHandle
 from gradsum.worker.protocol.rounds import Outcome
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.host_buffers import Staging
-from gradsum.worker.tensors.sinks import TensorSink
+from gradsum.worker.tensors.sinks import Discard, TensorSink
 from gradsum.worker.tensors.staging import inbound_stream
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 
@@ -84,13 +85,17 @@ class _Owner:
 
 
 def sums_of(
-    client: Client, ranks: MachineRanks, device: torch.device, store: Store | None = None
+    client: Client,
+    ranks: MachineRanks,
+    device: torch.device,
+    store: Store | None = None,
+    route: str = "",
 ) -> TwoLevelSums:
     """Set up hierarchical reduction among ``ranks``; see ``connect_machine``."""
     if device.type == "cuda":
         owner = _Owner()
         machine = lease_communicator(client, ranks, device, store, owner)
-        sums = TwoLevelSums(client, machine, ranks, owner)
+        sums = TwoLevelSums(client, machine, ranks, owner, route)
     else:
         sums = TwoLevelSums(client, connect_machine(client, ranks, device, store))
     if client.session.elastic:
@@ -146,6 +151,7 @@ class TwoLevelSums(Component):
     Args:
         ranks: Replaces those of a ``machine`` that an earlier series of other machines has opened.
         owner: Is kept alive with this series.
+        route: The route of this rank's shards.
     """
 
     def __init__(
@@ -154,6 +160,7 @@ class TwoLevelSums(Component):
         machine: Collectives,
         ranks: MachineRanks | None = None,
         owner: object = None,
+        route: str = "",
     ) -> None:
         self.waits = machine.ordered
         """Whether ``collect`` blocks until the sums have arrived, unless ``claim`` holds."""
@@ -165,7 +172,7 @@ class TwoLevelSums(Component):
         self._client = client
         self._machine = machine
         self._owner = owner
-        self._policy = Policy(ranks=self.ranks.column)
+        self._policy = Policy(ranks=self.ranks.column, route=route)
         self._pushes = OrderedStage(self._guarded(self._push))
         self._results = OrderedStage(self._guarded(self._gather))
         self._begun: list[SumInFlight] = []
@@ -216,12 +223,7 @@ class TwoLevelSums(Component):
             raise self.fail(late) from None
 
     def supports(self, tensor: torch.Tensor) -> bool:
-        """Return whether a tensor can be reduced hierarchically.
-
-        Integer and complex tensors cannot, since their means are computed differently.
-        """
-        here = tensor.device == self._machine.device and tensor.numel() > 0
-        return here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
+        return can_reduce(tensor, self._machine.device)
 
     def sum_in_place(
         self,
@@ -335,6 +337,27 @@ class TwoLevelSums(Component):
                     self.fail(error)
                     return
             self._results.add(pending)
+
+    def skip_sum(self, spec: TensorSpec, priority: int) -> None:
+        """Let a sum of other machines complete without this one, and wait for that."""
+        for shard in self.list_specs(spec):
+            (entry,) = enter_sums(self._client, [shard])
+            entry.submit(self._client.session, None, Discard(), priority).wait()
+
+    def discard(self) -> None:
+        """Wait for the shards of all started sums, but do not gather them."""
+        begun = self._begun
+        self._begun = []
+        for pending in begun:
+            try:
+                pending.wait_for_shard()
+            except GradsumError as error:
+                self.fail(error)
+                raise
+            if pending.shard is not None:
+                pending.shard.finish()
+            self._results.forget(pending)
+            self._open.discard(pending)
 
     def _wait_for_gathers(self) -> None:
         """Block until the all-gathers of all collected sums have been launched."""
@@ -738,6 +761,11 @@ class OrderedStage:
         with self._lock:
             self._ready.add(pending)
             self._advance()
+
+    def forget(self, pending: SumInFlight) -> None:
+        """Drop a sum that is ready, and will not be added."""
+        with self._lock:
+            self._ready.discard(pending)
 
     def _advance(self) -> None:
         while self._queue and self._queue[0] in self._ready:

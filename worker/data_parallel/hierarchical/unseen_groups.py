@@ -60,6 +60,30 @@ class _Transfers:
 _watch_transfers: Final = functools.cache(_Transfers)
 
 
+def count_job_calls(size: int) -> int | None:
+    """Return how many calls on GPUs this rank has made in groups of all ``size`` ranks.
+
+    Ranks with equal counts are at the same place in the order of the script's NCCL calls. Returns
+    None if that does not follow: after sends, receives or calls in a smaller group.
+    """
+    # imported when it is used: torch can be built without torch.distributed
+    from gradsum.worker.compat.c10d import count_nccl_calls, list_process_groups
+
+    total = 0
+    for group in list_process_groups():
+        if group.size() == 1 or not has_nccl(group):
+            continue
+        calls: int | None = None
+        if is_seen(group):
+            calls = group.gpu_calls
+        elif _watch_transfers().count == 0:
+            calls = count_nccl_calls(group)
+        if calls is None or (calls and group.size() < size):
+            return None
+        total += calls
+    return total
+
+
 class UnseenGroups:
     """Watches this rank's unseen groups during the passes of one series.
 

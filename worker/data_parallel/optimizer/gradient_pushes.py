@@ -94,6 +94,9 @@ class Pushes:
     def confirm_sums(self) -> None:
         """Block until the sums of a delayed step no longer depend on other ranks, or raise."""
 
+    def catch_up(self) -> None:
+        """Forget what this rank has learned in windows that other ranks have missed."""
+
     def mark_frozen(self, indices: set[int]) -> None:
         """Record which parameters are frozen on all ranks."""
 

@@ -38,15 +38,20 @@ from gradsum.worker.data_parallel.optimizer.divergence_checks import (
     DiscardCheck,
     create_drift_check,
 )
+from gradsum.worker.data_parallel.optimizer.gpu_choice import (
+    GpuMachine,
+    Obstacle,
+    choose_gpu_machine,
+)
+from gradsum.worker.data_parallel.optimizer.gpu_pushes import GpuPushes
 from gradsum.worker.data_parallel.optimizer.gradient_pushes import Pushes
 from gradsum.worker.data_parallel.optimizer.gradient_scale import GradientScale
-from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes
+from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes, GroupPushes
 from gradsum.worker.data_parallel.optimizer.parameter_usage import ForwardOrder, Readers
 from gradsum.worker.data_parallel.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
 from gradsum.worker.data_parallel.optimizer.sparse_pushes import SparsePushes
 from gradsum.worker.data_parallel.optimizer.step_checks import StepChecks
 from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
-from gradsum.worker.data_parallel.slow_paths import explain_relay_on
 from gradsum.worker.features.components import STEPS, Component
 from gradsum.worker.features.conflicts import SPARSE, SPLIT, refuse
 from gradsum.worker.features.ignored_settings import COPIED_GRADIENTS
@@ -111,19 +116,19 @@ class Gradients(Component):
         self.sparse_model = sparse_model
         trained = [p for group in groups for p in group["params"] if p.requires_grad]
         device = trained[0].device if trained else torch.device("cpu")
+        crosses = isinstance(order, Readers)
         self._pushes: Pushes
         if sparse_model is not None:
             sparse.require_supported_job(client)
             self._pushes = SparsePushes(client, *shared)
+            self._choose_gpus(groups, crosses)  # another rank may lack the argument
         elif by_machine and (sums := sums_by_machine(client, device)) is not None:  # collective
-            crosses = isinstance(order, Readers)
-            self._pushes = BucketPushes(self._session, *shared, sums, cross_barrier=crosses)
+            self._pushes = GroupPushes(self._session, *shared, sums, cross_barrier=crosses)
+        elif by_machine and (machine := self._choose_gpus(groups, crosses)):  # collective
+            self._pushes = GpuPushes(client, *shared, machine)
         else:
             self._pushes = Pushes(self._session, *shared)
-        self._pushes.delays = isinstance(order, Readers)
-        may_group = by_machine and not all(find_holders(trained))  # it leaves out split parameters
-        if may_group and not isinstance(self._pushes, BucketPushes):
-            explain_relay_on(client, device, "gradsum's own optimizer or DDP sums them")
+        self._pushes.delays = crosses
         is_staged = device.type != "cpu" or isinstance(self._pushes, BucketPushes)
         if is_staged or compressor.name != "none":
             client.features.announce(COPIED_GRADIENTS)
@@ -146,6 +151,17 @@ class Gradients(Component):
         self._irregular: set[int] = set()  # fired more often in window 1 than ``passes`` declares
         self._passive = False  # another optimizer of the same parameters is stepping
         self._stale = False  # pushes of the open window were for another optimizer's step
+
+    def _choose_gpus(self, groups: list[dict[str, Any]], crosses: bool) -> GpuMachine | None:
+        """Return the machine whose GPUs sum first with ``local=auto``, or None. Collective."""
+        obstacle = None
+        if self.sparse_model is not None:
+            obstacle = Obstacle("the model has sparse_gradients", "omit that argument")
+        elif self._compressor.name != "none":
+            obstacle = Obstacle("they are compressed")
+        named = self._naming.fresh(groups)
+        self._naming.forget()  # track_parameters registers them
+        return choose_gpu_machine(self._client, named, obstacle, cross_barrier=crosses)
 
     def move_to(self, client: Client, groups: list[dict[str, Any]]) -> Gradients:
         """Remove the hooks, and return a new instance for another job or for other holders."""
@@ -598,6 +614,7 @@ class Gradients(Component):
         """Set the count of gradient accumulation windows to the job's, after joining it late."""
         begun = max((self._session.begun(t.key) for t in self._tracked), default=0)
         self._window.version = max(self._window.version, begun + 1)
+        self._pushes.catch_up()
 
     def get_counters(self) -> dict[tuple[str, str], int]:
         return {

@@ -6,17 +6,22 @@ of these flags tells whether any rank has it (V5).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import torch
 
 from gradsum.errors import UsageError
 from gradsum.proto.dtypes import numbers_of
+from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.entry import Sum
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     Prepare,
     SumInFlight,
     TwoLevelSums,
+    begin_sum,
 )
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
 from gradsum.worker.protocol.rounds import Outcome, Ready
@@ -26,6 +31,7 @@ from gradsum.worker.tensors.flat_buffer import (
     FlatLayout,
 )
 from gradsum.worker.tensors.lanes import Lanes
+from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 BUCKET_BYTES: Final = 25 << 20
 """The size at which a bucket is closed; the same default as in DistributedDataParallel."""
@@ -40,6 +46,20 @@ class MachineBucket(NamedTuple):
     parameters: tuple[int, ...]
     """The index of each parameter in registration order."""
     layout: FlatLayout
+    padding: int = 0
+    """The zeros behind the presence flags."""
+
+    @property
+    def length(self) -> int:
+        """The number of elements, with the presence flags."""
+        return self.layout.numel + len(self.parameters) + self.padding
+
+    @property
+    def spec(self) -> TensorSpec:
+        """The bucket as one tensor, if it is not compressed."""
+        return TensorSpec(
+            self.name, SUMMABLE[self.dtype].table, self.wire, (self.length,), Policy()
+        )
 
 
 def assign_buckets(
@@ -52,15 +72,38 @@ def assign_buckets(
         group: The name of the optimizer.
         first: The index of the first new bucket.
     """
+    rows = _fill_rows(sorted(tracked, key=lambda pair: -pair[1].key))
+    return [_bucket(f"{group}/bucket {first + n}", row) for n, row in enumerate(rows)]
+
+
+def assign_in_order(
+    tracked: Sequence[tuple[int, Tracked]], group: str, first: int, unit: int
+) -> list[MachineBucket]:
+    """Like ``assign_buckets``, for parameters in the order in which backward completes them.
+
+    Each length is a multiple of ``unit``. It is part of the name, since the order may change.
+    """
+    places = {index: place for place, (index, _) in enumerate(tracked)}
+    rows = sorted(_fill_rows(tracked), key=lambda row: places[row[-1][0]])
+    buckets = []
+    for number, row in enumerate(rows, first):
+        bucket = _bucket("", row)
+        bucket = bucket._replace(padding=-bucket.length % unit)
+        name = f"{group}/bucket {number} ({bucket.length} {bucket.wire})"
+        buckets.append(bucket._replace(name=name))
+    return buckets
+
+
+def _fill_rows(tracked: Iterable[tuple[int, Tracked]]) -> list[list[tuple[int, Tracked]]]:
     kinds: dict[tuple[torch.dtype, str], list[list[tuple[int, Tracked]]]] = {}
     rows: list[list[tuple[int, Tracked]]] = []
-    for index, member in sorted(tracked, key=lambda pair: -pair[1].key):
+    for index, member in tracked:
         kind = kinds.setdefault((member.parameter.dtype, member.spec.wire), [])
         if not kind or sum(other.parameter.nbytes for _, other in kind[-1]) >= BUCKET_BYTES:
             kind.append([])
             rows.append(kind[-1])
         kind[-1].append((index, member))
-    return [_bucket(f"{group}/bucket {first + n}", row) for n, row in enumerate(rows)]
+    return rows
 
 
 def _bucket(name: str, row: list[tuple[int, Tracked]]) -> MachineBucket:
@@ -77,7 +120,7 @@ class BucketRound:
         self.bucket = bucket
         self.gradients: dict[int, torch.Tensor] = {}
         """This rank's gradients by the index of their parameter."""
-        self.sum: SumInFlight | None = None
+        self.sum: Sum | None = None
         self.counts: SumInFlight | None = None
         """The sum of the presence flags, if sent separately so that they are not compressed."""
         self._computed: list[tuple[Lanes, Ready, torch.Tensor]] = []
@@ -95,18 +138,17 @@ class BucketRound:
         if lanes is not None:
             self._computed.append((lanes, lanes.record_event(), gradient))
 
-    def begin(
-        self, sums: TwoLevelSums, *, average: bool, priority: int, prepare: Prepare | None = None
-    ) -> None:
-        """Pack the bucket and start its reduction. Missing gradients count as zeros."""
+    def pack(self, allocate: Callable[[int, torch.dtype], torch.Tensor]) -> torch.Tensor:
+        """Return a new buffer with the gradients and their flags. Missing ones count as zeros."""
         bucket = self.bucket
-        together = numbers_of(bucket.wire) == 1
-        length = bucket.layout.numel + len(bucket.parameters)
+        end = bucket.layout.numel + len(bucket.parameters)
         for lanes, computed, gradient in self._computed:
             lanes.wait_event(computed, gradient)
         with torch.no_grad():  # copy no values from the host, which would synchronize
-            flat = sums.allocate_padded(length, bucket.dtype)
-            flat[bucket.layout.numel : length].fill_(1)
+            flat = allocate(bucket.length, bucket.dtype)
+            flat[bucket.layout.numel : end].fill_(1)
+            if bucket.padding:
+                flat[end:].zero_()
             FlatBuffer(bucket.layout, flat).pack(
                 {
                     i: self.gradients[p]
@@ -117,7 +159,31 @@ class BucketRound:
             for position, parameter in enumerate(bucket.parameters):
                 if parameter not in self.gradients:
                     flat[bucket.layout.numel + position].zero_()
-        if not together:
+        return flat
+
+    def begin_whole(
+        self, client: Client, device: torch.device, *, average: bool, priority: int
+    ) -> None:
+        """Pack the bucket, and send it without a sum within the machine."""
+        with torch.inference_mode(False):  # other threads write to it
+            flat = self.pack(lambda length, dtype: torch.empty(length, dtype=dtype, device=device))
+        self.sum = begin_sum(None, client, flat, self.bucket.spec, priority, average=average)
+
+    def begin(
+        self,
+        sums: TwoLevelSums,
+        *,
+        average: bool,
+        priority: int,
+        prepare: Prepare | None = None,
+        flat: torch.Tensor | None = None,
+    ) -> None:
+        """Start the reduction of the bucket, which is packed unless ``flat`` is given."""
+        bucket = self.bucket
+        length = bucket.length
+        if flat is None:
+            flat = self.pack(sums.allocate_padded)
+        if numbers_of(bucket.wire) > 1:
             counts = sums.allocate_padded(len(bucket.parameters), torch.float32)
             counts[: len(bucket.parameters)].copy_(flat[bucket.layout.numel : length])
             length = bucket.layout.numel
@@ -130,7 +196,7 @@ class BucketRound:
                 priority=priority,
                 wire="float32",
             )
-        self.sum = sums.begin(
+        pending = sums.begin(
             flat,
             length,
             bucket.name,
@@ -139,6 +205,7 @@ class BucketRound:
             wire=bucket.wire,
             prepare=prepare,
         )
+        self.sum = Sum(flat, pending, pending)
 
     def is_present(self, position: int) -> bool:
         """Return whether any rank computed the gradient at ``position``. The sum must be done."""
@@ -170,7 +237,7 @@ class GradientInBucket:
         self._position = position
         self._target = target
 
-    def _sum(self) -> SumInFlight:
+    def _sum(self) -> Sum:
         if self._round.sum is None:
             raise UsageError(
                 f"the gradient of {self.name!r} was requested before its bucket was sent",
@@ -181,12 +248,13 @@ class GradientInBucket:
 
     def done(self) -> bool:
         """Return whether ``wait`` would return or raise without blocking."""
-        parts = (self._round.sum, self._round.counts or self._round.sum)
-        return all(part is not None and part.done() for part in parts)
+        started = self._round.sum
+        counts = self._round.counts
+        return started is not None and started.handle.done() and (counts is None or counts.done())
 
     def wait(self, timeout: float | None = None) -> Outcome:
         """Block until the mean has arrived, or it is known that no rank has the gradient."""
-        outcome = self._sum().wait(timeout)
+        outcome = self._sum().handle.wait(timeout)
         if self._round.counts is not None:
             self._round.counts.wait(timeout)
         parameter = self._round.bucket.parameters[self._position]
@@ -196,7 +264,7 @@ class GradientInBucket:
     def add_done_callback(self, call: Callable[[], None]) -> None:
         """Register a callback to run when the reduction completes or fails."""
         counts = self._round.counts
-        self._sum().add_done_callback(
+        self._sum().handle.add_done_callback(
             call if counts is None else lambda: counts.add_done_callback(call)
         )
 

@@ -1,6 +1,6 @@
-"""Pushes gradients in buckets where the ranks of a machine sum them first (GRADSUM_LOCAL=group).
+"""Pushes gradients in buckets where the ranks of a machine sum them first.
 
-Rules:
+These are the rules with ``local=group``. gpu_pushes.py has those of the default.
 
 - Buckets begin in one order on all ranks, whatever the order in which hooks fire. A bucket begins
   early if this rank has all gradients of it and of those before it, else at the end of the window.
@@ -14,12 +14,13 @@ Rules:
   pushed by each rank. So a frozen parameter costs no bytes. Split parameters are also pushed by
   each holder.
 - A bucket is skipped while all its parameters are frozen by AutoFreeze.
-- In an elastic job one bucketed parameter is ABSENT under its own name in every window. Its version
-  tells a new node the number of the window.
+- One bucketed parameter may be a *clock*, which is ABSENT under its own name in every window. Its
+  version tells the number of the window to a new node, or to a rank that returns from ``join()``.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence, Sized
 from functools import partial
 from typing import Final, NamedTuple
@@ -55,8 +56,103 @@ class _Slot(NamedTuple):
     position: int
 
 
-class BucketPushes(Pushes):
-    """Pushes a step's gradients in hierarchically reduced buckets, or singly if not eligible."""
+class BucketPushes(Pushes, ABC):
+    """Pushes a step's gradients in buckets, or singly if they are not eligible."""
+
+    def __init__(
+        self,
+        session: Session,
+        tracked: Sequence[Tracked],
+        overlapping: Sized,
+        average: bool,
+        compression: CompressionState,
+    ) -> None:
+        super().__init__(session, tracked, overlapping, average, compression)
+        self._has_clock = session.elastic
+        self._clock: Tracked | None = None
+        self._buckets: list[MachineBucket] = []
+        self._positions: dict[int, _Slot] = {}  # by the index of a parameter
+        self._rounds: list[BucketRound] = []
+        self._begun = 0
+
+    @abstractmethod
+    def _in_bucket(self, parameter: torch.Tensor) -> bool:
+        """Return whether a parameter that is being registered gets a bucket."""
+
+    @abstractmethod
+    def _is_skipped(self, number: int) -> bool:
+        """Return whether no rank sends a bucket in the window that is closing."""
+
+    @abstractmethod
+    def _begin_complete(self, version: int) -> None:
+        """Start reducing buckets in order, at most up to the first one with a missing gradient."""
+
+    @abstractmethod
+    def _begin_rest(self) -> None:
+        """Start the remaining reductions, and schedule the all-gathers of all buckets."""
+
+    def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
+        """Return the spec under which to register a parameter.
+
+        A bucketed parameter is registered only so that ranks can compare it. Its spec has zero
+        elements, so servers reserve no memory for it.
+        """
+        if not self._in_bucket(parameter):
+            return spec
+        return spec._replace(shape=(0, *spec.shape), policy=Policy())
+
+    def _add_buckets(self, buckets: list[MachineBucket]) -> None:
+        if buckets and self._clock is None:
+            self._clock = self._tracked[buckets[0].parameters[0]]
+        for bucket in buckets:
+            for position, index in enumerate(bucket.parameters):
+                self._positions[index] = _Slot(len(self._buckets), position)
+            self._buckets.append(bucket)
+            self._rounds.append(BucketRound(bucket))
+
+    def push(self, index: int, version: int) -> None:
+        if index not in self._positions:
+            super().push(index, version)
+            return
+        grad = self._tracked[index].dense_grad()
+        if self._tracked[index].coder is not None:
+            self._compression.keep_local(self._tracked[index].parameter, grad)
+        self._rounds[self._positions[index].bucket].add_gradient(index, grad)
+        self._enter(index, self._watch(self._tracked[index], grad), wanted=True)
+        if not self._overlapping:  # otherwise another optimizer may be the one that steps
+            self._begin_complete(version)
+
+    def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
+        """End the window. This rank contributes nothing for gradients that it did not compute."""
+        alone = [index for index in end.absent if index not in self._positions]
+        super()._declare_absent(end._replace(absent=alone), wanted=wanted)
+        if self._has_clock and self._clock is not None:
+            self._session.submit(self._clock.key, end.version, None, Discard())
+        skipped = set(filter(self._is_skipped, range(len(self._buckets))))
+        for index in end.absent:
+            if index in self._positions and self._positions[index].bucket not in skipped:
+                self._enter(index, None, wanted=wanted)
+        self._begin_rest()
+        self._begun = 0
+        self._rounds = [BucketRound(bucket) for bucket in self._buckets]
+
+    def _enter(self, index: int, own: OwnGradient | None, *, wanted: bool) -> None:
+        """Track a bucketed gradient as pending.
+
+        ``own`` is None if this rank did not compute it.
+        """
+        tracked = self._tracked[index]
+        number, position = self._positions[index]
+        target = tracked.empty_grad if own is None or self._overlapping else own.grad
+        part = GradientInBucket(tracked.spec.name, self._rounds[number], position, target)
+        priority = self._priorities.get(index, index)
+        self._open_rounds.append(
+            TensorRound(tracked, part, part if wanted else None, own, priority)
+        )
+
+
+class GroupPushes(BucketPushes):
+    """Pushes the buckets of ``local=group``, whose ranks take part in every sum."""
 
     def __init__(
         self,
@@ -72,10 +168,6 @@ class BucketPushes(Pushes):
         super().__init__(session, tracked, overlapping, average, compression)
         self.waits = sums.waits or compression.stateful  # a commit must follow the encoding
         self._sums = sums
-        self._buckets: list[MachineBucket] = []
-        self._positions: dict[int, _Slot] = {}  # by the index of a parameter
-        self._rounds: list[BucketRound] = []
-        self._begun = 0
         self._frozen: set[int] = set()
         self._places: dict[int, int] | None = None  # bucket -> its place among the all-gathers
         self._is_nonblocking = sums.waits and sums.ranks.nonblocking and not sums.ranks.has_group
@@ -100,16 +192,6 @@ class BucketPushes(Pushes):
     def _in_bucket(self, parameter: torch.Tensor) -> bool:
         return parameter.requires_grad and self._sums.supports(parameter)
 
-    def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
-        """Return the spec under which to register a parameter.
-
-        A bucketed parameter is registered only so that ranks can compare it. Its spec has zero
-        elements, so servers reserve no memory for it.
-        """
-        if not self._in_bucket(parameter):
-            return spec
-        return spec._replace(shape=(0, *spec.shape), policy=Policy())
-
     def grow(self, count: int, group: str) -> None:
         """Assign the ``count`` most recently registered parameters to new buckets."""
         first = len(self._tracked) - count
@@ -118,11 +200,7 @@ class BucketPushes(Pushes):
             for index, tracked in enumerate(self._tracked[first:], first)
             if tracked.holders is None and self._in_bucket(tracked.parameter)
         ]
-        for bucket in assign_buckets(fresh, group, len(self._buckets)):
-            for position, index in enumerate(bucket.parameters):
-                self._positions[index] = _Slot(len(self._buckets), position)
-            self._buckets.append(bucket)
-            self._rounds.append(BucketRound(bucket))
+        self._add_buckets(assign_buckets(fresh, group, len(self._buckets)))
 
     def mark_frozen(self, indices: set[int]) -> None:
         self._frozen |= indices
@@ -133,59 +211,17 @@ class BucketPushes(Pushes):
             for index in self._buckets[number].parameters
         )
 
-    def push(self, index: int, version: int) -> None:
-        if index not in self._positions:
-            super().push(index, version)
-            return
-        grad = self._tracked[index].dense_grad()
-        if self._tracked[index].coder is not None:
-            self._compression.keep_local(self._tracked[index].parameter, grad)
-        self._rounds[self._positions[index].bucket].add_gradient(index, grad)
-        self._enter(index, self._watch(self._tracked[index], grad), wanted=True)
-        if not self._overlapping:  # otherwise another optimizer may be the one that steps
-            self._begin_complete()
-
-    def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
-        """Start the remaining bucket reductions, and schedule the all-gathers of all buckets.
-
-        This rank contributes nothing for gradients that it did not compute.
-        """
-        alone = [index for index in end.absent if index not in self._positions]
-        super()._declare_absent(end._replace(absent=alone), wanted=wanted)
-        if self._session.elastic and self._buckets:
-            clock = self._tracked[self._buckets[0].parameters[0]]
-            self._session.submit(clock.key, end.version, None, Discard())
-        skipped = set(filter(self._is_skipped, range(len(self._buckets))))
-        for index in end.absent:
-            if index in self._positions and self._positions[index].bucket not in skipped:
-                self._enter(index, None, wanted=wanted)
+    def _begin_rest(self) -> None:
         try:
             while self._begun < len(self._rounds):
                 self._begin()
         except GradsumError:
             raise
         except Exception as error:
-            raise self._sums.fail(_reduction_error(error, self._session.rank)) from error
+            raise self._sums.fail(reduction_error(error, self._session.rank)) from error
         self._sums.collect(last_first=not self._sums.waits)
-        self._begun = 0
-        self._rounds = [BucketRound(bucket) for bucket in self._buckets]
 
-    def _enter(self, index: int, own: OwnGradient | None, *, wanted: bool) -> None:
-        """Track a bucketed gradient as pending.
-
-        ``own`` is None if this rank did not compute it.
-        """
-        tracked = self._tracked[index]
-        number, position = self._positions[index]
-        target = tracked.empty_grad if own is None or self._overlapping else own.grad
-        part = GradientInBucket(tracked.spec.name, self._rounds[number], position, target)
-        priority = self._priorities.get(index, index)
-        self._open_rounds.append(
-            TensorRound(tracked, part, part if wanted else None, own, priority)
-        )
-
-    def _begin_complete(self) -> None:
-        """Start reducing buckets in order, up to the first one with a missing gradient."""
+    def _begin_complete(self, version: int) -> None:
         try:
             while self._begun < len(self._rounds) and self._rounds[self._begun].complete:
                 self._begin()
@@ -234,7 +270,7 @@ class BucketPushes(Pushes):
         self._compression.prepare_push(name, coder, segments)
 
 
-def _reduction_error(error: Exception, rank: int) -> UsageError:
+def reduction_error(error: Exception, rank: int) -> UsageError:
     """Build the error for a rank that cannot start a reduction that its local peers wait for."""
     return UsageError(
         f"rank {rank} cannot take part in the reduction on its machine: {error}",
