@@ -172,7 +172,7 @@ class TwoLevelSums(Component):
         self._client = client
         self._machine = machine
         self._owner = owner
-        self._policy = Policy(ranks=self.ranks.column, route=route)
+        self._policy = Policy(ranks=self.ranks.column, route=route or Policy().route)
         self._pushes = OrderedStage(self._guarded(self._push))
         self._results = OrderedStage(self._guarded(self._gather))
         self._begun: list[SumInFlight] = []
