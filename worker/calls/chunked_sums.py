@@ -15,7 +15,7 @@ from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.chunks import Chunks, HandleGroup, flatten, join_handles
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.entry import Sum, Through
+from gradsum.worker.calls.entry import Prepare, Sum, Through
 from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.one_hop import OneHop, skip_in_one_hop, sum_in_one_hop
 from gradsum.worker.calls.reservations import enter_sums, pool_of
@@ -38,9 +38,18 @@ class Series(Protocol):
         """Return the tensors that this rank sends for a sum."""
 
     def sum_in_place(
-        self, tensor: torch.Tensor, spec: TensorSpec, *, average: bool, priority: int
+        self,
+        tensor: torch.Tensor,
+        spec: TensorSpec,
+        *,
+        average: bool,
+        priority: int,
+        prepare: Prepare | None = None,
     ) -> Sum:
         """Start the sum or mean of a dense tensor. Call ``collect`` afterward."""
+
+    def last_bucket_started(self) -> None:
+        """Note that a backward pass starts no further sums. ``collect`` follows when it ends."""
 
     def collect(self) -> None:
         """Let the sums that have been started complete. This may block."""
@@ -87,6 +96,7 @@ class ChunkedSums:
         *,
         average: bool,
         priority: int,
+        prepare: Prepare | None = None,  # chunks are never compressed
         through: Through | None = None,
     ) -> Sum:
         """Start the sum or mean of a dense tensor. ``through`` wraps the sink of each chunk."""
@@ -137,6 +147,9 @@ class ChunkedSums:
         entries = enter_sums(self._client, self.list_specs(spec))
         handles = [each.submit(self._client.session, None, Discard(), priority) for each in entries]
         return HandleGroup(spec.name, handles)
+
+    def last_bucket_started(self) -> None:
+        """Do nothing, like ``collect``."""
 
     def collect(self) -> None:
         """Do nothing, since these sums complete on their own."""

@@ -10,12 +10,14 @@ import torch
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Handle, Result, Session
 from gradsum.worker.protocol.rounds import Ready, Sink
-from gradsum.worker.tensors.coder import coder_of
+from gradsum.worker.tensors.coder import Coder, coder_of
 from gradsum.worker.tensors.host_buffers import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import stage_tensor
 
 type Through = Callable[[TensorSink], Sink]
+type Prepare = Callable[[Coder, int], None]
+"""Sets up the coder of a sum; also gets the index of the first element that it encodes."""
 
 
 class Sum:

@@ -145,7 +145,7 @@ def _record_gathers():
 
     def gather(sums, pending, original=TwoLevelSums._gather):
         gathers.append([pending.name.rpartition(" ")[2], pending.priority])
-        original(sums, pending)
+        return original(sums, pending)
 
     with mock.patch.object(TwoLevelSums, "_gather", gather):
         yield gathers
@@ -371,9 +371,10 @@ def _lose_last_gather(crosses):
         if is_last and RANK == 1:
             until(Path("launched").exists, LIMIT, "rank 0 launches its all-gathers")
             os._exit(0)  # the launcher would stop the others after a signal
-        original(sums, pending)
+        result = original(sums, pending)
         if is_last and RANK == 0 and pending.priority == 3:
             Path("launched").touch()
+        return result
 
     TwoLevelSums._gather = gather
     torch.cuda.set_device(DEVICE)

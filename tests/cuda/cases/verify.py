@@ -16,7 +16,7 @@ from gradsum.worker.data_parallel.backend.verify.group import GroupSampler
 from gradsum.worker.data_parallel.backend.verify.samples import SumSamples
 from gradsum.worker.data_parallel.fsdp import deferred_shards
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
-from gradsum.worker.data_parallel.hierarchical import gpu_sums
+from gradsum.worker.data_parallel.hierarchical import two_level_sums
 from gradsum.worker.data_parallel.sharded import gpu_gathers, pieces
 from gradsum.worker.data_parallel.sharded.windows import WindowLayout
 from gradsum.worker.session.global_session import default
@@ -138,9 +138,9 @@ def overflows():
 
 def wrong_scale():
     """One rank divides its shard of DDP's buckets, which its neighbor then gathers."""
-    divide = gpu_sums._divide
+    divide = two_level_sums.divide
     factor = 1.001 if RANK == SIZE - 1 else 1
-    with mock.patch.object(gpu_sums, "_divide", lambda values, by: divide(values, by * factor)):
+    with mock.patch.object(two_level_sums, "divide", lambda part, by: divide(part, by * factor)):
         return _check(lambda: train(training._replicate(), steps=1))
 
 

@@ -17,8 +17,9 @@ def test_shards_are_aligned(monkeypatch, dtype, start, length):
     values = torch.arange(40, dtype=dtype).cuda()
     machine = Collectives(MachineRanks(((0,),), 0, ""), values.device, 60.0, dist.HashStore())
     flat = values[start : start + length]
-    machine.reduce_in_place(flat)
-    machine.gather_in_place(flat)
+    step = machine.ranks.measure_shard(length)
+    machine.reduce_in_place(flat, step)
+    machine.gather_in_place(flat, step)
     machine.reduce(flat).wait()
     machine.gather(flat).wait()
     assert values.tolist() == list(range(40)) and not nccl.unaligned

@@ -21,6 +21,7 @@ from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.hierarchical import ranks as machine_ranks
 from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
+from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums
 from tests.e2e.models import count_check_bytes
 from tests.e2e.scenarios.backend import group
 from tests.e2e.stage import Stage, equal, scenario
@@ -49,7 +50,11 @@ def as_on_gpus() -> Iterator[list[str]]:
     def init(self: Any, *given: Any) -> None:
         opened(self, *given)
         self.unused = self._results  # other ranks may still connect to it
-        self.ordered, self._results = True, self._sums
+        self._results = self._sums
+
+    def connect(self: Any, connect: Any = TwoLevelSums.connect) -> Any:
+        self.waits = True
+        return connect(self)
 
     def noting(what: str, call: Any) -> Any:
         def noted(self: Any, given: Any, *more: Any) -> Any:
@@ -60,6 +65,7 @@ def as_on_gpus() -> Iterator[list[str]]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Collectives, "__init__", init)
+        patch.setattr(TwoLevelSums, "connect", connect)
         for name in ("reduce", "gather"):
             patch.setattr(Collectives, name, noting(name, getattr(Collectives, name)))
         patch.setattr(GradsumGroup, "allreduce", noting("allreduce", GradsumGroup.allreduce))

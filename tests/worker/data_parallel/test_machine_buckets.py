@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+import threading
+from queue import SimpleQueue
 from typing import Any
 from unittest.mock import Mock
 
@@ -13,7 +16,8 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.compression_state import CompressionState
 from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
-from gradsum.worker.data_parallel.hierarchical.two_level_sums import OrderedStage, SumInFlight
+from gradsum.worker.data_parallel.hierarchical.sum_in_flight import SumInFlight
+from gradsum.worker.data_parallel.hierarchical.task_queue import TaskQueue
 from gradsum.worker.data_parallel.optimizer import machine_buckets as buckets
 from gradsum.worker.data_parallel.optimizer.machine_buckets import assign_buckets
 from gradsum.worker.data_parallel.optimizer.machine_pushes import GroupPushes
@@ -21,6 +25,7 @@ from gradsum.worker.data_parallel.optimizer.window import WindowEnd
 from gradsum.worker.exchange.communicator import Communicator
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.compression import Compression
+from tests.support import PROCESS_LIMIT
 from tests.worker.buckets import Sums, tracked
 from tests.worker.models import backward, sgd
 
@@ -123,25 +128,21 @@ def test_the_process_group_of_a_gpu_ends_after_the_job_is_left(
     assert client.session.closed
 
 
-def test_steps_have_the_order_of_their_places_not_of_their_events() -> None:
-    taken: list[Any] = []
-    turns = OrderedStage(taken.append)
-    a: Any = "a"
-    b: Any = "b"
-    c: Any = "c"
-    turns.add(a)
-    turns.mark_ready(b)
-    turns.add(b)
-    turns.mark_ready(c)
-    assert taken == []
-    turns.mark_ready(a)
-    assert taken == ["a", "b"]
-    turns.add(c)
-    assert taken == ["a", "b", "c"]
+def test_tasks_keep_their_order_behind_one_that_waits_or_exits() -> None:
+    released = threading.Event()
+    taken: SimpleQueue[str] = SimpleQueue()
+    tasks = TaskQueue()
+    tasks.submit(lambda: taken.put("a" if released.wait(PROCESS_LIMIT) else "late"))
+    tasks.submit(sys.exit)
+    tasks.submit(lambda: taken.put("b"))
+    assert taken.empty()
+    released.set()
+    assert [taken.get(timeout=PROCESS_LIMIT) for _ in range(2)] == ["a", "b"]
 
 
 def test_every_stream_that_reads_a_bucket_waits_for_its_all_gather():
-    bucket, gathered = SumInFlight(Mock(), "bucket", torch.ones(2), 2, None, True, 0, 0), Mock()
+    bucket = SumInFlight(Mock(), tracked(0, 2).spec, torch.ones(2), True, 0, is_padded=True)
+    gathered = Mock()
     bucket.end(gathered)
     for readers in (1, 2):
         assert bucket.finish().tolist() == [1.0, 1.0]

@@ -40,7 +40,7 @@ def job(monkeypatch):
 def gather_for_ddp(job):
     ranks = MachineRanks(((4, 5),), 5, "")
     machine = connect_machine(Mock(session=job), ranks, GPU, dist.HashStore())
-    machine._wait(machine._start_gather(torch.ones(8)))
+    machine._wait(machine.gather(torch.ones(8)))
 
 
 def gather_for_the_exchange(job):

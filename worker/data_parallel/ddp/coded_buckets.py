@@ -17,13 +17,13 @@ from torch.nn.parallel import DistributedDataParallel
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.entry import Prepare, Sum
 from gradsum.worker.calls.memory_forecast import check_host_memory
 from gradsum.worker.calls.reservations import pool_of
 from gradsum.worker.compat.autograd import is_in_backward, will_accumulate
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.compression_state import CompressionState, Segment
-from gradsum.worker.data_parallel.hierarchical.two_level_sums import Prepare, begin_sum
+from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
 from gradsum.worker.data_parallel.sparse_option import find_tables
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.compression import Compressor

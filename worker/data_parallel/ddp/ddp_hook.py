@@ -99,14 +99,15 @@ class BucketSums:
         self._has_nccl = has_nccl(model.process_group)
         is_plain = not compressor.coding and compressor.wire is None
         self._can_capture = self._has_nccl and is_plain and not sparse_gradients
-        self._machine: Series | None = choose_local_series(client, device, is_plain=is_plain)
-        self._is_auto = False
+        self._machine: Series | None = choose_local_series(client, device)
+        self._auto: GpuSums | None = None  # the same series, if local=auto has chosen the GPUs
         if is_plain and self._machine is None and self._has_nccl and client.session.size > 1:
             seats, is_dense = exchange_seats(client, device), not sparse_gradients
             series = choose_series(client, self._group, (), seats, device, is_dense=is_dense)
             self._machine = series
             if isinstance(series, GpuSums):
-                self._is_auto, series.order = True, judge_order(model)
+                self._auto = series
+                series.order = judge_order(model)
                 watch_forwards(model, self._expect_pass)
         elif self._machine is None:
             reason = "their process group has no NCCL" if is_plain else "they are compressed"
@@ -143,11 +144,13 @@ class BucketSums:
             if self._sparse is not None:
                 return self._sparse.average(f"{self._group}/{table}", given, -bucket.index())
             sparse.hint_dense_conversion(self._client, table, given)
-        if self._is_auto and model is not None and is_inside_join(model):
-            self._machine, self._is_auto = None, False  # on all ranks, before their first sum in it
+        if self._auto is not None and model is not None and is_inside_join(model):
+            self._machine = self._auto = None  # on all ranks, before their first sum in it
             require_relays(self._client)
             explain_relay_on(self._client, given.device, "the model uses DDP's join()")
         sums, finish = self._begin_sums(bucket, given.to_dense())
+        if bucket.is_last() and self._machine is not None:
+            self._machine.last_bucket_started()
         if bucket.is_last() and not self._can_defer(model):
             self._collect()
         elif bucket.is_last() or (self._skips_buckets and is_in_backward()):
@@ -160,12 +163,12 @@ class BucketSums:
         return future_of_all([started.handle for started in sums], result, [given.device])
 
     def _expect_pass(self, model: DistributedDataParallel) -> None:
-        if isinstance(self._machine, GpuSums) and not is_inside_join(model):
-            self._machine.expect_pass(model)
+        if self._auto is not None and not is_inside_join(model):
+            self._auto.expect_pass(model)
 
     def _can_defer(self, model: DistributedDataParallel | None) -> bool:
         """Return whether all ranks are in a backward pass, and DDP waits only at its end."""
-        if not isinstance(self._machine, GpuSums) or model is None or is_inside_join(model):
+        if self._machine is None or model is None or is_inside_join(model):
             return False
         return hasattr(get_running_node(), "variable")  # the node of a parameter
 

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gradsum.worker.calls.chunked_sums import Series
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.entry import Prepare, Sum
 from gradsum.worker.compat.autograd import call_after_backward, is_in_backward
 from gradsum.worker.compat.ddp import list_replicated
 from gradsum.worker.compat.dynamo import untraced
@@ -42,7 +42,6 @@ from gradsum.worker.data_parallel.hierarchical.choice import (
 )
 from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
-    Prepare,
     begin_sum,
     register_sums,
 )
@@ -87,7 +86,7 @@ class NodeSums:
         node_models.require_node_group(node, model.process_group, trained[0].device)
         device = trained[0].device
         is_plain = not compressor.coding and compressor.wire is None
-        self._machine: Series | None = choose_local_series(client, device, is_plain=is_plain)
+        self._machine: Series | None = choose_local_series(client, device)
         options = model.find_unused_parameters, self._is_static, sparse_gradients
         node_models.require_same_model(
             client,
@@ -232,8 +231,8 @@ class NodeSums:
             self._begin(unit, unit.tensor)
         if self._unused is not None:
             self._pass.sums.append(self._unused.begin_sum())
-        if self._machine is not None and not isinstance(self._machine, GpuSums):
-            self._machine.collect()
+        if self._machine is not None:
+            self._machine.last_bucket_started()
         # DDP queues its callback after this one, but a static graph's first pass waits at once.
         if is_in_backward() and not self._is_static:
             call_after_backward(self._finish)
@@ -243,7 +242,7 @@ class NodeSums:
     @untraced
     def _finish(self) -> None:
         ended, self._pass = self._pass, _Pass()
-        if isinstance(self._machine, GpuSums):  # this blocks
+        if self._machine is not None:
             self._machine.collect()
         for started in ended.sums:
             started.handle.wait()

@@ -12,7 +12,6 @@ from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.hierarchical.choice import choose_group_series
-from gradsum.worker.data_parallel.hierarchical.gpu_sums import GpuSums
 from gradsum.worker.data_parallel.hierarchical.ranks import (
     MachineRanks,
     can_sum_on,
@@ -37,9 +36,9 @@ class MachineAllReduce(AllReduce):
         """Set the group's ranks by machine, and a rendezvous store that is private to the group."""
         self._ranks = ranks
         self._store = store
-        self._machine: dict[torch.device, GpuSums | TwoLevelSums | None] = {}
+        self._machine: dict[torch.device, TwoLevelSums | None] = {}
 
-    def open_device(self, device: torch.device) -> GpuSums | TwoLevelSums | None:
+    def open_device(self, device: torch.device) -> TwoLevelSums | None:
         """Return the series of a device, or None. Collective at first: all make the same calls."""
         if device not in self._machine:
             self._machine[device] = self._open(device)
@@ -48,12 +47,10 @@ class MachineAllReduce(AllReduce):
     def abort(self, error: GradsumError) -> None:
         super().abort(error)
         for series in list(self._machine.values()):
-            if isinstance(series, GpuSums):
+            if series is not None:
                 series.abort(error)
-            elif series is not None:
-                series.fail(error)
 
-    def _open(self, device: torch.device) -> GpuSums | TwoLevelSums | None:
+    def _open(self, device: torch.device) -> TwoLevelSums | None:
         """Set up the sums of a device, or return None if they go directly to the servers."""
         if not can_sum_on(device):
             warn_direct_sums(self._ranks.rank, device.type)

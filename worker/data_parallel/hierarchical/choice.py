@@ -77,8 +77,8 @@ class Seats(dict[int, Seat]):
 
 def choose_group_series(
     client: Client, ranks: MachineRanks, device: torch.device, store: Store | None = None
-) -> GpuSums | TwoLevelSums:
-    """Return the series of uncompressed sums with ``local=group``. Collective among ``ranks``."""
+) -> TwoLevelSums:
+    """Return a series of ``local=group``. Collective among ``ranks``."""
     if device.type != "cuda":
         return sums_of(client, ranks, device, store)
     route = make_shard_route(ranks.here.index(ranks.rank), len(ranks.here))
@@ -87,19 +87,10 @@ def choose_group_series(
     return sums
 
 
-def choose_local_series(
-    client: Client, device: torch.device, *, is_plain: bool
-) -> GpuSums | TwoLevelSums | None:
-    """Return the series of a DDP model with ``local=group``, or else None. Collective.
-
-    Unless it ``is_plain``, its gradients are compressed or cast, which only TwoLevelSums can do.
-    """
+def choose_local_series(client: Client, device: torch.device) -> TwoLevelSums | None:
+    """Return the series of a DDP model with ``local=group``, or else None. Collective."""
     ranks = group_by_machine(client, device)
-    if ranks is None:
-        return None
-    if is_plain:
-        return choose_group_series(client, ranks, device)
-    return sums_of(client, ranks, device)
+    return None if ranks is None else choose_group_series(client, ranks, device)
 
 
 def judge_order(model: DistributedDataParallel) -> Order:

@@ -33,7 +33,6 @@ from gradsum.worker.features.components import Resource
 from gradsum.worker.polling import poll
 from gradsum.worker.tensors.accelerators import (
     get_module,
-    is_capturing,
     synchronize_device,
     use_stream,
 )
@@ -171,24 +170,25 @@ class Collectives(Resource):
     def _launch_scatter(self, flat: torch.Tensor) -> Any:
         return self._sums.launch(lambda it: get_reduce_scatter(it)(self.shard(flat), flat))
 
-    def reduce_in_place(self, flat: torch.Tensor) -> None:
+    def reduce_in_place(self, flat: torch.Tensor, step: int) -> None:
         """Reduce-scatter a tensor of any length, and make the current stream wait for that.
 
-        The elements behind the equal shards are summed on all ranks. Gloo blocks the host.
+        The elements behind the shards of ``step`` elements are summed
+        on all ranks. Gloo blocks the host.
         """
-        even = self.ranks.measure_shard(flat.numel()) * self.size
+        even = step * self.size
         with self._stage(flat) as values:
             if even:
                 self._wait(self.reduce(values[:even]))
             if even < flat.numel():
                 self._wait(self._sums.launch(lambda it: it.allreduce([values[even:]])))
 
-    def gather_in_place(self, flat: torch.Tensor) -> None:
+    def gather_in_place(self, flat: torch.Tensor, step: int) -> None:
         """All-gather shards of which the last may be longer, and make the current stream wait."""
-        even = self.ranks.measure_shard(flat.numel()) * self.size
+        even = step * self.size
         with self._stage(flat) as values:
             if even:
-                self._wait(self._start_gather(values[:even]))
+                self._wait(self.gather(values[:even]))
             if even < flat.numel():
                 options = dist.BroadcastOptions()
                 options.rootRank = self.size - 1
@@ -209,18 +209,13 @@ class Collectives(Resource):
         with torch.inference_mode():
             flat.copy_(copy)
 
-    def gather(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
-        """Start an in-place all-gather of the local ranks' shards."""
-        gathered: torch.futures.Future[Any] = self._start_gather(flat).get_future()
-        if flat.is_cuda and not is_capturing(self.device):
-            gathered.add_done_callback(self._record_gather)
-        return gathered
+    def record_gather(self) -> None:
+        """Let ``is_writing`` follow the all-gather for which the current stream waits."""
+        if self.device.type == "cuda":
+            self._last_gather = get_module("cuda").current_stream(self.device).record_event()
 
-    def _record_gather(self, _: object) -> None:
-        # The stream of a callback waits for the call. Keeping the Work would keep its tensors.
-        self._last_gather = get_module("cuda").current_stream(self.device).record_event()
-
-    def _start_gather(self, flat: torch.Tensor) -> Any:
+    def gather(self, flat: torch.Tensor) -> Any:
+        """Start an in-place all-gather of the local ranks' shards, and return the Work."""
         return self._run_aligned(self._launch_gather, flat)
 
     def _launch_gather(self, flat: torch.Tensor) -> Any:
@@ -229,7 +224,7 @@ class Collectives(Resource):
     def _run_aligned(self, start: Callable[[torch.Tensor], Any], flat: torch.Tensor) -> Any:
         """Start a call in place, on a padded copy if the shards are not aligned for NCCL.
 
-        Those of two_level_sums.py cannot move, since compression keeps state for each.
+        Those of padded buffers cannot move, since compression keeps state for each.
         """
         rows = flat.view(self.size, -1)
         missing = -rows[0].nbytes % _ALIGNMENT
@@ -243,7 +238,7 @@ class Collectives(Resource):
             padded[:, :length].copy_(rows)
             self._wait(start(padded.view(-1)))
             rows.copy_(padded[:, :length])
-            return _StreamWork(stream, flat)
+            return _StreamWork(flat)
 
     @cached_property
     def _padding_stream(self) -> Any:
@@ -251,18 +246,14 @@ class Collectives(Resource):
 
 
 class _StreamWork:
-    """Like a Work of NCCL, for the kernels so far of the current ``stream``."""
+    """Like a Work of NCCL, for the kernels so far of the current stream."""
 
-    def __init__(self, stream: Any, result: torch.Tensor) -> None:
-        self._end = stream.record_event()
+    def __init__(self, result: torch.Tensor) -> None:
         self._future: torch.futures.Future[Any] = torch.futures.Future(devices=[result.device])
         self._future.set_result([result])
 
     def wait(self) -> None:
         self._future.wait()
-
-    def is_completed(self) -> bool:
-        return bool(self._end.query())
 
     def get_future(self) -> torch.futures.Future[Any]:
         return self._future

@@ -1,30 +1,33 @@
-"""Sums in two levels: inside each machine by torch.distributed, between machines by the service.
+"""Sums in two levels: inside each machine by NCCL or Gloo, between machines by the service.
 
 The ranks of a machine sum a tensor, and each of them keeps one shard of the result. The service
 sums this shard over the ranks with the same local rank on all machines, so one copy of each byte
 leaves a machine. Then the ranks of a machine all-gather the shards. Rules:
 
-- Each step is started by the thread that completes the one before, so a rank that computes, or
-  waits for something else, does not delay the others.
-- Steps inside a machine have the same order on all its ranks, whatever arrives first.
-- On GPUs they also need the same order among all other calls that a program makes there. So only
-  the program's own threads make them, and ``collect`` waits. The exception is a series that has
-  claimed the process (exchange/sole_use.py), whose all-gathers the completion thread launches.
-- The mean is computed once, at the end. 16-bit types are summed in float32 and rounded once for the
-  network. They are scaled by a power of two, so that sums may exceed their range if means do not.
-- Each slice of a shard is divided by the ranks of the machines that contributed to it (E3). If one
-  is lost during a sum, shards may differ in that number, but all machines gather the same shards.
-- All shards have the same length. The last ones may be padded, and only real elements are sent.
+- A sum has two halves: ``sum_in_place`` reduces and pushes, and ``collect`` waits and gathers. Each
+  half has the same order on all ranks of a machine, whatever arrives first.
+- On GPUs, NCCL's calls also need the same order among all others that a program makes there. So
+  the program's own threads run both halves, on a stream of their own, and ``collect`` blocks. The
+  exception is a series that has claimed the process (exchange/sole_use.py): a thread gathers.
+- On CPUs each half has a thread, so a rank that computes does not delay the others.
+- On GPUs a plain tensor is summed in place, and sent in chunks through a bounded amount of host
+  memory. Its shards are aligned for NCCL, and the last one includes the remainder.
+- Any other is summed in a *padded* buffer, whose shards have the same length. Only real elements
+  are sent. These shards cannot move, since checkpoints keep a residual of compression for each.
+- 16-bit types are summed in float32 and rounded once for the network. They are scaled by a power
+  of two, so that sums may exceed their range if means do not.
+- The mean is computed once, at the end. Each slice of a shard is divided by the ranks of the
+  machines that contributed to it (E3). If one is lost during a sum, shards may differ in that
+  number, but all machines gather the same shards.
 """
 
 from __future__ import annotations
 
-import threading
-import time
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -33,10 +36,12 @@ from gradsum.proto.dtypes import HALVES
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.calls.chunked_sums import Series
+from gradsum.worker.calls.chunked_sums import ChunkedSums, Series
+from gradsum.worker.calls.chunks import flatten
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.entry import Entry, Sum
+from gradsum.worker.calls.entry import Prepare, Sum
 from gradsum.worker.calls.memory_forecast import check_host_memory
+from gradsum.worker.calls.one_hop import OneHop
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import enter_sums, pool_of, register_ahead
 from gradsum.worker.data_parallel.hierarchical.communicators import (
@@ -49,24 +54,22 @@ from gradsum.worker.data_parallel.hierarchical.ranks import (
     group_by_machine,
     open_store,
 )
+from gradsum.worker.data_parallel.hierarchical.sum_in_flight import GRACE, ShardSink, SumInFlight
+from gradsum.worker.data_parallel.hierarchical.task_queue import TaskQueue
 from gradsum.worker.features.components import Component
-from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import Handle as NetworkHandle
-from gradsum.worker.protocol.rounds import Outcome
-from gradsum.worker.tensors.coder import Coder
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors import accelerators
 from gradsum.worker.tensors.host_buffers import Staging
-from gradsum.worker.tensors.sinks import Discard, TensorSink
-from gradsum.worker.tensors.staging import inbound_stream
+from gradsum.worker.tensors.lanes import lanes_of
+from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 
 if TYPE_CHECKING:
     from gradsum.worker.compat.c10d import Store
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
     from gradsum.worker.exchange.sole_use import Claim
-
-Prepare = Callable[[Coder, int], None]
-"""Sets up the coder of a sum; also gets the index of the first element that it encodes."""
 
 
 def sums_by_machine(client: Client, device: torch.device) -> TwoLevelSums | None:
@@ -80,10 +83,6 @@ def sums_by_machine(client: Client, device: torch.device) -> TwoLevelSums | None
     return sums_of(client, ranks, device)
 
 
-class _Owner:
-    """Holds the lease of a communicator for as long as its series lives."""
-
-
 def sums_of(
     client: Client,
     ranks: MachineRanks,
@@ -91,13 +90,9 @@ def sums_of(
     store: Store | None = None,
     route: str = "",
 ) -> TwoLevelSums:
-    """Set up hierarchical reduction among ``ranks``; see ``connect_machine``."""
-    if device.type == "cuda":
-        owner = _Owner()
-        machine = lease_communicator(client, ranks, device, store, owner)
-        sums = TwoLevelSums(client, machine, ranks, owner, route)
-    else:
-        sums = TwoLevelSums(client, connect_machine(client, ranks, device, store))
+    """Set up hierarchical reduction among ``ranks``; those of this machine must call this."""
+    sums = TwoLevelSums(client, ranks, device, store, route)
+    sums.connect()
     if client.session.elastic:
         client.features.add(sums)
     return sums
@@ -128,10 +123,8 @@ def begin_sum(
 
     In that case the caller must call ``sums.collect``. Do not access the tensor before ``finish``.
     """
-    if isinstance(sums, TwoLevelSums) and sums.supports(tensor):
-        return sums.sum_in_place(tensor, spec, average=average, priority=priority, prepare=prepare)
     if sums is not None and sums.supports(tensor):
-        return sums.sum_in_place(tensor, spec, average=average, priority=priority)
+        return sums.sum_in_place(tensor, spec, average=average, priority=priority, prepare=prepare)
     check_host_memory(client, [spec], tensor.device)
     (entry,) = enter_sums(client, [spec])
     if prepare is not None and entry.coder is not None:
@@ -149,46 +142,64 @@ class TwoLevelSums(Component):
     The ranks of a machine must agree on the order of starting them, and on that of collecting them.
 
     Args:
-        ranks: Replaces those of a ``machine`` that an earlier series of other machines has opened.
-        owner: Is kept alive with this series.
+        store: For the rendezvous. None is that of ``open_store``.
         route: The route of this rank's shards.
+        one_hop: Takes the plain shards that it accepts, in place of the servers.
+
+    Attributes:
+        waits: Whether ``collect`` blocks until the sums have arrived, unless ``claim`` holds.
+        claim: The result of ``claim_process``.
+        timeout: Replaces ``stall_timeout`` for later sums.
+        is_spread: Whether there are several machines. Otherwise no gradient reaches a server.
     """
 
     def __init__(
         self,
         client: Client,
-        machine: Collectives,
-        ranks: MachineRanks | None = None,
-        owner: object = None,
+        ranks: MachineRanks,
+        device: torch.device,
+        store: Store | None = None,
         route: str = "",
+        one_hop: OneHop | None = None,
     ) -> None:
-        self.waits = machine.ordered
-        """Whether ``collect`` blocks until the sums have arrived, unless ``claim`` holds."""
-        self.ranks = ranks or machine.ranks
+        self.ranks = ranks
+        self.local_rank = ranks.here.index(ranks.rank)
+        self.waits = device.type == "cuda"
         self.claim: Claim | None = None
-        """The result of ``claim_process``."""
         self.timeout: float | None = None
-        """Replaces ``stall_timeout`` for later sums."""
+        self.is_spread = len(ranks.rows) > 1
         self._client = client
-        self._machine = machine
-        self._owner = owner
-        self._policy = Policy(ranks=self.ranks.column, route=route or Policy().route)
-        self._pushes = OrderedStage(self._guarded(self._push))
-        self._results = OrderedStage(self._guarded(self._gather))
+        self._size = len(ranks.here)
+        self._device = device
+        self._lanes = lanes_of(device)
+        self._store = store
+        self._machine: Collectives | None = None
+        self._machine_device = device  # where the ranks of the machine sum
+        self._avoids_copies = device.type == "cuda"
+        self._divides_once = True  # otherwise the machines' mean is divided again, on the device
+        self._policy = Policy(ranks=ranks.column, route=route or Policy().route)
+        self._chunks = ChunkedSums(client, route, one_hop)
+        self._pushes = TaskQueue()
+        self._gathers = TaskQueue()
         self._begun: list[SumInFlight] = []
         self._open: set[SumInFlight] = set()
         self._follows_priorities = False
         self._postponed: weakref.WeakSet[SumInFlight] = weakref.WeakSet()
         self._failure: GradsumError | None = None
 
-    @property
-    def local_rank(self) -> int:
-        """This rank's index on its machine."""
-        return self._machine.local_rank
+    def connect(self) -> Collectives:
+        """Connect this machine's ranks, unless they are. All of them must be present."""
+        if self._machine is None:
+            where = self._client, self.ranks, self._machine_device, self._store
+            if self._avoids_copies:
+                self._machine = lease_communicator(*where, self)
+            else:
+                self._machine = connect_machine(*where)
+        return self._machine
 
     @property
     def postpones(self) -> bool:
-        """Whether ``collect`` leaves the all-gathers on GPUs to the completion thread."""
+        """Whether ``collect`` leaves the all-gathers on GPUs to a thread."""
         return self.claim is not None and self.claim.rival is None
 
     def claim_process(self) -> None:
@@ -196,7 +207,7 @@ class TwoLevelSums(Component):
 
         The ranks of a machine need not agree on this, since the order of their calls stays.
         """
-        self.claim = self._machine.claim_process(self._wait_for_gathers)
+        self.claim = self.connect().claim_process(self._wait_for_gathers)
         self._client.features.add(self)
 
     def agree_on_order(self, own: list[int]) -> list[int]:
@@ -222,8 +233,59 @@ class TwoLevelSums(Component):
             )
             raise self.fail(late) from None
 
+    # -- buffers and shards --------------------------------------------------------------------
+
     def supports(self, tensor: torch.Tensor) -> bool:
-        return can_reduce(tensor, self._machine.device)
+        return can_reduce(tensor, self._device)
+
+    def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
+        is_padded = self._needs_padding(spec)
+        shard = self._describe_shard(spec, is_padded)
+        if shard is None:
+            return []
+        return [shard] if is_padded else self._chunks.list_specs(shard)
+
+    def _needs_padding(self, spec: TensorSpec) -> bool:
+        return not self._avoids_copies or spec.wire != spec.dtype
+
+    def _measure_shard(self, length: int, is_padded: bool) -> int:
+        """Return the elements of each equal shard."""
+        return -(-length // self._size) if is_padded else self.ranks.measure_shard(length)
+
+    def _find_shard(self, length: int, is_padded: bool) -> slice:
+        """Return the real elements of this rank's shard."""
+        step = self._measure_shard(length, is_padded)
+        start = min(self.local_rank * step, length)
+        if self.local_rank == self._size - 1:
+            return slice(start, length)
+        return slice(start, min(start + step, length))
+
+    def _describe_shard(self, spec: TensorSpec, is_padded: bool) -> TensorSpec | None:
+        """Return the spec of this rank's shard, or None if it is not sent."""
+        shard = self._find_shard(spec.elements, is_padded)
+        if shard.start == shard.stop or not self.is_spread:
+            return None
+        name = f"{spec.name}/{self.local_rank}"
+        dtype = "float32" if is_padded and spec.dtype in HALVES else spec.dtype
+        return TensorSpec(name, dtype, spec.wire, (shard.stop - shard.start,), self._policy)
+
+    def allocate_padded(self, length: int, dtype: torch.dtype) -> torch.Tensor:
+        """Allocate a flat buffer of ``length`` elements, zero-padded to split into equal shards."""
+        wide = torch.float32 if SUMMABLE[dtype].wire in HALVES else dtype
+        padded = -(-length // self._size) * self._size
+        with torch.inference_mode(False), torch.no_grad():  # other threads write to it
+            flat = torch.empty(padded, dtype=wide, device=self._device)
+            flat[length:].zero_()
+        return flat
+
+    def truncate(self, flat: torch.Tensor, length: int) -> torch.Tensor:
+        """Shorten a flat buffer to ``length`` elements, zero-padded to split into equal shards."""
+        padded = -(-length // self._size) * self._size
+        with torch.no_grad():
+            flat[length:padded].zero_()
+        return flat[:padded]
+
+    # -- the first half: reduce and push -------------------------------------------------------
 
     def sum_in_place(
         self,
@@ -234,42 +296,21 @@ class TwoLevelSums(Component):
         priority: int,
         prepare: Prepare | None = None,
     ) -> Sum:
-        """Start reducing a dense tensor in place, through a padded flat copy if necessary."""
         length = tensor.numel()
-        own = SUMMABLE[tensor.dtype].wire
-        even = length % self._machine.size == 0
-        if even and tensor.is_contiguous() and not (own in HALVES or tensor.is_inference()):
+        is_padded = self._needs_padding(spec)
+        can_be_buffer = length % self._size == 0 and tensor.is_contiguous()
+        if not is_padded:
+            flat = flatten(tensor)
+        elif can_be_buffer and spec.dtype not in HALVES and not tensor.is_inference():
             flat = tensor.detach().view(-1)
         else:
             flat = self.allocate_padded(length, tensor.dtype)
             flat[:length].view(tensor.shape).copy_(tensor.detach())
-        pending = self.begin(
-            flat,
-            length,
-            spec.name,
-            average=average,
-            priority=priority,
-            wire=spec.wire,
-            prepare=prepare,
-        )
+        session = self._client.session
+        pending = SumInFlight(session, spec, flat, average, priority, is_padded=is_padded)
         pending.target = tensor
+        self._begin(pending, prepare)
         return Sum(tensor, pending, pending)
-
-    def allocate_padded(self, length: int, dtype: torch.dtype) -> torch.Tensor:
-        """Allocate a flat buffer of ``length`` elements, zero-padded to split into equal shards."""
-        wide = torch.float32 if SUMMABLE[dtype].wire in HALVES else dtype
-        padded = -(-length // self._machine.size) * self._machine.size
-        with torch.inference_mode(False), torch.no_grad():  # other threads write to it
-            flat = torch.empty(padded, dtype=wide, device=self._machine.device)
-            flat[length:].zero_()
-        return flat
-
-    def truncate(self, flat: torch.Tensor, length: int) -> torch.Tensor:
-        """Shorten a flat buffer to ``length`` elements, zero-padded to split into equal shards."""
-        padded = -(-length // self._machine.size) * self._machine.size
-        with torch.no_grad():
-            flat[length:padded].zero_()
-        return flat[:padded]
 
     def begin(
         self,
@@ -282,37 +323,129 @@ class TwoLevelSums(Component):
         wire: str,
         prepare: Prepare | None = None,
     ) -> SumInFlight:
-        """Start an in-place reduction of the first ``length`` elements of a flat buffer.
+        """Start an in-place reduction of the first ``length`` elements of a padded buffer.
 
         ``name`` is the same on all ranks, for one length and dtype. Call ``collect`` afterward.
         """
-        session = self._client.session
-        session.check()
+        spec = spec_of(name, flat[:length], Policy(), 1, wire)
+        pending = SumInFlight(self._client.session, spec, flat, average, priority, is_padded=True)
+        self._begin(pending, prepare)
+        return pending
+
+    def _begin(self, pending: SumInFlight, prepare: Prepare | None) -> None:
+        self._client.session.check()
         if self.claim is not None:
             self._wait_for_gathers()
         if self._failure is not None:
             raise self._failure.renew()
-        entry = self._entry(flat, length, name, wire)
-        size = self._machine.size
-        if prepare is not None and entry is not None and entry.coder is not None:
-            prepare(entry.coder, self.local_rank * flat.numel() // size)
-        exponent = (size - 1).bit_length() if wire in HALVES else 0
-        if exponent:
-            with torch.inference_mode():
-                flat.mul_(2.0**-exponent)
-        pending = SumInFlight(session, name, flat, length, entry, average, priority, exponent)
+        if self._lanes is not None:
+            self._lanes.require_no_capture(pending.name)
         pending.timeout = self.timeout
-        if self.timeout is not None:
-            self._machine.set_timeout(self.timeout)
-        if entry is not None:
-            pool_of(self._client, entry.spec).track(entry.spec, pending)
-        pending.reduction = self._machine.reduce(flat)
-        pending.reduced = pending.reduction.get_future()
+        shard = pending.shard_spec = self._describe_shard(pending.spec, pending.is_padded)
+        if shard is not None and pending.is_padded:
+            (pending.entry,) = enter_sums(self._client, [shard])
+            pool_of(self._client, shard).track(shard, pending)
+            if prepare is not None and pending.entry.coder is not None:
+                prepare(pending.entry.coder, self._find_shard(pending.spec.elements, True).start)
+        pending.start = self._record_event()
         self._open.add(pending)
         self._begun.append(pending)
-        self._pushes.add(pending)
-        self._after(pending.reduced, pending, lambda: self._pushes.mark_ready(pending))
-        return pending
+        try:
+            self._admit(pending)
+        except Exception as error:
+            if pending.is_padded and _lacks_memory_before_nccl(pending, error):
+                self._open.discard(self._begun.pop())  # the caller may try again
+                raise
+            failure = self._fail_sum(pending, error)
+            if failure is error:
+                raise
+            raise failure from error
+
+    def _admit(self, pending: SumInFlight) -> None:
+        """Launch the first half of a new sum."""
+        pending.is_launched = True
+        if self.waits:
+            self._reduce_and_push(pending)
+        else:
+            self._pushes.submit(partial(self._push_in_background, pending))
+
+    def _push_in_background(self, pending: SumInFlight) -> None:
+        try:
+            if self._failure is None:
+                self._reduce_and_push(pending)
+        except Exception as error:
+            self._fail_sum(pending, error)
+
+    def _reduce_and_push(self, pending: SumInFlight) -> None:
+        machine = self.connect()
+        machine.set_timeout(self._limit)
+        flat = pending.flat
+        is_scaled = pending.spec.wire in HALVES and (self._divides_once or pending.average)
+        exponent = (self._size - 1).bit_length() if is_scaled else 0
+        pending.divisor = (self._size if pending.average else 1) / 2.0**exponent
+        with self._follow(pending):
+            with torch.inference_mode():
+                if pending.is_widened and SUMMABLE[flat.dtype].wire in HALVES:
+                    self._reduce_widened(machine, pending, exponent)
+                else:
+                    step = self._measure_shard(pending.spec.elements, pending.is_padded)
+                    machine.reduce_in_place(flat.mul_(2.0**-exponent) if exponent else flat, step)
+            pending.mark_reduced(self._record_event())
+            if pending.shard_spec is not None:
+                self._push(pending, pending.shard_spec, exponent)
+        if self.waits and self.claim is None:
+            return
+        if pending.sent is None:
+            pending.mark_shard_summed()
+        else:
+            pending.sent.add_done_callback(pending.mark_shard_summed)
+
+    def _reduce_widened(self, machine: Collectives, pending: SumInFlight, exponent: int) -> None:
+        """Reduce-scatter 16-bit values in float32, without a copy of the whole tensor."""
+        flat, size, own = pending.flat, machine.size, machine.local_rank
+        even = self.ranks.measure_shard(flat.numel()) * size
+        columns = self.ranks.measure_shard(self._chunks.chunk_bytes // 4) or even
+        pieces = [*flat[:even].view(size, -1).split(columns, dim=1)] if even else []
+        if even < flat.numel():
+            pieces.append(flat[even:].view(1, -1))  # the last rank's
+        is_alone = not self.is_spread
+        for piece in pieces:
+            wide = piece.to(torch.float32, memory_format=torch.contiguous_format)
+            step = self.ranks.measure_shard(wide.numel())
+            machine.reduce_in_place(wide.mul_(2.0**-exponent).view(-1), step)
+            row = min(own, len(piece) - 1)
+            piece[row].copy_(divide(wide[row], pending.divisor if is_alone else 1.0))
+            del wide
+        if is_alone:
+            pending.divisor = 1.0
+
+    def _push(self, pending: SumInFlight, spec: TensorSpec, exponent: int) -> None:
+        """Start summing this rank's part of the machine's sum across machines."""
+        values = pending.flat[self._find_shard(pending.spec.elements, pending.is_padded)]
+        through = None
+        if self._divides_once:
+            through = partial(ShardSink, ranks=self._size, exponent=exponent)
+            pending.divisor = 1.0
+        if pending.entry is None:
+            start = partial(self._chunks.sum_in_place, values, spec)
+        else:
+            start = partial(pending.entry.sum, self._client.session, values, values)
+        pending.shard = start(average=pending.average, priority=pending.priority, through=through)
+        pending.sent = pending.shard.handle
+        if pending.is_padded and pending.timeout and isinstance(pending.sent, NetworkHandle):
+            pending.sent.set_timeout(pending.timeout)
+
+    def skip_sum(self, spec: TensorSpec, priority: int) -> None:
+        """Let other machines sum a padded buffer without this one, and wait for that."""
+        shard = self._describe_shard(spec, is_padded=True)
+        if shard is not None:
+            (entry,) = enter_sums(self._client, [shard])
+            entry.submit(self._client.session, None, Discard(), priority).wait()
+
+    # -- the second half: wait and gather ------------------------------------------------------
+
+    def last_bucket_started(self) -> None:
+        self.collect()
 
     def collect(self, *, last_first: bool = False) -> None:
         """Schedule the all-gathers of all started sums, in reverse order if ``last_first``.
@@ -325,39 +458,87 @@ class TwoLevelSums(Component):
             begun.sort(key=lambda pending: pending.priority)
         elif last_first:
             begun.reverse()
-        postpones = self.postpones
-        if postpones:
+        if self.waits and not self.postpones:
+            self._gather_all(begun, self._wait_for_shard)
+            return
+        if self.postpones:
             self._postponed = weakref.WeakSet(begun)
         for pending in begun:
-            # Without an entry no server is involved, and only this wait notices a missing rank.
-            if self.waits and (not postpones or pending.entry is None):
+            if self.waits and pending.sent is None:  # only this wait notices a missing rank
                 try:
-                    pending.wait_for_shard()
+                    pending.wait_for_reduction()
                 except GradsumError as error:
                     self.fail(error)
-                    return
-            self._results.add(pending)
-
-    def skip_sum(self, spec: TensorSpec, priority: int) -> None:
-        """Let a sum of other machines complete without this one, and wait for that."""
-        for shard in self.list_specs(spec):
-            (entry,) = enter_sums(self._client, [shard])
-            entry.submit(self._client.session, None, Discard(), priority).wait()
+            self._gathers.submit(partial(self._gather_all, [pending], self._wait_in_background))
 
     def discard(self) -> None:
         """Wait for the shards of all started sums, but do not gather them."""
-        begun = self._begun
-        self._begun = []
-        for pending in begun:
+        while self._begun:
+            pending = self._begun.pop(0)
             try:
-                pending.wait_for_shard()
+                self._wait_for_shard(pending)
             except GradsumError as error:
                 self.fail(error)
                 raise
             if pending.shard is not None:
                 pending.shard.finish()
-            self._results.forget(pending)
             self._open.discard(pending)
+
+    def _gather_all(self, begun: list[SumInFlight], wait: Callable[[SumInFlight], None]) -> None:
+        results = []
+        for pending in begun:
+            if self._failure is not None:  # which has ended all sums
+                return
+            try:
+                wait(pending)
+                results.append(self._gather(pending))
+            except Exception as error:
+                self._fail_sum(pending, error)
+                return
+        # Callbacks make the inbound lane wait for an all-gather, which NCCL runs after the last
+        # reduce-scatter. Any earlier, that would stop the uploads of the other shards.
+        for pending, result in zip(begun, results, strict=True):
+            self._open.discard(pending)
+            pending.end(result)
+
+    def _wait_for_shard(self, pending: SumInFlight, timeout: float | None = None) -> None:
+        if pending.sent is None:
+            pending.wait_for_reduction()
+            return
+        try:
+            pending.sent.wait(self._limit if timeout is None else timeout)
+        except StallTimeout:  # on a GPU the push waits for the machine's sum
+            if pending.shard is not None and not pending.is_reduced():
+                raise pending.timeout_error(self._limit) from None
+            raise
+
+    def _wait_in_background(self, pending: SumInFlight) -> None:
+        pending.wait_for_shard()  # the wait of a handle would count as that of a training thread
+        self._wait_for_shard(pending, 0.0)
+
+    def _gather(self, pending: SumInFlight) -> torch.futures.Future[Any]:
+        """Complete this rank's shard, launch the all-gather, and return a future of its end."""
+        devices: list[Any] = [] if self._lanes is None else [self._device]
+        result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+        is_replicated = pending.is_padded and self.connect().replicated
+        shard = self._find_shard(pending.spec.elements, pending.is_padded)
+        with self._follow(pending):
+            if pending.shard is not None:
+                pending.shard.finish()
+            with torch.inference_mode():
+                divide(pending.flat if is_replicated else pending.flat[shard], pending.divisor)
+            if not is_replicated:
+                self._fill_buffer(pending)
+            result.set_result(pending.flat)
+        return result
+
+    def _fill_buffer(self, pending: SumInFlight) -> None:
+        """Give the buffer of a sum the shards of the other ranks."""
+        machine = self.connect()
+        step = self._measure_shard(pending.spec.elements, pending.is_padded)
+        machine.gather_in_place(pending.flat, step)
+        if pending.is_padded:
+            machine.record_gather()
 
     def _wait_for_gathers(self) -> None:
         """Block until the all-gathers of all collected sums have been launched."""
@@ -377,11 +558,11 @@ class TwoLevelSums(Component):
             return
         self._wait_for_gathers()
         session = self._client.session
-        limit = session.settings.stall_timeout + _GRACE
+        limit = session.settings.stall_timeout + GRACE
         for _ in poll(limit):
             if self._failure is not None:
                 raise self._failure.renew()
-            if not self._machine.is_writing:
+            if not self.connect().is_writing:
                 return
             try:
                 session.check()
@@ -407,112 +588,31 @@ class TwoLevelSums(Component):
         for pending in self._open.difference(self._begun):
             pending.wait()
 
-    def list_specs(self, spec: TensorSpec) -> list[TensorSpec]:
-        """Return the spec of this rank's shard, if it is sent."""
-        return list(filter(None, [self.describe_shard(spec)]))
+    # -- streams -------------------------------------------------------------------------------
 
-    def describe_shard(self, spec: TensorSpec) -> TensorSpec | None:
-        """Return the spec of this rank's shard without padding, or None if it is not sent."""
-        length = -(-spec.elements // self._machine.size)
-        real = min(length, spec.elements - self.local_rank * length)
-        if real <= 0 or len(self._policy.ranks) == 1:
-            return None
-        dtype = "float32" if spec.dtype in HALVES else spec.dtype
-        return TensorSpec(f"{spec.name}/{self.local_rank}", dtype, spec.wire, (real,), self._policy)
+    @cached_property
+    def _stream(self) -> Any:
+        """The stream that waits for NCCL. On a lane its calls would delay the copies."""
+        return accelerators.get_module(self._device.type).Stream(self._device)
 
-    def _entry(self, flat: torch.Tensor, length: int, name: str, wire: str) -> Entry | None:
-        """Return the entry of this rank's shard of a buffer, or None if it is not sent."""
-        spec = self.describe_shard(spec_of(name, flat[:length], Policy(), 1, wire))
-        return None if spec is None else enter_sums(self._client, [spec])[0]
-
-    # -- steps, on any thread ------------------------------------------------------------------
-
-    def _push(self, pending: SumInFlight) -> None:
-        """Start summing this rank's part of the machine's sum across machines, on the servers."""
-        if pending.entry is None or pending.reduced is None:
-            self._mark_shard_summed(pending)
+    @contextmanager
+    def _follow(self, pending: SumInFlight) -> Iterator[None]:
+        """Run on that stream, behind the last event of a sum, if the device has streams."""
+        if self._lanes is None or pending.start is None:
+            yield
             return
-        pending.reduced.wait()  # done; makes a device's stream wait
-        shard = self._machine.shard(pending.flat)[: pending.entry.spec.shape[0]]
-        started = pending.shard = pending.entry.sum(
-            self._client.session,
-            shard,
-            shard,
-            average=pending.average,
-            priority=pending.priority,
-            through=lambda sink: ShardSink(sink, self._machine.size, pending.exponent),
-        )
-        if pending.timeout is not None and isinstance(started.handle, NetworkHandle):
-            started.handle.set_timeout(pending.timeout)
-        started.handle.add_done_callback(lambda: self._arrived(pending, started.handle))
+        with accelerators.use_stream(self._stream):
+            self._lanes.wait_event(pending.start, pending.flat)
+            yield
 
-    def _arrived(self, pending: SumInFlight, handle: Handle) -> None:
-        try:
-            handle.wait(0.0)
-        except StallTimeout as error:  # on a GPU the push waits for the machine's sum
-            limit = pending.timeout or self._client.session.settings.stall_timeout
-            self.fail(error if pending.is_reduced() else pending.timeout_error(limit))
-        except GradsumError as error:
-            self.fail(error)
-        else:
-            self._mark_shard_summed(pending)
+    def _record_event(self) -> Ready | None:
+        return None if self._lanes is None else self._lanes.record_event()
 
-    def _mark_shard_summed(self, pending: SumInFlight) -> None:
-        self._results.mark_ready(pending)
-        pending.mark_shard_summed()
-
-    def _gather(self, pending: SumInFlight) -> None:
-        """Start the all-gather of the globally summed shards within the machine."""
-        with inbound_stream(self._machine.device):
-            if pending.shard is not None:
-                pending.shard.finish()
-            elif pending.reduced is not None:  # there is no other machine, or nothing but padding
-                pending.reduced.wait()
-                shard = (
-                    pending.flat if self._machine.replicated else self._machine.shard(pending.flat)
-                )
-                divisor = (self._machine.size if pending.average else 1) / 2.0**pending.exponent
-                with torch.no_grad():  # given a Python number, a device would round twice
-                    shard.div_(torch.full_like(shard[:1], divisor))
-            if pending.reduced is not None and self._machine.replicated:
-                result = pending.reduced
-            else:
-                result = self._machine.gather(pending.flat)
-        self._after(result, pending, lambda: self._end(pending, result))
-
-    def _end(self, pending: SumInFlight, result: torch.futures.Future[Any] | GradsumError) -> None:
-        self._open.discard(pending)
-        pending.end(result)
+    @property
+    def _limit(self) -> float:
+        return self.timeout or self._client.session.settings.stall_timeout
 
     # -- errors --------------------------------------------------------------------------------
-
-    def _after(
-        self, done: torch.futures.Future[Any], pending: SumInFlight, step: Callable[[], None]
-    ) -> None:
-        """Call ``step`` when the local collective ``done`` succeeds, or fail all sums if not."""
-
-        def call(ended: torch.futures.Future[Any]) -> None:
-            try:
-                ended.value()
-            except Exception as error:
-                self.fail(self._convert_error(pending, error))
-            else:
-                step()
-
-        done.add_done_callback(call)
-
-    def _guarded(self, step: Callable[[SumInFlight], None]) -> Callable[[SumInFlight], None]:
-        """Wrap a background callback so that its exceptions fail all sums instead of being lost."""
-
-        def call(pending: SumInFlight) -> None:
-            try:
-                step(pending)
-            except GradsumError as error:
-                self.fail(error)
-            except Exception as error:
-                self.fail(self._convert_error(pending, error))
-
-        return call
 
     def fail(self, error: GradsumError) -> GradsumError:
         """Fail all pending sums with ``error``, and return it.
@@ -524,251 +624,45 @@ class TwoLevelSums(Component):
         # interrupt that kernel, so the sum must count as failed before the abort begins.
         for pending in list(self._postponed):
             pending.revoke(error)
-        if self.claim is not None:
-            self._machine.is_spoiled = True
-        self._machine.start_abort()
+        if self._machine is not None:
+            if self.claim is not None:
+                self._machine.is_spoiled = True
+            self._machine.start_abort()
         for pending in list(self._open):
-            self._end(pending, error)
+            self._open.discard(pending)
+            pending.end(error)
         return error
 
-    def _convert_error(self, pending: SumInFlight, error: Exception) -> GradsumError:
-        return convert_error(self._client.session, self._machine.ranks, pending.name, error)
+    def abort(self, error: GradsumError) -> None:
+        """Fail the pending and later sums, whose shards the session has abandoned. Any thread."""
+        self.fail(error)
+        self._chunks.abort(error)
 
-
-def convert_error(
-    session: Session, machines: MachineRanks, name: str, error: Exception
-) -> GradsumError:
-    """Convert a torch.distributed error to a GradsumError, preferring the job's own failure."""
-    try:
-        session.check()
-    except GradsumError as known:
-        return known
-    kind = StallTimeout if "imed out" in str(error) else PeerLost
-    ranks = f"rank {format_ranges(machines.here)}"
-    return kind(
-        f"tensor {name!r} was not summed inside the machine of {ranks}: {error}",
-        peer=ranks,
-        tensor=name,
-        hint="one of these workers has failed, or does not make the same calls: see its output",
-    )
-
-
-_POLL_INTERVAL: Final = 0.5
-"""The interval in seconds between checks for a job failure."""
-
-_REDUCTION_POLL_INTERVAL: Final = 1e-4
-"""The interval in seconds between queries of a kernel, for which torch has no timed wait."""
-
-_GRACE: Final = 2.0
-"""Seconds to wait beyond ``stall_timeout``, so that an error naming the missing ranks wins."""
-
-
-class SumInFlight:
-    """A handle to a pending sum that runs within each machine first, then across machines."""
-
-    def __init__(
-        self,
-        session: Session,
-        name: str,
-        flat: torch.Tensor,
-        length: int,
-        entry: Entry | None,
-        average: bool,
-        priority: int,
-        exponent: int,
-    ) -> None:
-        """Create the handle of a pending hierarchical reduction of ``flat``.
-
-        Args:
-            flat: A buffer whose first ``length`` elements are the tensor.
-            entry: The registered name of this rank's shard, or None if the shard is not sent.
-            exponent: The buffer has been divided by ``2**exponent``.
-        """
-        self.name = name
-        self.flat = flat
-        self.entry = entry
-        self.average = average
-        self.priority = priority
-        self.exponent = exponent
-        self.timeout: float | None = None
-        """Replaces ``stall_timeout``."""
-        self.target: torch.Tensor | None = None
-        """The tensor to copy the result to; None if it stays in ``flat``."""
-        self.reduction: torch.distributed.Work | None = None
-        """The collective that sums this rank's shard inside the machine."""
-        self.reduced: torch.futures.Future[Any] | None = None
-        """The future of ``reduction``. On a GPU it completes once the kernel is enqueued."""
-        self.shard: Sum | None = None
-        """The pending sum of this rank's shard across machines."""
-        self._session = session
-        self._length = length
-        self._result: torch.futures.Future[Any] | None = None
-        self._error: GradsumError | None = None
-        self._shard_summed = threading.Event()
-        self._done = threading.Event()
-        self._calls: deque[Callable[[], None]] = deque()
-
-    def end(self, result: torch.futures.Future[Any] | GradsumError) -> None:
-        """Complete the handle with a result or an error and run its callbacks, at most once."""
-        if self._done.is_set():
-            return
-        if isinstance(result, GradsumError):
-            self._error = result
-        else:
-            self._result = result
-        self._shard_summed.set()
-        self._done.set()
-        self._run_callbacks()
-
-    def revoke(self, error: GradsumError) -> None:
-        """Make ``wait`` raise ``error``, even if the handle has completed with a result."""
-        self._error = self._error or error
-
-    def mark_shard_summed(self) -> None:
-        """Wake this process's threads that are blocked in ``wait_for_shard``. Nothing is sent."""
-        self._shard_summed.set()
-
-    def wait_for_shard(self) -> None:
-        """Block until this rank's part of the tensor is summed across machines, or the sum fails.
-
-        Raises the same errors as ``wait``.
-        """
-        self._wait_for(self._shard_summed.wait, None)
-        if self.entry is None:
-            self.wait_for_reduction()
-
-    def wait_for_reduction(self) -> None:
-        """Block until the machine's ranks have summed, where no server's answer proves that.
-
-        Otherwise a missing one would block the device until NCCL's watchdog terminates the process.
-        """
-        self._wait_for(self._poll_reduction, None)
-
-    def _poll_reduction(self, seconds: float) -> bool:
-        for _ in poll(seconds, _REDUCTION_POLL_INTERVAL):
-            if self.is_reduced() or self._error is not None:
-                return True
-        return False
-
-    def done(self) -> bool:
-        """Return whether ``wait`` would return or raise without blocking."""
-        return self._done.is_set()
-
-    def add_done_callback(self, call: Callable[[], None]) -> None:
-        """Register a callback to run when the reduction completes or fails."""
-        self._calls.append(call)
-        if self._done.is_set():
-            self._run_callbacks()
-
-    def _run_callbacks(self) -> None:
-        """Run each pending callback exactly once, even if two threads call this concurrently."""
-        while self._calls:
-            try:
-                call = self._calls.popleft()
-            except IndexError:
-                return
-            call()
-
-    def wait(self, timeout: float | None = None) -> Outcome:
-        """Block until the reduction completes. Raise its error if it failed, or StallTimeout."""
-        self._wait_for(self._done.wait, timeout)
-        return Outcome(True, self._session.size)
-
-    def _wait_for(self, wait: Callable[[float], bool], timeout: float | None) -> None:
-        stall_timeout = self.timeout or self._session.settings.stall_timeout
-        limit = stall_timeout + _GRACE if timeout is None else timeout
-        deadline = time.monotonic() + limit
-        while not wait(max(0.0, min(_POLL_INTERVAL, deadline - time.monotonic()))):
-            self._session.check()
-            if time.monotonic() >= deadline:
-                raise self.timeout_error(limit)
-        if self._error is not None:
-            raise self._error.renew()
-
-    def is_reduced(self) -> bool:
-        """Return whether the sum inside the machine has completed, also on the device."""
-        return self.reduction is not None and self.reduction.is_completed()
-
-    def timeout_error(self, seconds: float) -> StallTimeout:
-        """Build a StallTimeout that says whether a local worker or another machine is late."""
-        return StallTimeout(
-            f"tensor {self.name!r} is not summed after {seconds:g} s: waiting for "
-            + ("other machines" if self.is_reduced() else "a worker of this machine"),
-            tensor=self.name,
-            hint="all ranks must sum the same tensors in the same order: look for a step "
-            "that only some of them make; gradsum status shows who is missing",
+    def _fail_sum(self, failed: SumInFlight, error: Exception) -> GradsumError:
+        """Like ``fail``. An error of torch.distributed yields to the job's own failure."""
+        if isinstance(error, GradsumError):
+            return self.fail(error)
+        try:
+            self._client.session.check()
+        except GradsumError as known:
+            return self.fail(known)
+        kind = StallTimeout if "imed out" in str(error) else PeerLost
+        ranks = f"rank {format_ranges(self.ranks.here)}"
+        converted = kind(
+            f"tensor {failed.name!r} was not summed inside the machine of {ranks}: {error}",
+            peer=ranks,
+            tensor=failed.name,
+            hint="one of these workers has failed, or does not make the same calls: see its output",
         )
-
-    def finish(self) -> torch.Tensor:
-        """Return the tensor that holds the sum. Call it after ``wait``."""
-        if self._result is not None:
-            self._result.wait()  # makes the caller's stream wait, if there is one
-            if self.target is not None:  # otherwise more streams may read ``flat`` later
-                self._result = None
-                with torch.inference_mode():
-                    self.target.copy_(self.flat[: self._length].view(self.target.shape))
-        return self.flat[: self._length] if self.target is None else self.target
+        return self.fail(converted)
 
 
-class ShardSink:
-    """Corrects the divisor and scale of a sum over machines, so that its mean is over all ranks."""
-
-    average = False  # the service must not divide, since it counts machines
-
-    def __init__(self, sink: TensorSink, ranks: int, exponent: int) -> None:
-        """Wrap ``sink`` so that it receives a shard's mean over all ranks.
-
-        ``ranks`` is the number of ranks per machine. The shard was divided by ``2**exponent``
-        before it was summed.
-        """
-        self._sink = sink
-        self._ranks = ranks
-        self._exponent = exponent
-
-    @property
-    def needs_completion(self) -> bool:
-        """Whether the wrapped sink has work left when all pieces have been written."""
-        return self._sink.needs_completion
-
-    def write(
-        self, offset: int, payload: memoryview, members: int, exponent: int
-    ) -> Callable[[], None] | None:
-        """Write one slice of a shard that has been summed over ``members`` machines."""
-        return self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
-
-    def mark_complete(self) -> None:
-        """Notify the wrapped sink that all pieces have been written."""
-        self._sink.mark_complete()
+def _lacks_memory_before_nccl(pending: SumInFlight, error: Exception) -> bool:
+    return isinstance(error, torch.OutOfMemoryError) and not pending.has_summed
 
 
-class OrderedStage:
-    """Runs a callback on each pending reduction once it is ready, strictly in the order added."""
-
-    def __init__(self, step: Callable[[SumInFlight], None]) -> None:
-        self._step = step
-        self._queue: deque[SumInFlight] = deque()
-        self._ready: set[SumInFlight] = set()
-        self._lock = threading.RLock()
-
-    def add(self, pending: SumInFlight) -> None:
-        """Append a sum to the processing order."""
-        with self._lock:
-            self._queue.append(pending)
-            self._advance()
-
-    def mark_ready(self, pending: SumInFlight) -> None:
-        """Mark a sum as ready, and run the callback on all that are due. May precede ``add``."""
-        with self._lock:
-            self._ready.add(pending)
-            self._advance()
-
-    def forget(self, pending: SumInFlight) -> None:
-        """Drop a sum that is ready, and will not be added."""
-        with self._lock:
-            self._ready.discard(pending)
-
-    def _advance(self) -> None:
-        while self._queue and self._queue[0] in self._ready:
-            pending = self._queue.popleft()
-            self._ready.remove(pending)
-            self._step(pending)
+def divide(values: torch.Tensor, divisor: float) -> torch.Tensor:
+    """Divide in place."""
+    if divisor == 1 or not values.numel():
+        return values
+    return values.div_(torch.full_like(values[:1], divisor))  # by a number, a device rounds twice

@@ -9,7 +9,7 @@ Nothing is known about the script, so no rank launches an NCCL call that another
 - If all ranks are there and have no obstacle, they begin the remaining buckets and gather.
 - Otherwise they drop the shards that have been sent. Each rank sends its buckets whole, through
   the relay, in this window and the later ones. After ``join()`` the ranks start afresh.
-- With ``cross_barrier``, the completion thread launches the all-gathers. It is an obstacle if
+- With ``cross_barrier``, a thread launches the all-gathers. It is an obstacle if
   another communicator has ended the claim that permits this (exchange/sole_use.py).
 
 Buckets begin in one order, so one that completes late would hold back all behind it. They

@@ -16,10 +16,9 @@ from gradsum.proto.dtypes import numbers_of
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.entry import Prepare, Sum
+from gradsum.worker.data_parallel.hierarchical.sum_in_flight import SumInFlight
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
-    Prepare,
-    SumInFlight,
     TwoLevelSums,
     begin_sum,
 )
