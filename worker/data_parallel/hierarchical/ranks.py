@@ -1,4 +1,4 @@
-"""Which ranks share a machine, for ``GRADSUM_LOCAL=group``.
+"""Which ranks share a machine, and how they are found for ``GRADSUM_LOCAL=group``.
 
 The ranks tell each other where they run, so this does not depend on what a launcher has set. All
 ranks see the same data and reach the same result. Rules:
