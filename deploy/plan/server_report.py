@@ -95,4 +95,4 @@ def _describe_crossing(found: Comparison, row: ServerRow, seconds: float) -> Ite
     yield from wrap(text)
     yield "The script needs gradsum.DistributedOptimizer(..., cross_barrier=True) in place of DDP."
     if found.inputs.machines.gpus > 1:
-        yield "It must have no process group, and the launcher needs --local group --nonblocking."
+        yield "It must have no process group, and the launcher needs --nonblocking."

@@ -163,7 +163,7 @@ def test_crossing_hides_at_most_one_forward_pass(output):
     assert find_saving(f"{BERT} --workers 4 --micro-batches 4") == pytest.approx(0.1 / 12)
     assert plan(f"{VGG} --compute-ms 2s --servers 0").servers.rows[0].crossing_seconds == 2
     text = join_lines(output(f"{VGG} --compute-ms 170 --servers 4"))
-    assert "to 170 ms at best" in text and "--local group --nonblocking" in text
+    assert "to 170 ms at best" in text and "launcher needs --nonblocking" in text
     assert "cross_barrier" not in output("--strategy hsdp --parameters 1B --workers 4 --servers 4")
 
 

@@ -56,7 +56,7 @@ from gradsum.worker.data_parallel.optimizer.machine_buckets import (
     assign_in_order,
 )
 from gradsum.worker.data_parallel.optimizer.machine_pushes import BucketPushes, reduction_error
-from gradsum.worker.data_parallel.optimizer.parameters import Tracked
+from gradsum.worker.data_parallel.optimizer.parameters import GradientRound, Tracked
 from gradsum.worker.data_parallel.optimizer.window import WindowEnd
 from gradsum.worker.data_parallel.slow_paths import explain_relay
 from gradsum.worker.tensors.wire_bytes import spec_of
@@ -96,6 +96,7 @@ class GpuPushes(BucketPushes):
         self._obstacle: Obstacle | None = None  # one of _LASTING
         self._pushed: list[int] = []  # the gradients of this window, in their order
         self._watched_pass = -1
+        self._is_arranged = False
         self._is_interrupted = False  # stays true if an error leaves a window half closed
         self._is_needed: list[int] = []  # by bucket: whether any rank has one of its gradients
         self._is_sent: list[int] = []  # by bucket: whether any rank has begun it before the call
@@ -190,6 +191,14 @@ class GpuPushes(BucketPushes):
 
     # -- the end of a window -------------------------------------------------------------------
 
+    def end(self, end: WindowEnd) -> list[GradientRound]:
+        self._arrange_first_window(end)
+        return super().end(end)
+
+    def drop(self, end: WindowEnd) -> list[GradientRound]:
+        self._arrange_first_window(end)
+        return super().drop(end)
+
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         self._require_intact()
         self._is_interrupted = True
@@ -206,7 +215,7 @@ class GpuPushes(BucketPushes):
         super()._declare_absent(end, wanted=wanted)
         pushed = self._pushed
         self._pushed = []
-        if obstacle is not _JOINED and end.version.bit_count() == 1:
+        if end.version > 1 and end.version.bit_count() == 1:
             self._follow_order(pushed)
         self._is_interrupted = False
 
@@ -308,16 +317,24 @@ class GpuPushes(BucketPushes):
 
     # -- the order of the buckets --------------------------------------------------------------
 
+    def _arrange_first_window(self, end: WindowEnd) -> None:
+        """Find the order before the first push, so that a resumed run rounds like the first one."""
+        if end.version == 1 and not self._is_arranged:
+            self._is_arranged = True
+            self._follow_order(end.push)
+
     def _follow_order(self, pushed: list[int]) -> None:
-        """Assign the buckets anew, by the order in which all ranks have pushed in this window."""
+        """Assign the buckets anew, by the order of each rank's gradients in this window."""
         members = sorted(self._positions, key=lambda index: -self._tracked[index].key)
         own = {index: place for place, index in enumerate(pushed)}
-        users, places = self._add_up(
+        ranks, users, places = self._add_up(
             "order of the gradients",
+            [1],
             [index in own for index in members],
             [own.get(index, 0) for index in members],
         )
-        if not any(users):  # the window was discarded
+        # A rank in join() would not learn the result, and a discarded window may show no order.
+        if ranks[0] < self._session.size or not any(users):
             return
         # Three parts: the gradients of all ranks, those of some, and those of none.
         keys = {
