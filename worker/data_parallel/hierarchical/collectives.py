@@ -173,8 +173,7 @@ class Collectives(Resource):
     def reduce_in_place(self, flat: torch.Tensor, step: int) -> None:
         """Reduce-scatter a tensor of any length, and make the current stream wait for that.
 
-        The elements behind the shards of ``step`` elements are summed
-        on all ranks. Gloo blocks the host.
+        Each shard has ``step`` elements, and all ranks sum the rest. Gloo blocks the host.
         """
         even = step * self.size
         with self._stage(flat) as values:
