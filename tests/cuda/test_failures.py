@@ -12,6 +12,7 @@ pytestmark = pytest.mark.long
 
 WAYS = {  # the other machine waits in the service, in NCCL, or in the exchange
     "ddp": ("failures.ddp", ""),
+    "optimizer": ("failures.optimizer", ""),
     "fsdp2": ("failures.fsdp2", ""),
     "carried": ("failures.fsdp2", ""),
 }
