@@ -20,6 +20,7 @@ CASES = {
     "different_layers": (ONE, [0, 4, 1, 4]),
     "missing_batch": (ONE, None),
     "discarded_pass": ([1, 2, 2, 2], None),
+    "early_discard": (None, None),
     "unexpected_pass": ([1, 1, 2, 1], [0, 4, 4, 0]),
     "two_optimizers": (None, None),
     "joined": ([2, 2, 1, 1, 1, 2, 2, 1, 1, 1], None),

@@ -200,6 +200,24 @@ def discarded_pass():
     return Discarding().run()
 
 
+def early_discard():
+    """Rank 1 discards a bad batch before it tells the others, which then discard theirs."""
+
+    class Discarding(Script):
+        def list_skipped(self, step, rank):
+            return (3,) if (step, rank) == (STEPS + 2, 1) else ()  # its machine sends fewer shards
+
+        def backward(self, step):
+            super().backward(step + STEPS)
+            if RANK == 1:
+                self.optimizer.zero_grad()
+            gradsum.barrier()
+            self.optimizer.zero_grad()
+            super().backward(step)
+
+    return Discarding().run()
+
+
 def unexpected_pass():
     class Twice(Script):
         def backward(self, step):

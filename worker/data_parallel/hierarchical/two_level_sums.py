@@ -57,6 +57,7 @@ from gradsum.worker.data_parallel.hierarchical.ranks import (
 from gradsum.worker.data_parallel.hierarchical.sum_in_flight import GRACE, ShardSink, SumInFlight
 from gradsum.worker.data_parallel.hierarchical.task_queue import TaskQueue
 from gradsum.worker.features.components import Component
+from gradsum.worker.interfaces import Handle
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import Handle as NetworkHandle
 from gradsum.worker.protocol.rounds import Ready
@@ -134,6 +135,12 @@ def begin_sum(
     )
     pool_of(client, spec).track(spec, started.handle)
     return started
+
+
+def skip_sum(client: Client, spec: TensorSpec, priority: int) -> Handle:
+    """Let the other ranks sum a tensor without this one."""
+    (entry,) = enter_sums(client, [spec])
+    return entry.submit(client.session, None, Discard(), priority)
 
 
 class TwoLevelSums(Component):
@@ -435,12 +442,10 @@ class TwoLevelSums(Component):
         if pending.is_padded and pending.timeout and isinstance(pending.sent, NetworkHandle):
             pending.sent.set_timeout(pending.timeout)
 
-    def skip_sum(self, spec: TensorSpec, priority: int) -> None:
-        """Let other machines sum a padded buffer without this one, and wait for that."""
+    def skip_sum(self, spec: TensorSpec, priority: int) -> Handle | None:
+        """Let other machines sum a padded buffer without this one. Return the shard's handle."""
         shard = self._describe_shard(spec, is_padded=True)
-        if shard is not None:
-            (entry,) = enter_sums(self._client, [shard])
-            entry.submit(self._client.session, None, Discard(), priority).wait()
+        return None if shard is None else skip_sum(self._client, shard, priority)
 
     # -- the second half: wait and gather ------------------------------------------------------
 

@@ -91,11 +91,12 @@ class DiscardCheck:
             except GradsumError:
                 return  # the job is over
             if not equal:
-                self._session.fail(_discard_mismatch(self._session.rank, self._group, window))
+                self._session.fail(discard_mismatch(self._session.rank, self._group, window))
             return
 
 
-def _discard_mismatch(rank: int, group: str, window: int) -> MismatchError:
+def discard_mismatch(rank: int, group: str, window: int) -> MismatchError:
+    """Build the error for a rank that has discarded a window alone."""
     return MismatchError(
         f"weights differ between ranks: zero_grad() on rank {rank} discarded gradients of "
         f"{group!r} (window {window}) that other ranks have used in their step()",

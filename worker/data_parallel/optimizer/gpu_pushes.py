@@ -9,12 +9,16 @@ Nothing is known about the script, so no rank launches an NCCL call that another
 - If all ranks are there and have no obstacle, they begin the remaining buckets and gather.
 - Otherwise they drop the shards that have been sent. Each rank sends its buckets whole, through
   the relay, in this window and the later ones. After ``join()`` the ranks start afresh.
+- A window that ``zero_grad()`` discards is *abandoned* without any wait, since the other ranks may
+  first wait for this one in another call. The rank declares the remaining buckets ABSENT, and
+  answers the roll call like one in ``join()``. It reads the result in its next window.
 - With ``cross_barrier``, a thread launches the all-gathers. It is an obstacle if
   another communicator has ended the claim that permits this (exchange/sole_use.py).
 
 Buckets begin in one order, so one that completes late would hold back all behind it. They
 therefore follow the order in which the ranks have completed their gradients, and gradients that
-some ranks lacked come last. The ranks compare that in the windows 1, 2, 4, 8 and so on.
+some ranks lacked come last. The ranks compare that in the windows 1, 2, 4, 8 and so on, or
+in the next one that is not discarded.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.scheduler.plan.policy import Policy, make_shard_route
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
+from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.reservations import declare_gradients
 from gradsum.worker.compat.autograd import call_after_backward, get_backward_id, get_running_node
@@ -40,8 +45,14 @@ from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.data_parallel.compression_state import CompressionState
 from gradsum.worker.data_parallel.hierarchical.choice import announce_gpu_sums
 from gradsum.worker.data_parallel.hierarchical.ranks import SHARD_UNIT, can_reduce
-from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums, sums_of
+from gradsum.worker.data_parallel.hierarchical.sum_in_flight import SumInFlight
+from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
+    TwoLevelSums,
+    skip_sum,
+    sums_of,
+)
 from gradsum.worker.data_parallel.hierarchical.unseen_groups import count_job_calls
+from gradsum.worker.data_parallel.optimizer.divergence_checks import discard_mismatch
 from gradsum.worker.data_parallel.optimizer.gpu_choice import (
     CROSSING,
     FULL_GPU,
@@ -65,6 +76,7 @@ log = logging.getLogger(__name__)
 
 _JOINED: Final = Obstacle("a rank has called join()", "give all ranks the same number of batches")
 _LASTING: Final = (CROSSING, FULL_GPU, OTHER_CALLS, NO_CONNECTION)
+_ORDER: Final = "order of the gradients"
 _CALL_MODULUS: Final = 1 << 20  # keeps the sum of the counts' squares within 64 bits
 
 
@@ -97,6 +109,10 @@ class GpuPushes(BucketPushes):
         self._pushed: list[int] = []  # the gradients of this window, in their order
         self._watched_pass = -1
         self._is_arranged = False
+        self._last_called: int | None = 0  # the last window not abandoned; None after join()
+        self._abandoned = 0  # the last abandoned window
+        self._unread_roll: Sum | None = None  # of that window
+        self._leftovers: list[Sum] = []  # the buckets that were begun in it
         self._is_interrupted = False  # stays true if an error leaves a window half closed
         self._is_needed: list[int] = []  # by bucket: whether any rank has one of its gradients
         self._is_sent: list[int] = []  # by bucket: whether any rank has begun it before the call
@@ -117,6 +133,8 @@ class GpuPushes(BucketPushes):
 
     def catch_up(self) -> None:
         self._path = _Path.UNKNOWN
+        self._last_called = None
+        self._unread_roll = None
 
     def confirm_sums(self) -> None:
         if self._sums is not None:
@@ -136,6 +154,7 @@ class GpuPushes(BucketPushes):
     def _begin_complete(self, version: int) -> None:
         if self._is_closing or self._path is _Path.UNKNOWN:
             return
+        self._release_leftovers()
         if self._path is _Path.GPUS and self._watched_pass != get_backward_id():
             self._watched_pass = get_backward_id()
             call_after_backward(partial(self._end_pass, version))
@@ -199,10 +218,67 @@ class GpuPushes(BucketPushes):
         self._arrange_first_window(end)
         return super().drop(end)
 
+    def abandon(self, end: WindowEnd) -> None:
+        self._release_leftovers()
+        self._abandoned = end.version
+        if end.version == 1:
+            self._start_sum(_ORDER, [0] * (1 + 2 * len(self._positions)))
+        bucketed = {self._tracked[index] for index in self._positions}
+        self._open_rounds[:] = [each for each in self._open_rounds if each.tracked not in bucketed]
+        super().drop(end)
+
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         self._require_intact()
         self._is_interrupted = True
+        self._release_leftovers()
         self._machine.meetings.cancel(end.version)
+        if end.version == self._abandoned:
+            self._declare_singles_absent(end, wanted=False)
+            self._abandon_buckets()
+        else:
+            self._close_buckets(end, wanted=wanted)
+        self._pushed = []
+        self._is_interrupted = False
+
+    def _abandon_buckets(self) -> None:
+        """Complete the sums that other ranks may have begun, without waiting for anything."""
+        # A rank that steps instead must complete all sums that this one has declared ABSENT.
+        count = len(self._buckets)
+        answer = [0], [0, 0], [0] * len(_LASTING), [1] * count, [1] * count
+        self._unread_roll = self._start_sum(self._roll_name, *answer)
+        for number in range(self._begun, len(self._buckets)):
+            spec = self._buckets[number].spec
+            if self._path is _Path.WHOLE:
+                skip_sum(self._client, spec, self._find_priority(number))
+            elif self._path is _Path.GPUS and self._sums is not None:
+                self._sums.skip_sum(spec, self._find_priority(number))
+        self._leftovers = [round_.sum for round_ in self._rounds if round_.sum is not None]
+        self._renew_rounds()
+
+    def _release_leftovers(self) -> None:
+        """Wait for the buckets of an abandoned window, and free them.
+
+        Call this before any meeting of a later window. That meeting erases the record of the
+        earlier ones, which a neighbor is known to have read only once it has launched their sums.
+        """
+        if self._unread_roll is not None:
+            self._unread_roll.handle.wait()
+            if self._unread_roll.finish()[0]:  # the ranks that have kept the window
+                error = discard_mismatch(self._session.rank, self._group, self._abandoned)
+                self._session.fail(error)
+                raise error
+            self._unread_roll = None
+        if not self._leftovers:
+            return
+        if self._sums is not None:
+            self._sums.discard()
+        for started in self._leftovers:
+            if not isinstance(started.handle, SumInFlight):
+                started.handle.wait()
+                started.finish()  # else a copy to the device could land in freed memory
+        self._leftovers = []
+
+    def _close_buckets(self, end: WindowEnd, *, wanted: bool) -> None:
         obstacle = self._call_roll()
         if obstacle is None and self._sums is None:
             self._connect()
@@ -213,11 +289,10 @@ class GpuPushes(BucketPushes):
             self._path = _Path.GPUS
             announce_gpu_sums(self._client, self._machine.ranks)
         super()._declare_absent(end, wanted=wanted)
-        pushed = self._pushed
-        self._pushed = []
-        if end.version > 1 and end.version.bit_count() == 1:
-            self._follow_order(pushed)
-        self._is_interrupted = False
+        last = end.version - 1 if self._last_called is None else self._last_called
+        self._last_called = end.version
+        if end.version > 1 and last.bit_length() < end.version.bit_length():
+            self._follow_order(self._pushed)
 
     def _require_intact(self) -> None:
         if self._is_interrupted:
@@ -243,6 +318,10 @@ class GpuPushes(BucketPushes):
         if sums is not None:
             sums.collect(last_first=self.delays)
 
+    @property
+    def _roll_name(self) -> str:
+        return f"step with {len(self._buckets)} buckets"
+
     def _call_roll(self) -> Obstacle | None:
         """Wait for all ranks that have not called ``join()``, and return the job's obstacle."""
         calls = self._count_calls()
@@ -255,7 +334,7 @@ class GpuPushes(BucketPushes):
             self._obstacle = self._obstacle or CROSSING
         count = len(self._rounds)
         ranks, sums, objections, self._is_needed, self._is_sent = self._add_up(
-            f"step with {count} buckets",
+            self._roll_name,
             [1],
             [calls, calls * calls],
             [self._obstacle is each for each in _LASTING],
@@ -277,12 +356,15 @@ class GpuPushes(BucketPushes):
 
     def _add_up(self, what: str, *rows: Sequence[int]) -> list[list[int]]:
         """Return the sums of some lists over all ranks."""
+        started = self._start_sum(what, *rows)
+        started.handle.wait()
+        return [part.tolist() for part in started.finish().split([len(row) for row in rows])]
+
+    def _start_sum(self, what: str, *rows: Sequence[int]) -> Sum:
         values = torch.tensor([n for row in rows for n in row], dtype=torch.int64, device="cpu")
         (entry,) = self._client.enter([spec_of(f"{self._group}/{what}", values, Policy())])
         entry.is_check = True
-        started = entry.sum(self._session, values, values, average=False, priority=HIGHEST_PRIORITY)
-        started.handle.wait()
-        return [part.tolist() for part in started.finish().split([len(row) for row in rows])]
+        return entry.sum(self._session, values, values, average=False, priority=HIGHEST_PRIORITY)
 
     def _connect(self) -> None:
         machine = self._machine
@@ -306,8 +388,11 @@ class GpuPushes(BucketPushes):
         if self._sums is not None and self._path is _Path.GPUS:
             # Other machines may have sent more shards than this one, and wait for their sums.
             for number in range(self._begun, len(self._buckets)):
-                if self._is_sent[number]:
-                    self._sums.skip_sum(self._buckets[number].spec, self._find_priority(number))
+                if not self._is_sent[number]:
+                    continue
+                spec = self._buckets[number].spec
+                if handle := self._sums.skip_sum(spec, self._find_priority(number)):
+                    handle.wait()
             self._sums.discard()
             self._begun = 0
             with suppress(UsageError):  # then each rank sends to the servers
@@ -328,7 +413,7 @@ class GpuPushes(BucketPushes):
         members = sorted(self._positions, key=lambda index: -self._tracked[index].key)
         own = {index: place for place, index in enumerate(pushed)}
         ranks, users, places = self._add_up(
-            "order of the gradients",
+            _ORDER,
             [1],
             [index in own for index in members],
             [own.get(index, 0) for index in members],

@@ -235,6 +235,10 @@ class Pushes:
         self._compression.discard(tracked.parameter for tracked in self._tracked)
         return rounds
 
+    def abandon(self, end: WindowEnd) -> None:
+        """Like ``drop``, if nothing reads the reductions. Other ranks may do this much later."""
+        self.drop(end)
+
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         for index in end.absent:
             tracked = self._tracked[index]

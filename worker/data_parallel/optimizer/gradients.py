@@ -584,8 +584,10 @@ class Gradients(Component):
         first = self._window.first_window()
         end = self._window.close([])
         self._report_first_window(first)
-        self.checks.abstain(self.windows)
-        self._pushes.drop(end)
+        # join() would wait for this ballot, while a rank in synchronize() waits for join().
+        if not isinstance(self._pushes, GpuPushes):
+            self.checks.abstain(self.windows)
+        self._pushes.abandon(end)
 
     def mark_step(self) -> None:
         """Record the end of an optimizer step, so that the next one synchronizes again."""

@@ -124,15 +124,22 @@ class BucketPushes(Pushes, ABC):
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         """End the window. This rank contributes nothing for gradients that it did not compute."""
-        alone = [index for index in end.absent if index not in self._positions]
-        super()._declare_absent(end._replace(absent=alone), wanted=wanted)
-        if self._has_clock and self._clock is not None:
-            self._session.submit(self._clock.key, end.version, None, Discard())
+        self._declare_singles_absent(end, wanted=wanted)
         skipped = set(filter(self._is_skipped, range(len(self._buckets))))
         for index in end.absent:
             if index in self._positions and self._positions[index].bucket not in skipped:
                 self._enter(index, None, wanted=wanted)
         self._begin_rest()
+        self._renew_rounds()
+
+    def _declare_singles_absent(self, end: WindowEnd, *, wanted: bool) -> None:
+        """End the window for the clock, and for the gradients that have no bucket."""
+        alone = [index for index in end.absent if index not in self._positions]
+        super()._declare_absent(end._replace(absent=alone), wanted=wanted)
+        if self._has_clock and self._clock is not None:
+            self._session.submit(self._clock.key, end.version, None, Discard())
+
+    def _renew_rounds(self) -> None:
         self._begun = 0
         self._rounds = [BucketRound(bucket) for bucket in self._buckets]
 
