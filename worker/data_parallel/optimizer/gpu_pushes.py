@@ -33,7 +33,7 @@ from typing import Final
 
 import torch
 
-from gradsum.errors import GradsumError, UsageError
+from gradsum.errors import GradsumError, StallTimeout, UsageError
 from gradsum.scheduler.plan.policy import Policy, make_shard_route
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
@@ -76,6 +76,10 @@ log = logging.getLogger(__name__)
 
 _JOINED: Final = Obstacle("a rank has called join()", "give all ranks the same number of batches")
 _LASTING: Final = (CROSSING, FULL_GPU, OTHER_CALLS, NO_CONNECTION)
+_SAME_PLACE: Final = (
+    "all ranks must reach step() or synchronize() before any of them waits in a later collective; "
+    "if only some call synchronize() there, set GRADSUM_LOCAL=relay for all workers"
+)
 _ORDER: Final = "order of the gradients"
 _CALL_MODULUS: Final = 1 << 20  # keeps the sum of the counts' squares within 64 bits
 
@@ -357,7 +361,11 @@ class GpuPushes(BucketPushes):
     def _add_up(self, what: str, *rows: Sequence[int]) -> list[list[int]]:
         """Return the sums of some lists over all ranks."""
         started = self._start_sum(what, *rows)
-        started.handle.wait()
+        try:
+            started.handle.wait()
+        except StallTimeout as error:
+            error.hint = _SAME_PLACE
+            raise
         return [part.tolist() for part in started.finish().split([len(row) for row in rows])]
 
     def _start_sum(self, what: str, *rows: Sequence[int]) -> Sum:
