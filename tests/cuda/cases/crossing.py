@@ -398,6 +398,8 @@ def flush_without_a_neighbor():
 
 def shutdown_without_a_neighbor():
     script = _lose_last_gather(crosses=os.environ["CROSSES"] == "1")
+    if RANK == 1:  # it dies on another thread, and must not pass the barrier before that
+        script.optimizer.flush()
     with pytest.raises(PeerLost):
         gradsum.barrier()
     gradsum.shutdown()
