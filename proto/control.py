@@ -55,7 +55,7 @@ class Hello(NamedTuple):
     pid: int
     restart: int  # the launcher's restart count; 0 for a process that was a member before
     # A server or relay adds one to ``restart`` for each job that it drops (E9).
-    data: str  # server: tcp://host:port of its data socket, else ""
+    data: str  # server: tcp://host:port of its data socket; worker: see job_description.py
     control: str  # server: the same for its control socket; worker: see ``owner``
     token: bytes  # b"" at first
     home: str = ""  # identifies the processes it can share memory with, "" for none
