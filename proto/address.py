@@ -8,9 +8,9 @@ import re
 from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError
-from gradsum.settings.values import port_numbers, split_list
+from gradsum.settings.values import DEFAULT_PORT as DEFAULT_PORT
+from gradsum.settings.values import add_default_port, port_numbers, split_list
 
-DEFAULT_PORT: Final = 7700  # of the coordinator
 _SPAN: Final = "[0-9]{1,9}(-[0-9]{1,9})?"
 _ADVERTISED: Final = re.compile(rf"(?P<host>\[[^][]+\]|[^][:,]+)(:(?P<ports>{_SPAN}(,{_SPAN})*))?")
 
@@ -53,9 +53,14 @@ def parse_address(text: str, what: str = "address") -> Address:
     return Address(host, int(port))
 
 
+def parse_coordinator(text: str, what: str = "address") -> Address:
+    """Parse the address of a coordinator, whose port is ``DEFAULT_PORT`` unless it is given."""
+    return parse_address(add_default_port(text), what)
+
+
 def parse_addresses(text: str, what: str = "address") -> tuple[Address, ...]:
-    """Parse one address, or several separated by commas or white space."""
-    return tuple(parse_address(part, what) for part in split_list(text))
+    """Parse one address of a coordinator, or several separated by commas or white space."""
+    return tuple(parse_coordinator(part, what) for part in split_list(text))
 
 
 class Advertised(NamedTuple):

@@ -144,7 +144,7 @@ def test_other_words_are_no_flags() -> None:
         ("localhost:7700", True),
         ("[::1]:7700", True),
         ("::1:7700", False),
-        ("host", False),
+        ("host:", False),
         ("host:70000", False),
         (":7700", False),
         ("host:port", False),

@@ -198,4 +198,4 @@ def test_a_missing_coordinator_is_reported_within_the_deadline(unused_address: s
 
 def test_a_bad_address_is_refused() -> None:
     with pytest.raises(ConfigError, match="HOST:PORT"):
-        status.ask("nowhere", 1.0)
+        status.ask("nowhere:", 1.0)

@@ -97,7 +97,7 @@ def works(value: float) -> None:
 def main() -> None:
     torch.set_num_threads(1)
     before_init()
-    refused(lambda: gradsum.init(coordinator="nohost"), ConfigError, "HOST:PORT", "nohost")
+    refused(lambda: gradsum.init(coordinator="nohost:"), ConfigError, "HOST:PORT", "nohost")
     gradsum.init()
     works(1.0)
     again()
