@@ -172,7 +172,7 @@ class Job:
         coordinator = self._start("coordinator", home, words)
         self._env["GRADSUM_COORDINATOR"] = self._read_address(coordinator)
         for node in hosts:
-            words = ["gradsum", "server", "--bind", self._host(node), *common]
+            words = ["gradsum", "server", "--shards=1", "--bind", self._host(node), *common]
             if spec.delay:
                 self._start_proxy(self._start("servers", node, [*words, "--advertise", proxy.NEAR]))
             else:

@@ -128,7 +128,7 @@ class KilledNode(Workload):
             if self.rank == 0:
                 sizes = [f"--workers={self._ranks}", f"--servers={nodes}", *elastic]
                 yield ["-m", "gradsum", "coordinator", f"--bind={service}", *sizes]
-            yield ["-m", "gradsum", "server", f"--bind={self._address}"]
+            yield ["-m", "gradsum", "server", "--shards=1", f"--bind={self._address}"]
             launch = ["-m", "gradsum", "launch", size, f"--nnodes={nodes}"]
             launch += [*elastic, RESTARTS] if elastic else [f"--master-addr={self._first}"]
             launch += [PRELOAD] * self.preload

@@ -3,6 +3,7 @@
 - A job borrows only if it passes fences, at which slices can move, and has no running value.
 - A recalled server drains. If the job reaches no fence within seconds, the server's slices move in
   a forced epoch, as after its loss. That keeps all sums, since the workers push them again.
+- A server's shards count as one server, and are given back together (E20).
 - A rank that has left cannot push again. So the server must then confirm that it holds nothing for
   the other ranks, such as a broadcast that they have yet to read.
 - A job returns its surplus just before its first running value is registered. A server that has
@@ -23,7 +24,7 @@ from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member, MemberState
-from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.members.membership import Membership, group_shards
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import parse_spec
@@ -71,12 +72,15 @@ class Loans:
         """Return the servers of which the job could give back any one, the borrowed ones first."""
         members = self._members
         staying = [members.servers[index] for index in sorted(members.staying_servers)]
-        if len(staying) <= members.server_count or self._phases.phase is JobPhase.FAILED:
+        servers = group_shards(staying)
+        if len(servers) <= members.server_count or self._phases.phase is JobPhase.FAILED:
             return []
         borrowed = members.list_borrowed()
         own = [server for server in staying if server.hello.owner]
         surplus = [*reversed(borrowed), *reversed(own)]
-        return [server for server in surplus if self._can_spare(server, staying)]
+        whole = [each for each in servers if all(self._can_spare(one, staying) for one in each)]
+        spared = {shard.incarnation for server in whole for shard in server}
+        return [server for server in surplus if server.incarnation in spared]
 
     def _can_spare(self, server: Member, staying: list[Member]) -> bool:
         job = self._phases.job
@@ -98,8 +102,11 @@ class Loans:
         return bool(job.left) and server.info.get(SETTLED) != len(job.left)
 
     def recall(self, server: Member, reason: str, now: float) -> None:
-        """Begin to give back one of ``list_returnable``."""
-        server.recalled = now
+        """Begin to give back one of ``list_returnable``, with the other shards of its server."""
+        for shards in group_shards(self._members.servers.values()):
+            if any(shard is server for shard in shards):
+                for shard in shards:
+                    shard.recalled = now
         self._outbox.log("info", f"{server.title} is given back, since {reason}")
 
     def prepare_registration(self, worker: Member, message: Register, now: float) -> None:
@@ -107,7 +114,7 @@ class Loans:
         job, members = self._phases.job, self._members
         if job is None or self._phases.phase is not JobPhase.RUNNING or job.registry.table.running:
             return
-        if job.left or len(members.servers) <= members.server_count:
+        if job.left or members.count_servers() <= members.server_count:
             return
         named = job.preview_registration(worker, message) if worker.is_worker else None
         specs = map(parse_spec, () if named is None else named.specs)
@@ -116,7 +123,7 @@ class Loans:
             return
         while lent := [server for server in self.list_returnable() if not server.hello.owner]:
             self.recall(lent[0], f"the running value {value.name!r} cannot be resliced", now)
-        if len(members.staying_servers) >= members.server_count:
+        if members.count_staying_servers() >= members.server_count:
             for server in filter(job.plans.needs, self.list_recalled()):
                 self._force_out(job, server, now)
 
@@ -127,10 +134,12 @@ class Loans:
             lent = [server for server in self.list_returnable() if not server.hello.owner]
             if lent:
                 self.recall(lent[0], reason, now)
+        for shards in group_shards(self.list_recalled()):
+            if self._members.count_staying_servers() < self._members.server_count:
+                for shard in shards:  # the job has lost another server meanwhile
+                    shard.recalled = None
         for server in self.list_recalled():
-            if len(self._members.staying_servers) < self._members.server_count:
-                server.recalled = None  # the job has lost another one meanwhile
-            elif self._phases.phase is JobPhase.WAITING:
+            if self._phases.phase is JobPhase.WAITING:
                 self._release(server, now)
             elif job is not None and self._phases.phase is JobPhase.RUNNING:
                 self._take_back(job, server, now)

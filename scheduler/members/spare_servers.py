@@ -44,7 +44,8 @@ class SpareServers:
         unbound = {i for i in local if len(local) < len(servers) and homes != {servers[i].machine}}
         beside = {index for index, server in servers.items() if server.machine in homes} - unbound
         order = sorted(servers, key=lambda index: (index in unbound, index not in beside, index))
-        spares = (set(order[self._members.server_count :]) - beside) | unbound
+        firsts = [index for index in order if not servers[index].hello.is_further_shard]
+        spares = (servers.keys() - firsts[: self._members.server_count] - beside) | unbound
         cut_off = {m.incarnation for p in early if p.server not in spares for m in p.members}
         cut_off |= {sender.incarnation for sender in senders if is_isolated(sender)}
         due = unbound | {p.server for p in find_partitions(senders, servers, limit, now)}
@@ -65,7 +66,7 @@ class SpareServers:
     def is_delayed(self, hello: Hello, now: float) -> bool:
         """Return whether a process must wait before it registers again."""
         members, delay = self._members, self._delays.get(_identify(hello))
-        if delay is None or now >= sum(delay) or len(members.servers) < members.server_count:
+        if delay is None or now >= sum(delay) or members.count_servers() < members.server_count:
             return False
         return all(_identify(m.hello) != _identify(hello) for m in members.servers.values())
 

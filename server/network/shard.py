@@ -15,6 +15,7 @@ import logging
 import math
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -45,7 +46,7 @@ from gradsum.server.network.recorder import Recorder
 from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.network.timeline import Timeline
 from gradsum.server.network.workers import Workers
-from gradsum.server.protocol.coordinator_protocol import ServerProtocol
+from gradsum.server.protocol.coordinator_protocol import ALONE, SHARDS, STATUS, ServerProtocol
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt, Disconnect, FetchPlan, Reset
 from gradsum.server.protocol.level import Level
@@ -84,7 +85,7 @@ class Shard:
             settings: The process's settings, with a number for ``payload_threads``.
             once: Exit after one job instead of running until ``stop``.
             relay: Sum the pushes of this machine's workers and forward them to the servers.
-            tell: Called with the server's state whenever it changes.
+            tell: Takes the reports for the agent, such as the server's state whenever it changes.
             link: Bandwidth arbiter shared with the servers of other jobs.
             advice: Decides when to recommend more shards in the log.
         """
@@ -118,6 +119,9 @@ class Shard:
         self._monitoring = Monitoring(settings, role)
         self._sending = SendingTime()
         self._tell, self._told, self._link = tell, "", link
+        self._told_shards = 0
+        self._is_announced = False
+        self._is_replaced = False  # its agent has another process for a service's next job
         self._advice = advice
         self._exit: int | None = None
         self._is_draining = self._stops_after_job = False
@@ -209,6 +213,15 @@ class Shard:
         if self._servers is not None:
             self._servers.change_keys(keys)
 
+    def claim_relay_shard(self, shard: int, shards: int) -> None:
+        """Be one of several processes of a relay. The plan tells it which slices it sums."""
+        self._protocol.claim_shard(shard, shards)
+
+    def join_team(self, team: str, shard: int, shards: int) -> None:
+        """Be process ``shard`` of up to ``shards`` that an agent starts for one job (E20)."""
+        self._protocol.offer_shards(team, shard, shards)
+        self._is_replaced = True
+
     def stop(self) -> None:
         """Ask the event loop to exit. Safe to call from a signal handler."""
         self._exit = 0
@@ -241,6 +254,9 @@ class Shard:
             Unreachable: If the coordinator cannot be reached.
             Refused: If the coordinator rejects this server.
         """
+        if not self._protocol.hello.is_further_shard:
+            text = "listening on %s; connecting to the coordinator at %s"
+            log.info(text, self.address, self._protocol.address)
         self._take_news(time.monotonic())
         try:
             while self._exit is None:
@@ -403,24 +419,38 @@ class Shard:
                 self._timeline.follow(event, protocol.welcome)
         protocol.events.clear()
         self._coordinator.flush()
-        for note in protocol.notes:
-            log.info("%s", note)
-            notify(status=note)
-        protocol.notes.clear()
-        for warning in protocol.warnings:
-            log.warning("%s", warning)
-            notify(status=warning)
-        protocol.warnings.clear()
-        if protocol.state != self._told:
-            self._told = protocol.state
-            self._tell(self._told)
-            if self._link is not None and protocol.welcome is not None:
-                self._link.weight = protocol.welcome.share
+        self._report_news()
         over, protocol.over = protocol.over, None
         if over is not None:
             self._write_trace()
             if self._once:
                 self._exit = 1 if over.failed else 0
+            elif self._is_replaced and protocol.state != ALONE:
+                self._exit = 0
+        if protocol.is_dismissed:
+            self._exit = 0
+
+    def _report_news(self) -> None:
+        """Write what has changed to the log, and tell systemd and the agent."""
+        protocol = self._protocol
+        if protocol.is_answered and not self._is_announced:
+            self._is_announced = True
+            sys.stdout.write(f"{protocol.hello.role} ready on {self.address}\n")
+            sys.stdout.flush()
+        for level, texts in (logging.INFO, protocol.notes), (logging.WARNING, protocol.warnings):
+            for text in texts:
+                log.log(level, "%s", text)
+                notify(status=text)
+                self._tell(STATUS + text)
+            texts.clear()
+        if protocol.state != self._told:
+            self._told = protocol.state
+            self._tell(self._told)
+            if self._link is not None and protocol.welcome is not None:
+                self._link.weight = protocol.welcome.share
+        if protocol.shards != self._told_shards:
+            self._told_shards = protocol.shards
+            self._tell(f"{SHARDS}{protocol.shards}")
 
     def _write_trace(self) -> None:
         if self._timeline is not None:

@@ -8,6 +8,7 @@ Received messages become entries of ``events`` for the engine; messages to send 
 - It keeps a job with a running value instead, since no worker may have a copy of the newest pushes.
 - Its heartbeats say when it last heard a worker, whom the coordinator may not hear (E18).
 - A draining server says so in its heartbeats, and serves until the coordinator releases it.
+- A further shard serves only the job that it was started for, and never registers again (E20).
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
 """
@@ -43,6 +44,13 @@ SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
 """The states that a server reports to the agent that started it."""
 
+SHARDS: Final = "shards: "
+STATUS: Final = "status: "
+"""How its other reports begin: the processes that its job asks for, and a line of its log."""
+
+FIRST_ANSWER: Final = 5.0  # seconds until a server warns that no coordinator has answered
+SHARD_WAIT: Final = 10.0  # seconds for which a further shard waits for its Welcome
+
 
 class ServerProtocol(MemberProtocol):
     """Turns the coordinator's messages into events for a server's engine.
@@ -73,6 +81,11 @@ class ServerProtocol(MemberProtocol):
         self.state = ""  # reported to the agent
         self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
         self.keeps_job = False  # the caller sets this if an outage must not end the job (R3)
+        self.shards = 0  # the processes that its job asks this machine for (E20)
+        self.is_answered = False  # some coordinator has sent it a message
+        self.is_dismissed = False  # it is a further shard whose job has no place for it
+        self._started = now
+        self._has_warned = False  # that no coordinator has answered
         self._once = once
         self._start_timeout = start
         self._served = float("-inf")
@@ -96,6 +109,14 @@ class ServerProtocol(MemberProtocol):
     def claim_shard(self, shard: int, shards: int) -> None:
         """Register as relay process ``shard`` of ``shards``. Call it before anything is sent."""
         self.hello = self.hello._replace(rank=shard, world=shards)
+        self.outbox[:] = [self.hello]
+
+    def offer_shards(self, team: str, shard: int, shards: int) -> None:
+        """Register as process ``shard`` of up to ``shards`` that serve one job together (E20).
+
+        Call it before anything is sent.
+        """
+        self.hello = self.hello._replace(run=team, node_rank=shard, node_size=shards)
         self.outbox[:] = [self.hello]
 
     def record_activity(self, now: float) -> None:
@@ -172,8 +193,17 @@ class ServerProtocol(MemberProtocol):
 
         Raise Unreachable if this server must exit.
         """
+        if self.hello.is_further_shard and self.welcome is None:
+            self.is_dismissed |= now - self._started >= min(SHARD_WAIT, self._connect_timeout)
+        if self.is_dismissed:
+            return
         report = report._replace(drains=self._drain_until < math.inf)
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info, report=report)
+        if not (self.is_answered or self._has_warned) and now - self._started >= FIRST_ANSWER:
+            self._has_warned = True
+            if self.key_error is None:  # else it has said why
+                error = self._timeout_error(now)
+                self.warnings.append(f"{error.message}; trying again; {error.hint}")
 
     def _handle_connect_timeout(self, now: float) -> None:
         is_early = not self.state and now - self.last_heard < self._start_timeout
@@ -218,7 +248,8 @@ class ServerProtocol(MemberProtocol):
         if self.has_job:
             self._given_up = self.hello.token
             self.hello = self.hello._replace(restart=self.hello.restart + 1)
-        self.welcome, self.patience = None, 0.0
+        self.welcome, self.patience, self.shards = None, 0.0, 0
+        self.is_dismissed = self.hello.is_further_shard
         self.hello = self.hello._replace(token=b"")
         self.last_heard = float("inf")
         self._members, self.stands_by = frozenset(), False
@@ -229,8 +260,9 @@ class ServerProtocol(MemberProtocol):
 
         Raises Refused if the coordinator rejects this server.
         """
-        if not self._accept_message(message, now):
+        if self.is_dismissed or not self._accept_message(message, now):
             return
+        self.is_answered = True
         match message:
             case control.Welcome() if message.token == self._given_up:
                 # Heartbeats that were queued during the outage reach the coordinator before the new
@@ -261,7 +293,8 @@ class ServerProtocol(MemberProtocol):
             case control.Dump():
                 self.dump = message.reason
             case control.JobEnd():
-                self.over, self.patience = message, 0.0
+                self.over, self.patience, self.shards = message, 0.0, 0
+                self.is_dismissed = self.hello.is_further_shard
                 self._reminder = Reminder()
                 self._members, self.stands_by = frozenset(), False
                 self.events.append(Reset())
@@ -284,6 +317,7 @@ class ServerProtocol(MemberProtocol):
             text = f"{self.hello.role} {message.rank} ready on {self.hello.data}"
             self.notes.append(text)
             self.state = SERVES if self.state in (WAITS, SERVES) else ALONE
+        self.shards = self.shards or message.node_size
         self._record_welcome(message)
 
     def _adopt(self, message: plans.PlanMessage) -> None:

@@ -5,11 +5,13 @@
   next pushes, so both directions are shared.
 - Only clocks that advanced recently count. A computing, idle or stalled job therefore neither slows
   the others nor accumulates credit.
-- The clocks are in shared memory. Each server writes only its own.
+- The clocks are in shared memory, one for each job. The shards of a job advance the same clock, so
+  they never delay each other. If two do so at the same moment, one frame goes uncounted.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 MAX_LEAD_BYTES: Final = 256 << 10
@@ -26,10 +28,14 @@ class LinkShare:
     Args:
         clocks: Shared array with each server's virtual clock and the time of its last update.
         index: This server's index in the array.
+        used: Shared array whose only entry says how many clocks have been used. None: all.
     """
 
-    def __init__(self, clocks: memoryview[float], index: int) -> None:
+    def __init__(
+        self, clocks: memoryview[float], index: int, used: Sequence[int] | None = None
+    ) -> None:
         self._clocks = clocks
+        self._used = [len(clocks) // 2] if used is None else used
         self._offset = 2 * index
         self._local_ranks: set[int] = set()  # workers on this machine, which do not use the link
         self.weight = 1.0
@@ -40,7 +46,7 @@ class LinkShare:
         servers.
         """
         clocks, since = self._clocks, now - IDLE_TIMEOUT
-        offsets = range(0, len(clocks), 2)
+        offsets = range(0, 2 * self._used[0], 2)
         return [clocks[at] for at in offsets if at != self._offset and clocks[at + 1] > since]
 
     def may_send(self, rate: float, now: float) -> bool:
@@ -64,6 +70,7 @@ class LinkShare:
         clocks, offset = self._clocks, self._offset
         if clocks[offset + 1] <= now - IDLE_TIMEOUT:  # after idling, catch up with the slowest
             busy = self._active_clocks(now)
-            clocks[offset] = max(clocks[offset], min(busy)) if busy else max(clocks[::2])
+            every = clocks[: 2 * self._used[0] : 2]
+            clocks[offset] = max(clocks[offset], min(busy)) if busy else max(every)
         clocks[offset] += nbytes / self.weight
         clocks[offset + 1] = now

@@ -46,6 +46,7 @@ from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
 from gradsum.server.end_signals import list_end_signals
+from gradsum.server.protocol.coordinator_protocol import FIRST_ANSWER
 from gradsum.server.tables.drain import Drain, name_tables
 from gradsum.server.tables.engine import TableEngine
 from gradsum.settings.save_notes import UNSAVED
@@ -75,8 +76,8 @@ def run(settings: Settings, memory: int | None, port_file: Path | None) -> int:
             signal.signal(number, lambda number, _: server.handle_signal(number))
         if port_file is not None:
             textfile.announce(port_file, str(server.address))
-        sys.stdout.write(f"table server ready on {server.address}\n")
-        sys.stdout.flush()
+        text = "listening on %s; connecting to the coordinator at %s"
+        _LOG.info(text, server.address, settings.coordinator)
         notify("READY=1", f"table server on {server.address}")
         return server.serve()
 
@@ -121,6 +122,7 @@ class TableServer:
         self._traffic = Counter(bytes_received=0, bytes_sent=0)
         self._limited = RateLimited(_LOG, 60.0)
         self._heard, self._next_report, self._reported = time.monotonic(), 0.0, 0
+        self._is_answered = False  # by a coordinator, at any time
         self._is_stopping = False
         self._signaled: float | None = None
         self._drain: Drain | None = None
@@ -307,6 +309,10 @@ class TableServer:
                 if isinstance(reply := CONTROL.decode(frames[-1].buffer), Refusal):
                     text = "the coordinator has refused this table server: %s; %s"
                     self._limited.log(logging.ERROR, "refused", text, reply.message, reply.hint)
+                elif not self._is_answered:
+                    self._is_answered = True
+                    sys.stdout.write(f"table server ready on {self.address}\n")
+                    sys.stdout.flush()
 
     def _report(self, now: float) -> None:
         engine, silence = self._engine, now - self._heard
@@ -320,7 +326,8 @@ class TableServer:
         if (refusal := self._key_check.refusal) and not self._key_check.is_accepted:
             text = "cannot join the coordinator at %s: %s; %s"
             self._limited.log(logging.WARNING, "keys", text, self._settings.coordinator, *refusal)
-        if silence > self._settings.lease:
+        lease = self._settings.lease
+        if silence > (lease if self._is_answered else min(lease, FIRST_ANSWER)):
             self._limited.log(
                 logging.WARNING,
                 "silent",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -34,6 +35,7 @@ from tests.support.polling import until
 from tests.support.processes import Process
 
 LEASE: Final = 4.0
+_LISTENS: Final = re.compile(r"listening on \S+:([0-9]+);")
 SETTINGS: Final = {
     "GRADSUM_HEARTBEAT": "0.3",
     "GRADSUM_SUSPECT": "1.5",
@@ -187,6 +189,7 @@ class Cluster:
             self._started,
             "gradsum",
             "server",
+            "--shards=1",
             "--coordinator",
             self._address,
             "--advertise",
@@ -219,9 +222,9 @@ class Cluster:
 
     def _connect(self, server: Member) -> None:
         """Have the proxy carry what is for a server."""
-        until(lambda: " ready on " in server.process.out, START, f"{server} listens")
+        until(lambda: _LISTENS.search(server.process.err), START, f"{server} listens")
         ports = {port for _, port in server.process.ports}
-        data = int(server.process.out.rpartition(":")[2])
+        data = int(_LISTENS.search(server.process.err)[1])
         server.ports = (data, *(ports - {data}))
         self.proxy.listen(*server.ports)
 

@@ -129,7 +129,9 @@ def test_a_lost_server_changes_nothing(tmp_path):
         head = job.machines[0].address
         service = f"--coordinator {head}:7700"
         job.launch(0, f"gradsum coordinator --bind {head}:7700 --workers 4 --servers 2".split())
-        servers = [job.launch(node, f"gradsum server {service}".split()) for node in range(2)]
+        servers = [
+            job.launch(node, f"gradsum server --shards=1 {service}".split()) for node in range(2)
+        ]
         for node in range(2):
             words = f"gradsum launch {service} {FLAGS} --nnodes 2 --nproc-per-node 2"
             words += f" --node-rank {node} -- python -m tests.cuda.rank crossing.lost_server"

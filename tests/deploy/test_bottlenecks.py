@@ -109,7 +109,8 @@ def test_a_server_without_enough_processor_time(daemons: Daemons, front_end: str
     Both run in this process's session, because Linux compares priorities only within one.
     """
     pinned = ["taskset", "-c", str(max(os.sched_getaffinity(0)))]
-    server = [sys.executable, "-m", "gradsum", "server", "--coordinator", daemons.address]
+    server = [sys.executable, "-m", "gradsum", "server", "--shards=1"]
+    server += ["--coordinator", daemons.address]
     with ExitStack() as stack:
         for words in (["nice", "-n", "10", *server], [sys.executable, "-c", RIVAL]):
             process = stack.enter_context(subprocess.Popen([*pinned, *words]))

@@ -102,7 +102,7 @@ def test_a_port_in_use_ends_the_start(
 
 
 def test_each_shard_has_a_port_of_its_own() -> None:
-    assert monitoring_address(None, 1) == "off"
+    assert monitoring_address(None, 1) is None
     assert [monitoring_address("[::1]:80", n) for n in (0, 1)] == ["[::1]:80", "[::1]:81"]
     assert monitoring_address("127.0.0.1:0", 3) == "127.0.0.1:0"
     with pytest.raises(ConfigError, match="no port is left for shard 2"):

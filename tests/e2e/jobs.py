@@ -25,7 +25,7 @@ class MultiJobService(Daemons):
 
     def agent(self, jobs: int) -> Process:
         words = ("server", "--coordinator", self.address)
-        return self.gradsum(*words, *(("--jobs", str(jobs)) if jobs else ()))
+        return self.gradsum(*words, *(("--jobs", str(jobs)) if jobs else ("--shards=1",)))
 
     def steady(self, job: str, seed: int, file: Path, steps: int = 0) -> list[Process]:
         """Two workers that train."""

@@ -85,7 +85,8 @@ def start_service(daemons: Daemons, name: str, ranks: int) -> Place:
     options = ["--workers", str(ranks), "--servers", str(service.servers)]
     options += ["--min-workers", "1"] if service.elastic else []
     daemons.start_coordinator(*options, **env)
-    commands = [["server"]] * service.servers + [["table-server"]] * service.table_servers
+    commands = [["server", "--shards=1"]] * service.servers
+    commands += [["table-server"]] * service.table_servers
     if service.relay:
         commands.append(["server", "--relay", f"--shards={service.relay}"])
     for index, words in enumerate(commands):

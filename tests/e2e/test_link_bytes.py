@@ -140,7 +140,9 @@ def run_job(folder, size, autocast):
         daemons.start(size, 0, size)
         job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": str(size), "PYTHONPATH": PATH}
         for _ in range(size):
-            daemons.spawn([sys.executable, "-m", "gradsum", "server"], name="server", **job)
+            daemons.spawn(
+                [sys.executable, "-m", "gradsum", "server", "--shards=1"], name="server", **job
+            )
         script = ROOT / "tests/e2e/link_bytes_worker.py"
         words = [sys.executable, str(script), str(folder), str(autocast)]
         ranks = [daemons.spawn(words, RANK=str(rank), **job) for rank in range(size)]

@@ -188,7 +188,7 @@ def test_a_server_that_is_busy_in_c_for_longer_than_the_lease_keeps_its_slices(
     with running(tmp_path, workers=2, servers=1, expected_servers=2, env=env) as daemons:
         held, seconds = tmp_path / "hold", str(LEASE + 2.0)
         program = [sys.executable, "-c", HOLD, str(held), seconds]
-        server = daemons.spawn([*program, "server", "--coordinator", daemons.address])
+        server = daemons.spawn([*program, "server", "--shards=1", "--coordinator", daemons.address])
         server.wait_for_log(" ready on ", START)
         with members([daemons.settings(rank, 2) for rank in (0, 1)]) as job:
 

@@ -48,7 +48,9 @@ def test_r6_a_rank_departs_while_the_only_server_is_down(
     daemons = Daemons(tmp_path, GRADSUM_CONNECT_TIMEOUT="120")
 
     def start_server():
-        return daemons.gradsum("server", "--coordinator", daemons.address, **env["server"])
+        return daemons.gradsum(
+            "server", "--shards=1", "--coordinator", daemons.address, **env["server"]
+        )
 
     def start_rank(rank):
         words = [sys.executable, str(ROOT / "tests/e2e/lost_push_worker.py"), mode, str(tmp_path)]

@@ -39,7 +39,7 @@ def test_the_weights_equal_those_of_one_process(tmp_path, repository):
             return start("service", "coordinator", "--bind", f"{host}:7700", *sizes, "--journal=j")
 
         coordinator = start_coordinator()
-        servers = [start("service", "server", "--bind", host) for _ in range(2)]
+        servers = [start("service", "server", "--shards=1", "--bind", host) for _ in range(2)]
         for _ in range(2):
             start("service", "table-server", "--bind", host)
         launch = "launch", "--nnodes", 2, "--nproc-per-node", 2, "--table-servers", 2

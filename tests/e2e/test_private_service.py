@@ -117,7 +117,8 @@ def test_processes_that_start_before_the_launcher_get_its_key(host, address):
     """The server also outlives the first launcher, and serves one with a new key."""
     server = host.gradsum("server", "--coordinator", address)
     tables = host.gradsum("table-server", "--coordinator", address)
-    until(lambda: server.ports and "ready" in tables.out, START, "the daemons listen")
+    for daemon in server, tables:
+        daemon.wait_for_log("listening on", START)
     place = parse_address(address)
     for _ in range(2):
         for name in "summed", "done":

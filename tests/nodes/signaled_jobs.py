@@ -35,7 +35,7 @@ SETTINGS = {
 _LAUNCH = "gradsum launch --coordinator {address}"
 _RUN = "gradsum run --coordinator {address} --master-addr 127.0.0.1 --master-port {port}"
 _COORDINATOR = "coordinator --bind {address} --workers 2"
-_SERVER = "server --coordinator {address}"
+_SERVER = "server --shards=1 --coordinator {address}"
 _TABLE_SERVER = "table-server --coordinator {address}"
 
 

@@ -36,7 +36,7 @@ UPLOAD = 'python=$1; shift; "$python" "$@" && while [ -e a.uploads ]; do sleep 0
 class Team(Daemons):
     def start_service(self, *options):
         self.start_coordinator("--servers", "1", *options)
-        self.shared = self.gradsum("server", "--coordinator", self.address)
+        self.shared = self.gradsum("server", "--shards=1", "--coordinator", self.address)
         until(lambda: self.read_status()["service"]["pool"], START, "the server registers")
 
     def read_status(self, *options):

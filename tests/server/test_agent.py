@@ -1,4 +1,4 @@
-"""The supervisor of ``gradsum server --jobs``."""
+"""The parent of the processes of ``gradsum server``."""
 
 import subprocess
 import sys
@@ -9,13 +9,13 @@ TERMINATED_WHILE_STARTING = """
 import os, signal, sys, time
 from gradsum.server import agent
 
-def serve(tell, link):  # has not installed a signal handler yet
+def serve(place, tell, link):  # has not installed a signal handler yet
     os.kill(os.getppid(), signal.SIGTERM)
     time.sleep(20)
     print("survived")
 
 agent._GRACE = 60
-sys.exit(agent.Agent(serve, 2).run())
+sys.exit(agent.Agent(serve, agent.Layout(1, 2, 1, 2)).run())
 """
 
 
@@ -45,7 +45,7 @@ def counted_fork():
         os.kill(os.getpid(), 15)
     return fork()
 
-def serve(tell, link):
+def serve(place, tell, link):
     if count() > 1:
         if how == "silence":
             tell(agent.UNANSWERED)
@@ -61,7 +61,7 @@ class Quick(agent.selectors.DefaultSelector):
         return super().select(0.01)
 
 os.fork, agent._RESTART_DELAY, agent.selectors.DefaultSelector = counted_fork, 0.0, Quick
-sys.exit(agent.Agent(serve, 2).run())
+sys.exit(agent.Agent(serve, agent.Layout(1, 2, 1, 2)).run())
 """
 
 
@@ -83,31 +83,3 @@ def test_an_agent_whose_children_cannot_start_exits_after_its_job(tmp_path, how,
 def test_an_agent_outlasts_a_silent_coordinator(tmp_path):
     done = run_failing_agent(tmp_path, "silence")
     assert (done.returncode, done.stderr) == (0, "")
-
-
-RETIRED = """
-import os, signal, sys, time
-from gradsum.server import agent
-from gradsum.server.protocol.coordinator_protocol import SERVES
-
-reader, writer = os.pipe()
-
-def serve(tell, link):
-    if not os.path.exists(sys.argv[1]):
-        os.mkdir(sys.argv[1])
-        tell(SERVES)
-        print(os.read(reader, 100).decode())
-        return 0
-    signal.signal(signal.SIGTERM, lambda *_: (os.write(writer, b"outlived"), os._exit(0)))
-    os.kill(os.getppid(), agent.RETIRE)
-    for _ in range(600):  # a handler may have to wait for the end of a sleep
-        time.sleep(0.1)
-
-sys.exit(agent.Agent(serve, 2).run())
-"""
-
-
-def test_a_retired_agent_stops_its_idle_server_and_finishes_its_job(tmp_path):
-    words = [sys.executable, "-c", RETIRED, tmp_path / "started"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=50)
-    assert (done.returncode, done.stdout) == (0, "outlived\n"), done.stderr

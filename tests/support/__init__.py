@@ -30,6 +30,7 @@ def clean_environment() -> dict[str, str]:
     """
     threads = os.environ.get("TEST_PAYLOAD_THREADS")
     added = {"GRADSUM_PAYLOAD_THREADS": threads} if threads else {}
+    added["_GRADSUM_OFFERED_SHARDS"] = "1"  # so that a test has the same servers on any machine
     return added | {
         name: value
         for name, value in os.environ.items()

@@ -57,8 +57,8 @@ class Daemons(Processes):
         self.address = file.read_text().strip()
 
     def add_server(self, *options: str) -> Process:
-        """One more server, once it has a place."""
-        server = self.gradsum("server", "--coordinator", self.address, *options)
+        """One more server, once it has a place. It is one process, which tests can signal."""
+        server = self.gradsum("server", "--shards=1", "--coordinator", self.address, *options)
         server.wait_for_log(" ready on ", START)
         self.servers.append(server)
         return server

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import socket
@@ -31,35 +30,6 @@ def notify(state: str = "", status: str = "") -> None:
             channel.sendto("\n".join(lines).encode(), where)
     except OSError as error:
         _LOG.warning("%s %s cannot be written: %s", VARIABLE, path, error)
-
-
-class ChildReports:
-    """Receives the reports of child processes, since systemd listens only to the main process.
-
-    Start the children with ``environment``, and call ``count_ready`` regularly.
-    """
-
-    def __init__(self) -> None:
-        self.environment = dict(os.environ)
-        self._ready = 0
-        self._channel: socket.socket | None = None
-        if os.environ.get(VARIABLE):
-            self._channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-            self._channel.setblocking(False)
-            self._channel.bind("")  # the kernel chooses an abstract name
-            self.environment[VARIABLE] = f"@{self._channel.getsockname()[1:].decode()}"
-
-    def count_ready(self) -> int:
-        """Read the pending reports, and return how many children have reported ``READY=1``."""
-        with contextlib.suppress(BlockingIOError):
-            while self._channel is not None:
-                self._ready += b"READY=1" in self._channel.recv(4096).splitlines()
-        return self._ready
-
-    def close(self) -> None:
-        """Close the socket."""
-        if self._channel is not None:
-            self._channel.close()
 
 
 class StatusLine:
