@@ -88,6 +88,14 @@ class Hello(NamedTuple):
         """
         return self.role == "server" and self.auto_relay
 
+    @property
+    def is_further_shard(self) -> bool:
+        """Whether this is a server process that was started for the job of another one (E20).
+
+        The two have the same ``run``. Its ``node_rank`` is its number among that job's processes.
+        """
+        return self.role == "server" and self.node_rank > 0
+
     def with_serves_once(self, once: bool) -> Hello:
         """Return a copy with this ``serves_once``. Other roles than servers do not have it."""
         return self._replace(auto_relay=once) if self.role == "server" else self

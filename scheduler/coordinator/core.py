@@ -74,6 +74,7 @@ from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.owned_daemons import OwnedDaemons
 from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.members.server_shards import ServerShards
 from gradsum.scheduler.members.silent_job import ReclaimedWorkers
 from gradsum.scheduler.members.spare_servers import explain_eviction
 from gradsum.scheduler.members.stop_notes import AT_ONCE, FOLLOW, STOP_ORDER, decode_order
@@ -132,6 +133,7 @@ class CoordinatorCore:
         self.reclaimed = ReclaimedWorkers()
         self.loans = Loans(config, members, outbox, self._phases, self._resync)
         self._owned = OwnedDaemons(config, members, outbox)
+        self._shards = ServerShards(members, outbox, self._rendezvous)
         self._layout_check = LayoutCheck(members, outbox)
         self._now = 0.0
         self._next_dump = 0.0
@@ -292,7 +294,9 @@ class CoordinatorCore:
                 # An elastic job starts without a late machine, and so without its servers.
                 if not daemon.is_relay and len(self.members.workers) < self.members.size:
                     self.members.needed_servers = max(1, self.members.needed_servers - 1)
-        self._phases.advance(self._now)
+        self._shards.request(self._now)
+        if self.phase is not JobPhase.WAITING or not self._shards.are_awaited(self._now):
+            self._phases.advance(self._now)
 
     def _knows_its_workers(self) -> bool:
         """Return whether the workers with which a job starts are there."""
@@ -502,6 +506,8 @@ class CoordinatorCore:
     def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
         self._departures.evict_dropped(peer, hello, self._now)
+        if self._shards.turn_away(peer, hello):
+            return
         has_other_key = not self.members.admits_key(hello)
         if hello.role != WORKER and (hello.owner or has_other_key):
             is_decided = has_other_key or self._knows_its_workers()

@@ -346,7 +346,7 @@ class FailoverRendezvous(Rendezvous):
         if not launchers.is_resuming:
             return super().choose_starters(now)
         ready = list_whole_nodes(members)
-        if len(ready) < config.min_workers or len(members.servers) < members.server_count:
+        if len(ready) < config.min_workers or members.count_servers() < members.server_count:
             return []
         may_lack_one = len(ready) < config.places and launchers.age < config.lease
         return [] if may_lack_one or launchers.list_awaited(ready) else ready

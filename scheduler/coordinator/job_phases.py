@@ -274,8 +274,9 @@ class JobPhases:
             return
         if missing := set(range(self._config.workers)) - dict(plan.members).keys():
             self._log_missing(missing)
-        if self._config.min_servers and len(plan.servers) < self._config.servers:
-            text = f"job {plan.job!r} starts with {len(plan.servers)} of {self._config.servers} "
+        servers = self._members.count_servers()
+        if self._config.min_servers and servers < self._config.servers:
+            text = f"job {plan.job!r} starts with {servers} of {self._config.servers} "
             text += "servers (--min-servers); the others get their share when they come"
             self._outbox.log("warning", text)
         for worker in self._set_aside_late_workers(plan):

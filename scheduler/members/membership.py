@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from gradsum.proto.control import Hello
@@ -71,6 +71,7 @@ class Membership:
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}
+        self.shards: dict[str, int] = {}  # the processes asked of each server, by its ``run`` (E20)
         self.relays = Relays(lambda: self.servers.values())
         self.departed: dict[bytes, Member] = {}  # by routing ID: the previous job's workers
         self.evicted = dict.fromkeys(ROLES, 0)  # lost members of all jobs
@@ -125,10 +126,19 @@ class Membership:
     def list_borrowed(self) -> list[Member]:
         """Return the operator's servers that the job has beyond ``server_count`` (E16)."""
         staying = [server for _, server in sorted(self.servers.items()) if not server.is_draining]
-        shared = [server for server in staying if not server.hello.owner]
-        needed = max(0, self.server_count - (len(staying) - len(shared)))
+        shared = group_shards(server for server in staying if not server.hello.owner)
+        needed = max(0, self.server_count - (len(group_shards(staying)) - len(shared)))
         recalled = [server for server in self.servers.values() if server.recalled is not None]
-        return shared[needed:] + [server for server in recalled if not server.hello.owner]
+        borrowed = [shard for server in shared[needed:] for shard in server]
+        return borrowed + [server for server in recalled if not server.hello.owner]
+
+    def count_servers(self) -> int:
+        """Return the number of servers, of which each may have several processes (E20)."""
+        return len(group_shards(self.servers.values()))
+
+    def count_staying_servers(self) -> int:
+        """Return the number of servers that are not draining, as ``count_servers`` counts them."""
+        return len(group_shards(each for each in self.servers.values() if not each.is_draining))
 
     def describe_network(self) -> dict[str, float] | None:
         """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""
@@ -195,7 +205,7 @@ class Membership:
     @property
     def has_enough_servers(self) -> bool:
         """Whether the job has the servers that it needs to start."""
-        return len(self.servers) >= self.needed_servers and not self.is_gathering
+        return self.count_servers() >= self.needed_servers and not self.is_gathering
 
     @property
     def complete(self) -> bool:
@@ -445,6 +455,10 @@ class Membership:
         # The journal forgets the relays of a job that has ended, so they are recorded again.
         for member in (*self.workers.values(), *self.relays.members.values()):
             self._record_change(member)
+        for server in list(self.servers.values()):
+            if server.hello.is_further_shard:  # it exits, so the next job must not plan with it
+                self.depart(server, MemberState.LOST)
+        self.shards.clear()
         self.workers, self.left = {}, set()
         self.adopts_neighbors = False
         self.relays.reset()
@@ -453,7 +467,7 @@ class Membership:
     def missing(self) -> str:
         """Describe who is missing and present: ``1 of 2 servers and for worker rank 1; ...``."""
         parts = []
-        servers = self.server_count - len(self.servers)
+        servers = self.server_count - self.count_servers()
         if servers > 0:
             parts.append(f"{servers} of {self.server_count} servers")
         ranks = set(range(self.size)) - self.workers.keys()
@@ -474,6 +488,15 @@ class Membership:
         noun = "servers" if len(self.servers) > 1 else "server"
         servers = f"{noun} {format_ranges(self.servers)}" if self.servers else ""
         return ", ".join(filter(None, (workers, servers))) or "none"
+
+
+def group_shards(servers: Iterable[Member]) -> list[list[Member]]:
+    """Return the processes of each server, in the order of their first ones (E20)."""
+    groups: dict[str | int, list[Member]] = {}
+    for server in servers:
+        agent = server.hello.launcher if server.hello.node_size else ""
+        groups.setdefault(agent or server.incarnation, []).append(server)
+    return list(groups.values())
 
 
 def _is_same_process(first: Hello, second: Hello) -> bool:

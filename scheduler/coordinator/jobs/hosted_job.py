@@ -101,11 +101,11 @@ class HostedJob:
         """How many servers the job still needs, also to replace those that are draining."""
         if not self.is_open:
             return 0
-        return max(0, self.core.config.servers - len(self.core.members.staying_servers))
+        return max(0, self.core.config.servers - self.core.members.count_staying_servers())
 
     @property
     def agents(self) -> set[str]:
-        """The IDs of the agents (``gradsum server --jobs``) that started this job's servers."""
+        """The IDs of the agents (``gradsum server``) that started this job's servers."""
         hellos = [server.hello for server in self.core.members.servers.values()]
         return {hello.launcher for hello in hellos + self.core.left_out.hellos} - {""}
 
@@ -113,6 +113,8 @@ class HostedJob:
         """Return whether the job may get a server, given who has started that."""
         if server.owner:
             return self.core.members.owns(server)
+        if server.is_further_shard:
+            return server.run in self.core.members.shards
         return server.launcher not in self.agents
 
     def has_released(self, peer: bytes, hello: Hello) -> bool:

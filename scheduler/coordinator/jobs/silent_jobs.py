@@ -32,7 +32,7 @@ def list_server_holders(needy: HostedJob, jobs: Sequence[HostedJob]) -> list[Hos
     least = config.min_servers or config.servers
     if needy.core.phase is JobPhase.RUNNING:
         least = 1
-    lacking = least - len(members.staying_servers)
+    lacking = least - members.count_staying_servers()
     if lacking <= 0 or needy.core.silence.is_silent:
         return []
     holders, usable = [], 0
