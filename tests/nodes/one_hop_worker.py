@@ -16,6 +16,7 @@ import torch.distributed as dist
 import gradsum
 from gradsum.deploy.commands.status import ask
 from gradsum.proto.transport.keys import keys_of
+from gradsum.worker.data_parallel.backend import stalls
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
@@ -142,6 +143,9 @@ def join():
 
 
 def other_sizes():
+    """Rank 0 learns of the difference seconds after rank 1, which is about to exit by then."""
+    if RANK == 0:
+        stalls.INTERVAL = 3.0
     with pytest.raises(RuntimeError, match="ranks disagree on all_reduce"):
         dist.all_reduce(torch.ones(3 + RANK))
 
