@@ -16,6 +16,23 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.codec import reader_of
 from gradsum.proto.control import Hello
 
+CHOICES: Final = (
+    "deterministic",
+    "slice_bytes",
+    "pack_bytes",
+    "tune",
+    "probe_links",
+    "evict_after",
+    "min_workers_wait",
+)
+"""The settings that a job chooses for itself, whatever the operator's values are."""
+
+SIZES: Final = ("min_workers", "max_workers")
+"""Those that make it elastic."""
+
+TIMEOUTS: Final = ("start_timeout", "stall_warning", "stall_timeout", "lease")
+"""Those that it may lengthen, unless the operator has set them."""
+
 Value = bool | int | float | str | None
 
 _read_settings: Final = reader_of(dict[str, Value])

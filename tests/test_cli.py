@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from gradsum.cli import entry_point as cli
-from gradsum.cli.arguments import COORDINATOR_ONLY, parse
+from gradsum.cli.arguments import parse
 from gradsum.cli.entry_point import _child_variables
 from gradsum.cli.exit_codes import MEANINGS
 from gradsum.config import load
@@ -214,15 +214,15 @@ def test_settings_are_options() -> None:
     assert args.deterministic is None, "not given is not the same as off"
 
 
-@pytest.mark.parametrize("name", COORDINATOR_ONLY)
-def test_a_flag_that_cannot_reach_the_coordinator_is_named(name, monkeypatch, capsys):
-    monkeypatch.setattr("gradsum.deploy.launch.run.run", lambda launch: 0)
-    flag = "--" + name.replace("_", "-")
-    words = [flag] if name in ("tune", "deterministic", "probe_links") else [flag, "65536"]
-    assert getattr(parse(["coordinator", "--workers=1", "--servers=1", *words]), name)
+@pytest.mark.parametrize(
+    "flag", ["--max-tensors", "--max-job-bytes", "--tune-file", "--http-token"]
+)
+def test_a_flag_that_cannot_reach_the_coordinator_is_refused(flag, monkeypatch, capsys):
+    monkeypatch.setattr("gradsum.deploy.launch.run.become_reaper", lambda: None)
+    monkeypatch.setattr("gradsum.deploy.launch.run.Launcher.run", lambda launcher: 0)
     for where, count in ("--coordinator=127.0.0.1:1", 1), ("--standalone", 0):
-        assert cli.main(["launch", where, *words, "--", "true"]) == 0
-        assert capsys.readouterr().err.count(f"{flag} has no effect") == count
+        assert bool(cli.main(["launch", where, flag, "16777216", "--", "true"])) == bool(count)
+        assert capsys.readouterr().err.count(f"{flag} cannot apply to a job on a sep") == count
 
 
 @pytest.mark.parametrize("command", ["launch", "server", "doctor"])

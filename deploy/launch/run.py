@@ -21,6 +21,7 @@ from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport import private_key
+from gradsum.settings.service_settings import refuse_coordinator_flags
 
 
 def run(launch: Launch, *notes: str) -> int:
@@ -36,6 +37,8 @@ def run(launch: Launch, *notes: str) -> int:
             f"--relay-shards cannot be combined with --local {launch.local}, which has no relay",
             hint="remove one of the two options",
         )
+    if launch.coordinator and launch.settings and not launch.serve:
+        refuse_coordinator_flags(launch.settings)
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
     for line in notes:
         console.note(line)

@@ -27,6 +27,7 @@ from gradsum.proto.transport import interfaces
 from gradsum.proto.transport.own_ports import RESERVED
 from gradsum.repeated_warning import Reminder
 from gradsum.settings.node_files import FAILOVER_VARIABLE
+from gradsum.settings.service_settings import refuse_coordinator_flags
 from gradsum.settings.table import Settings
 
 RETRY_INTERVAL: Final = 0.2
@@ -73,6 +74,8 @@ def plan_service(
         _wait_for_coordinator(named, settings, note)
         found = found or addresses.look_up(host)
         is_on_node_0 = bool((fetch_status(settings, named) or {}).get("launched"))
+        if not is_on_node_0 and separate_service.is_separate(settings, named):
+            refuse_coordinator_flags(settings)
     bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
     launch = replace(launch, master_addr=master or (found if is_on_node_0 else None))
     launch, plan = _plan_members(launch, settings, replace(plan, coordinator=named), bind, note)
@@ -102,7 +105,9 @@ def plan_failover(
     plan = replace(plan, coordinator=str(listing.machines[0]))
     for index in listing.outer:  # the servers may start before this machine's coordinator
         plan = replace(plan, variables={RESERVED: str(listing.machines[index].port)})
-    launch = replace(launch, env={**launch.env, FAILOVER_VARIABLE: "1"})
+    # The launchers agree on the job's sizes, and pass them to whichever coordinator runs it.
+    sizes = {"GRADSUM_MIN_WORKERS": "0", "GRADSUM_MAX_WORKERS": "0"}
+    launch = replace(launch, env={**launch.env, **sizes, FAILOVER_VARIABLE: "1"})
     # Machines that were started separately must be able to begin the job together.
     launch, plan = _plan_members(replace(launch, run=""), settings, plan, listing.bind, note)
     plan = idle_relays.add_servers(plan, launch.layout.host_workers, settings, launch.env)

@@ -64,6 +64,7 @@ from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.own_ports import MAPPING
 from gradsum.proto.transport.ports import can_listen
 from gradsum.settings.runs import FALLBACK_VARIABLE, NAME_VARIABLE, RUN_VARIABLE, make_id
+from gradsum.settings.service_settings import refuse_coordinator_flags
 from gradsum.settings.table import Settings
 from gradsum.strict import describe_ending
 from gradsum.system.service_notify import VARIABLE
@@ -248,6 +249,7 @@ class _LocalMachine:
         host = next((rank for rank, each in enumerate(machines) if each.is_endpoint), None)
         external = self._find_separate_coordinator(meeting, host, bind)
         if external:
+            refuse_coordinator_flags(settings)
             host = None
         if choice.is_closed and not external:  # which may wait for a number of servers
             plan = replace(plan, servers=0)

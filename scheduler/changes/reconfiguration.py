@@ -154,7 +154,8 @@ class Reconfiguration:
 
     def can_wait(self) -> bool:
         """Return whether the remaining workers may wait below the minimum for new ones (E12)."""
-        if not self._config.min_workers_wait or self.shortage.has_expired:
+        may_wait = self._config.elastic and self._config.min_workers_wait
+        if not may_wait or self.shortage.has_expired:
             return False
         workers = [self._members.workers[rank] for rank in self._members.training_ranks]
         return bool(workers) and admission_error(self._table, workers) is None

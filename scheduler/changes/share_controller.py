@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Final
 
@@ -48,12 +48,14 @@ class ShareController:
         probes: Those of the surveys and checks.
     """
 
-    def __init__(self, members: Membership, outbox: Outbox, *, probe_links: bool = True) -> None:
+    def __init__(
+        self, members: Membership, outbox: Outbox, *, may_probe: Callable[[], bool] = lambda: True
+    ) -> None:
         self.is_due = False
         self.is_suspended = False
         self._members = members
         self._outbox = outbox
-        self._probe_links = probe_links
+        self._may_probe = may_probe
         self.probes = LinkProbes(members, outbox)
         self._surveys = self.probes.surveys.values()
         self._known = Knowledge(self.probes.surveys, {})
@@ -148,7 +150,7 @@ class ShareController:
             return
         self.is_due |= self._needs_survey()
         named = [info for info in plan.servers if info.incarnation]
-        has_links = self._known.surveys[TOP].samples or not self._probe_links
+        has_links = self._known.surveys[TOP].samples or not self._may_probe()
         if not has_links or any(info.number not in self._members.servers for info in named):
             return
         servers = [self._members.servers[info.number] for info in named]
@@ -173,12 +175,12 @@ class ShareController:
             self._follow_sums(servers)
             if self._known.surveys[TOP].usual:
                 self._follow_processors(servers)
-        if self._probe_links and not self.is_due:
+        if self._may_probe() and not self.is_due:
             self._begin_check(servers, now)
 
     def _needs_survey(self) -> bool:
         """End any running probes, and return whether a machine has yet to be measured."""
-        if self._probe_links:
+        if self._may_probe():
             self.probes.update_places()
         return any(survey.due for survey in self._surveys)
 

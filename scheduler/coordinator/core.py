@@ -71,6 +71,7 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import WORKER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.own_settings import OwnSettings
 from gradsum.scheduler.members.owned_daemons import OwnedDaemons
 from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
@@ -84,6 +85,7 @@ DUMP_INTERVAL: Final = 5.0
 ADVANCE_DELAY: Final = 5e-5
 """Seconds for each worker by which a large job's advance follows a request."""
 
+_UNPLANNED: Final = (JobPhase.IDLE, JobPhase.WAITING)
 _FREQUENT: Final = (Heartbeat, Pulse, LauncherReport)
 _OVERTAKING: Final = (*_FREQUENT, Register)  # are handled while new tensors are unpublished
 SIGNS_OF_LIFE: Final = (Hello, Heartbeat, Pulse)  # only workers, servers and relays send these
@@ -121,6 +123,8 @@ class CoordinatorCore:
             self._rendezvous = FailoverRendezvous(config, coordinator, members, outbox, owner)
             self._launchers = self._rendezvous.launchers
         self._phases = JobPhases(config, coordinator, members, outbox, self._rendezvous)
+        self._own_settings = OwnSettings(config, members, lambda: self.phase not in _UNPLANNED)
+        self._rendezvous.own_settings = self._own_settings
         self._resync = Resync(coordinator, members, outbox, self._phases)
         self._departures = Departures(config, members, outbox, self._phases)
         self._detector = FailureDetector(
@@ -153,6 +157,7 @@ class CoordinatorCore:
     def resume(self, durable: DurableState, now: float) -> None:
         """Restore the state from a journal, and emit journal records for all later changes."""
         self._now, self._journal_diff = now, JournalDiff(durable)
+        self._own_settings.restore(seat.hello for seat in durable.seats.values())
         self._phases.resume(durable, now)
         self.cut_off.record_contact(now)
         self._detector.announce_outage_limit()
@@ -166,7 +171,7 @@ class CoordinatorCore:
 
     @property
     def config(self) -> Config:
-        """The configuration that this coordinator was started with."""
+        """The operator's configuration, with the settings of the current or last job."""
         return self._config
 
     @property

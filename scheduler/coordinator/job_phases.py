@@ -70,7 +70,7 @@ class JobPhases:
         self.ended = JobEnd("", False)  # the last job
         self.rollout = Rollout(members, outbox, config.resend)
         self.losses = MachineLoss(config, members)
-        self.shares = ShareController(members, outbox, probe_links=config.probe_links)
+        self.shares = ShareController(members, outbox, may_probe=lambda: config.probe_links)
         self._fence = 0  # highest fence number used, over all jobs
         self._end_by = 0.0  # deadline for the workers of a failed job to exit
         self._restarted: set[int] = set()  # incarnations of workers that their launchers will stop
@@ -396,7 +396,7 @@ class JobPhases:
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
         self.shares = ShareController(
-            self._members, self._outbox, probe_links=self._config.probe_links
+            self._members, self._outbox, may_probe=lambda: self._config.probe_links
         )
         self._withheld, self._restarted = None, set()
         self._outbox.add(JobOver(failed, outcome, owners))

@@ -33,6 +33,7 @@ from gradsum.proto.control import (
     StopJob,
     TableServerReport,
 )
+from gradsum.proto.job_description import read_description
 from gradsum.proto.key_ids import read_user
 from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.plans import MAX_RELAY_SHARDS, Replan
@@ -197,9 +198,12 @@ def refuse_malformed(hello: Hello) -> Refusal | None:
     if max(map(len, texts)) > MAX_TEXT:
         return Refusal(f"a field of Hello is longer than {MAX_TEXT}", "use shorter names")
     try:
-        for address in (hello.data, hello.control) if hello.role != WORKER else ():
-            parse_address(address, "the server's address")
-    except ConfigError as error:
+        if hello.role == WORKER:
+            read_description(hello)
+        else:
+            parse_address(hello.data, "the server's address")
+            parse_address(hello.control, "the server's address")
+    except (ConfigError, ProtocolError) as error:
         return Refusal(error.message, error.hint or "")
     return None
 

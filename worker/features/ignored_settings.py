@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from gradsum.proto.limits import MAX_SLICE
-from gradsum.proto.plans import PlanMessage
 from gradsum.settings.table import Settings
 from gradsum.worker.features.conflicts import (
     FSDP,
@@ -72,37 +70,12 @@ IGNORED: Final[dict[Feature, dict[str, str]]] = {
 }
 """The remedy for each setting. All-reduces report ``compression`` themselves, at the first sum."""
 
-_OF_COORDINATOR: Final = """
-    deterministic evict_after max_job_bytes max_tensors min_workers_wait pack_bytes slice_bytes
-    probe_links reclaim_after tune tune_file
-""".split()
-_OF_SERVERS: Final = ("drain_timeout", "park_bytes", "skew_bytes")
-
 
 def describe_ignored(settings: Settings, feature: Feature) -> Iterator[str]:
     """Yield a warning for each setting that the user has set, and that ``feature`` ignores."""
     for name, remedy in IGNORED.get(feature, {}).items():
         if _IS_REQUESTED[name](settings):
             yield f"{_format_setting(settings, name)} does not apply to {feature.title}; {remedy}"
-
-
-def describe_misplaced(settings: Settings, plan: PlanMessage) -> Iterator[str]:
-    """Yield a warning for each setting of the service that only this worker was given.
-
-    The service may share the worker's variables and file, so these count only if ``plan`` differs.
-    """
-    agrees = {"deterministic": plan.deterministic == settings.deterministic}
-    if not (settings.tune or plan.fence):  # else the sizes may have changed
-        agrees["pack_bytes"] = plan.pack_bytes == settings.pack_bytes
-        sizes = plan.slice_bytes, settings.slice_bytes or 0
-        agrees["slice_bytes"] = len({min(size, MAX_SLICE) for size in sizes}) == 1
-    defaults = Settings()
-    for name in (*_OF_COORDINATOR, *_OF_SERVERS):
-        is_shared = not settings.origin(name).startswith(("flag", "default"))
-        if getattr(settings, name) != getattr(defaults, name) and not agrees.get(name, is_shared):
-            role = "server" if name in _OF_SERVERS else "coordinator"
-            given = _format_setting(settings, name)
-            yield f"{given} does not apply to a worker; set it for gradsum {role}"
 
 
 def _format_setting(settings: Settings, name: str) -> str:

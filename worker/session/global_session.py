@@ -23,7 +23,6 @@ from gradsum.settings.table import Settings
 from gradsum.strict import defer_exit
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.library_versions import warn_if_torch_is_untested
-from gradsum.worker.features.ignored_settings import describe_misplaced
 from gradsum.worker.features.trials import forbid_in_trial
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
@@ -173,9 +172,6 @@ class GlobalSession:
             session = Networked.open(settings, self.join_timeout)
         except Refused as error:
             raise with_launcher_hint(error, settings) from None
-        if session.rank == 0 and (core := session.io_thread.core) and core.plan is not None:
-            for warning in describe_misplaced(settings, core.plan.message):
-                logging.getLogger("gradsum.worker").warning("%s", warning)
         self._record_signal.install(session.request_flight_record)
         if session.elastic:
             has_launcher = settings.launcher is not None or "TORCHELASTIC_RUN_ID" in os.environ

@@ -51,6 +51,7 @@ from gradsum.worker.protocol.rounds import NO_KEY, Op, Ready, Sink
 from gradsum.worker.session.activity import ActivityMonitor
 from gradsum.worker.session.drain import Drain
 from gradsum.worker.session.exit_report import exit_report
+from gradsum.worker.session.job_description import describe_job, require_applied
 from gradsum.worker.session.message_sizes import fit_tag, require_sendable, split_items
 from gradsum.worker.session.route_requests import RouteRequests
 from gradsum.worker.session.run_id import resolve_run_id
@@ -107,7 +108,7 @@ class Session:
             host=socket.gethostname(),
             pid=self._pid,
             restart=settings.restart_count,
-            data="",
+            data=describe_job(settings).encode(),
             control="",
             token=b"",
             home=self.memory.home,
@@ -163,7 +164,20 @@ class Session:
         session = cls(settings)
         session.declare_timeout(timeout)
         session._connect()
+        session._check_settings()
         return session
+
+    def _check_settings(self) -> None:
+        """End the job if it has begun without a setting that this worker has given."""
+        welcome = self.protocol.welcome
+        core = self.io_thread.core
+        if welcome is None or core is None or core.plan is None:  # it is not in a plan yet
+            return
+        try:
+            require_applied(self.settings, welcome, core.plan.message)
+        except ConfigError as error:
+            self.abort(error.message)
+            raise
 
     def _connect(self) -> None:
         """Start the I/O thread and block until all members have joined the job."""

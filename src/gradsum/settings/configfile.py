@@ -36,7 +36,7 @@ _COMMAND_OPTIONS: Final[Mapping[str, str]] = {
         "leave_exit_code finished_file saved_file unsaved_exit_code failover wait_for_leader",
         "server": "shards shard relay jobs",
         "table-server": "memory",
-        "coordinator": "workers servers min_workers max_workers share journal once port_file "
+        "coordinator": "workers servers share journal once port_file "
         "outlive_job stand_by min_servers also_bind",
     }.items()
     for option in names.split()
