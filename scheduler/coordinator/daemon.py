@@ -90,6 +90,7 @@ from gradsum.scheduler.coordinator.key_rules import check_key
 from gradsum.scheduler.coordinator.meetings import Meetings
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.own_status import OwnStatus
+from gradsum.scheduler.coordinator.service_commands import describe_commands, format_command
 from gradsum.scheduler.journal.default import DefaultJournals, find_folder, warn_no_journal
 from gradsum.scheduler.journal.file import JournalFile, JournalFiles
 from gradsum.scheduler.journal.health import JournalHealth
@@ -110,6 +111,7 @@ from gradsum.scheduler.members.events import (
 )
 from gradsum.scheduler.members.job_settings import Config, config_of
 from gradsum.scheduler.members.member import ROLES
+from gradsum.scheduler.members.silent_job import RECLAIM_AFTER
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.settings.table import Settings
@@ -132,6 +134,8 @@ member is declared unresponsive.
 LINGER_MS: Final = 1000  # time allowed for flushing messages at exit
 
 _ADOPTED: Final = -1  # no exit code: the daemon has taken over journals, and is built anew
+
+CreateService = Callable[[JournalFile | DefaultJournals | None, Address], ServiceCore]
 
 
 def run(
@@ -157,16 +161,16 @@ def run(
         settings: The coordinator's settings.
         host: Address to listen on.
         port: Port to listen on.
-        workers: Workers required to start a job. With ``jobs``, the maximum per job, or 0 for no
-            limit.
-        servers: Servers required to start a job.
+        workers: Workers required to start a job, or with ``jobs`` the maximum per job. With 0, jobs
+            may have any size.
+        servers: Servers required to start a job, or 0 for those that exist.
         once: Exit after the first job.
         port_file: File to write the bound address to.
         elastic: Minimum and maximum workers. A minimum of 0 means fixed membership, and a maximum
             of 0 means the initial number.
         journal: File in which to persist state, and from which to resume. By default, one in the
             user's state directory.
-        jobs: Maximum concurrent jobs, or 0 for a single-job coordinator.
+        jobs: Maximum concurrent jobs, or 0 for any number. With ``workers``, 0 means one.
         shares: Bandwidth weights by job name pattern.
         outlives_job: On SIGTERM, wait for the end of a running job.
         stands_by: Run a job only while the launcher that has started this process says so.
@@ -184,21 +188,38 @@ def run(
             "--jobs cannot be combined with --once",
             hint="remove --once: a multi-job service runs until it is stopped",
         )
-    if shares and not jobs:
+    is_service = bool(jobs) or not workers
+    for flag, is_given in (
+        ("--once", once),
+        ("--outlive-job", outlives_job),
+        ("--stand-by", stands_by),
+    ):
+        if is_given and not workers:
+            raise ConfigError(
+                f"{flag} requires --workers",
+                hint=f"add --workers N for a coordinator of one job, or remove {flag}",
+            )
+    if shares and not is_service:
         raise ConfigError(
-            "--share requires --jobs",
+            "--share requires --jobs if --workers is given",
             hint="add --jobs, or remove --share: a single job gets all the bandwidth",
         )
     tune_file = TuneFile(Path(settings.tune_file)) if settings.tune and settings.tune_file else None
     learnt = tune_file.records if tune_file else {}
-    least = max(1, *elastic) if jobs else 0  # for a service, this only checks the options
-    config = config_of(settings, workers or least, servers, elastic, learnt, min_servers)
+    # A coordinator that ends with its job has no use for another one.
+    if settings.reclaim_after is None and not (settings.launcher or once or stands_by):
+        settings = replace(settings, reclaim_after=RECLAIM_AFTER)
+    size = workers or max(1, *elastic)  # for a service, this only checks the options
+    needed = servers or min_servers or 1
+    config = config_of(settings, size, needed, elastic, learnt, min_servers)
     config = replace(config, runs_once=once, machine=machine())
     file = None if journal is None else JournalFile(journal)
     create_service = None
-    if jobs:
-        terms = ServiceLimits(jobs, servers, workers, config.elastic, min_servers)
-        create_service = partial(_create_service, settings, terms, elastic, learnt, shares)
+    if is_service:
+        terms = ServiceLimits(jobs, needed, workers, config.elastic, min_servers)
+        create_service = partial(
+            _create_service, settings, terms, elastic, learnt, shares, takes_all_servers=not servers
+        )
     elif journal is not None and file is not None:
         require_no_hosted_job(journal)
         require_same_size(file.durable, config)
@@ -206,7 +227,8 @@ def run(
     # Nobody finds a coordinator again on a port that the system chooses, and a launcher passes
     # --journal if it restarts its own.
     if journal is None and port and not settings.launcher and not stands_by:
-        command = (PROTOCOL, host, port, workers, servers, elastic, jobs > 0)
+        command = (PROTOCOL, host, port, workers, servers, elastic, is_service)
+    shows_commands = not (workers or jobs) or settings.origin("bind") == "default"
     open_files.raise_soft_limit()
     if shortage := open_files.limit_warning(config.places):
         _LOG.warning("%s", shortage)
@@ -224,10 +246,9 @@ def run(
                 create_service,
                 stands_by,
                 command,
+                other_hosts,
             )
-            for other in other_hosts:
-                daemon.listen_also(other, insecure=settings.insecure)
-            code = uvloop.run(daemon.serve(port_file, outlives_job))
+            code = uvloop.run(daemon.serve(port_file, outlives_job, shows_commands=shows_commands))
             if code != _ADOPTED:
                 # The loop has removed its handlers, and a closing terminal sends SIGHUP twice.
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -241,6 +262,9 @@ def _create_service(
     learnt: Mapping[str, TuneRecord],
     shares: Sequence[tuple[str, float]],
     journal: JournalFile | DefaultJournals | None,
+    address: Address,
+    *,
+    takes_all_servers: bool,
 ) -> ServiceCore:
     """Create the core of a multi-job service and resume the jobs in its journals."""
 
@@ -268,8 +292,10 @@ def _create_service(
         dict.fromkeys(ROLES, 0),
         shares,
         files,
+        takes_all_servers,
     )
-    return ServiceCore(terms, name, maker.begin, maker.resume(now))
+    server_command = format_command("server", address, settings)
+    return ServiceCore(terms, name, maker.begin, maker.resume(now), server_command)
 
 
 def _open_default_journals(
@@ -324,9 +350,10 @@ class CoordinatorDaemon:
         once: bool,
         tune_file: TuneFile | None,
         journal: JournalFile | None,
-        create_service: Callable[[JournalFile | DefaultJournals | None], ServiceCore] | None = None,
+        create_service: CreateService | None = None,
         stands_by: bool = False,
         command: object = None,
+        other_hosts: Sequence[str] = (),
     ) -> None:
         """Set up the coordinator's state machine and bind its sockets.
 
@@ -363,6 +390,12 @@ class CoordinatorDaemon:
             self._router, self._authenticator, lambda new: guard.watch(new, time.monotonic())
         )
         sockets.callback(self._disconnects.close)
+        others = [Address(other, self._address.port) for other in other_hosts]
+        for other in others:
+            is_safe = settings.insecure or protects_network(self._authenticator)
+            bind_also(self._router, other, safe=is_safe)
+            guard.addresses.add(other)
+        self._commands = describe_commands(self._address, other_hosts, settings)
         if not is_loopback(self._address.host) and self._authenticator is None:
             _LOG.warning("listening on %s without authentication (--insecure)", self._address)
         self._config = config
@@ -382,7 +415,7 @@ class CoordinatorDaemon:
         if create_service is None:
             self._create_core(owner)
         else:
-            self._core = create_service(journal or self._defaults)
+            self._core = create_service(journal or self._defaults, self._address)
             self._step = self._core.step
         if self._defaults is not None:
             self._defaults.try_writing()
@@ -415,12 +448,6 @@ class CoordinatorDaemon:
         self._exit_code: asyncio.Future[int] | None = None
         self._stopping: tuple[str, int] | None = None  # the signal and exit code, while jobs save
 
-    def listen_also(self, host: str, *, insecure: bool) -> None:
-        """Listen on the same port of another address."""
-        address = Address(host, self._address.port)
-        bind_also(self._router, address, safe=insecure or protects_network(self._authenticator))
-        self._guard.addresses.add(address)
-
     def _create_core(self, owner: str) -> None:
         """Create the state machine of a single job, and resume the job in its journal."""
         journal = self._journal
@@ -437,7 +464,7 @@ class CoordinatorDaemon:
         if core.members.job is not None:
             _LOG.info("job %r is resumed", core.members.job)
 
-    def _announce(self, port_file: Path | None) -> None:
+    def _announce(self, port_file: Path | None, commands: Sequence[str]) -> None:
         """Publish the listening address on stdout and in the port file."""
         if port_file is not None:
             try:
@@ -447,18 +474,20 @@ class CoordinatorDaemon:
                     raise
         expected = f"{self._config.workers} workers, {self._config.servers} servers expected"
         if isinstance(self._core, ServiceCore):
-            jobs = f"up to {self._core.terms.jobs} jobs"
-            expected = f"{jobs}, {self._config.servers} servers expected for each"
-        sys.stdout.write(f"coordinator ready on {self._address} ({expected})\n")
+            expected = self._core.terms.describe()
+        lines = [f"coordinator ready on {self._address} ({expected})", *commands]
+        sys.stdout.write("".join(f"{line}\n" for line in lines))
         sys.stdout.flush()
         notify("READY=1", self._status_line.text())
 
-    async def serve(self, port_file: Path | None, outlives_job: bool = False) -> int:
+    async def serve(
+        self, port_file: Path | None, outlives_job: bool = False, *, shows_commands: bool = False
+    ) -> int:
         """Serve until a signal or, with ``once``, until the job ends. Return the exit code."""
         loop = asyncio.get_running_loop()
         self._exit_code = loop.create_future()
         self._handle_signals(loop, outlives_job=outlives_job)
-        self._announce(port_file)
+        self._announce(port_file, self._commands if shows_commands else ())
         self._monitoring.start()
         watched = (int(self._router.getsockopt(zmq.FD)), self._disconnects.descriptor)
         for descriptor in watched:

@@ -55,6 +55,7 @@ class Membership:
         self.places = places
         self.server_count = servers
         self.needed_servers = servers  # to start; fewer once ``--min-servers`` applies
+        self.takes_all_servers = False  # that exist at its start, since ``--servers`` is not given
         self.is_gathering = False  # the service is handing over servers, so the start must wait
         self.adopts_neighbors = False  # the job may use any launcher's daemons on its machines
         self.peak = 0  # the most members at any one time

@@ -125,7 +125,7 @@ def test_a_running_value_returns_the_surplus_at_once():
 def test_borrowed_servers_do_not_raise_the_limit_of_memory():
     pool = Pool()
     for number in range(2):
-        pool.add_server(number, memory=3 * 4000, machine=f"cpu{number}")
+        pool.add_server(number, memory=4000, machine=f"cpu{number}")
     pool.start_job("a")
     pool.pass_time(1)
     assert pool.list_servers("a") == [b"s0", b"s1"]

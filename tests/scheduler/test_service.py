@@ -133,11 +133,11 @@ def test_a_server_that_hangs_is_given_to_no_job() -> None:
     assert not service.got(b"s0", Welcome)
 
 
-def test_each_job_may_fill_its_part_of_the_memory() -> None:
+def test_a_lone_job_may_fill_the_whole_memory() -> None:
     service = ServiceDriver(jobs=4)
     service.server(0, memory=4000)
     service.run("a", 1)
-    assert [s.hello.memory for s in service.core.active[0].core.members.servers.values()] == [1000]
+    assert [s.hello.memory for s in service.core.active[0].core.members.servers.values()] == [4000]
 
 
 @pytest.mark.parametrize(

@@ -92,6 +92,11 @@ class HostedJob:
         return not self.over and self.core.phase not in (JobPhase.IDLE, JobPhase.FAILED)
 
     @property
+    def is_starting(self) -> bool:
+        """Whether the job has no plan yet."""
+        return not self.over and self.core.phase in (JobPhase.IDLE, JobPhase.WAITING)
+
+    @property
     def awaits_workers(self) -> bool:
         """Whether the job comes from a journal, and none of its workers is back (E18b)."""
         return self.core.silence.resumed.awaits_workers
@@ -136,6 +141,7 @@ class JobFactory(NamedTuple):
         evicted: Counts lost members over all jobs, including finished ones.
         shares: Bandwidth weights by job name pattern. The first match wins.
         files: Opens the jobs' journals, whose names begin with that of ``journal``.
+        takes_all_servers: Whether a job starts on all idle servers, and not only on those it needs.
     """
 
     name: str
@@ -146,6 +152,7 @@ class JobFactory(NamedTuple):
     evicted: dict[str, int] | None = None
     shares: Sequence[tuple[str, float]] = ()
     files: JournalFiles = JournalFiles()
+    takes_all_servers: bool = False
 
     def begin(self, job: str, workers: int, now: float) -> HostedJob:
         """Create a new job.
@@ -185,6 +192,7 @@ class JobFactory(NamedTuple):
 
     def _create(self, job: str, config: Config, file: JournalFile | None, now: float) -> HostedJob:
         core = CoordinatorCore(config, self.name, self.make_token)
+        core.members.takes_all_servers = self.takes_all_servers
         if self.evicted is not None:
             core.members.evicted = self.evicted
         if file is None:

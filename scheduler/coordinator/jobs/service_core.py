@@ -89,7 +89,8 @@ class ServiceCore:
     """Routes events to the cores of concurrent jobs and assigns servers to them.
 
     ``name`` is the coordinator's ID (E9), ``begin`` creates a job from its name and
-    world size, and ``slots`` are the jobs resumed from journals.
+    world size, and ``slots`` are the jobs resumed from journals. ``server_command`` is what to type
+    for a further server.
     """
 
     def __init__(
@@ -98,7 +99,9 @@ class ServiceCore:
         name: str,
         begin: Callable[[str, int, float], HostedJob],
         slots: Iterable[HostedJob] = (),
+        server_command: str = "gradsum server",
     ) -> None:
+        self._server_command = server_command
         self.terms = terms
         self.name = name
         self._begin = begin
@@ -278,8 +281,7 @@ class ServiceCore:
             return
         hello = hello._replace(job=name)
         hosted = self._find_job(hello)
-        late = hello.rank is None and hello.world is None and self.terms.elastic
-        if hosted is None and (hello.role != WORKER or late):
+        if hosted is None and (hello.role != WORKER or self.terms.only_joins(hello)):
             text = f"job {hello.job!r} is not running yet; this {hello.role} waits for it"
             yield Send(peer, Waiting(text))
             return
@@ -318,8 +320,7 @@ class ServiceCore:
     def _check_admission(self, hosted: HostedJob | None, hello: Hello) -> Refusal | None:
         """Return why a worker cannot join or start its job right now, or None if it can."""
         if hosted is None:
-            full = self.terms.full() if len(self.active) >= self.terms.jobs else None
-            return self.terms.refusal(hello) or full
+            return self.terms.refusal(hello) or self.terms.refuse_further_job(len(self.active))
         if hosted.over or hello.role != WORKER or hosted.core.config.elastic:
             return None
         return refuse_world_size(hello, hosted.core.config.workers)
@@ -358,13 +359,19 @@ class ServiceCore:
     def _hand_over_with_servers(
         self, hosted: HostedJob, peer: bytes, hello: Hello, now: float
     ) -> Iterator[Action]:
-        """Pass a process to a job. If the job admits it, its launcher's servers follow."""
-        idle = self._room.list_live_servers(now) if hello.owner else []
-        own = [(other, server) for other, server in idle if server.owner == hello.owner]
+        """Pass a process to a job. If the job admits it, its launcher's servers follow.
+
+        So do the operator's idle servers, if the job has yet to start and takes all that exist.
+        """
         members = hosted.core.members
-        members.is_gathering = bool(own)  # so that the first plan has all of them
+        takes_all = members.takes_all_servers and hosted.is_starting
+        idle = self._room.list_live_servers(now) if hello.owner or takes_all else []
+        servers = [each for each in idle if hello.owner and each[1].owner == hello.owner]
+        if takes_all:  # a server that exits with its job could not be given back
+            servers += [each for each in idle if not (each[1].owner or each[1].serves_once)]
+        members.is_gathering = bool(servers)  # so that the first plan has all of them
         yield from self._hand_over(hosted, peer, hello, now)
-        for other, server in own:
+        for other, server in servers:
             if other in self._room.entries and hosted.is_open and hosted.may_use(server):
                 yield from self._hand_over(hosted, other, server, now)
         members.is_gathering = False
@@ -379,17 +386,13 @@ class ServiceCore:
     def _scope_hello(self, hosted: HostedJob, hello: Hello) -> Hello:
         """Adapt a process's registration request for one job of a multi-job service.
 
-        The reported memory is divided by the maximum number of jobs, which share it, except for a
-        launcher's server. The ID of the liveness probe connection is cleared if it could belong to
-        another job.
+        The ID of the liveness probe connection is cleared if it could belong to another job.
         """
         taken = any(hello.pulse in other.pulses for other in self.active if other is not hosted)
         pulse = b"" if taken or not hello.pulse.startswith(PULSE_PREFIX) else hello.pulse
         hosted.pulses.add(pulse)
         if hello.role != SERVER:
             hello = identify_run(hello)._replace(job=hosted.job)
-        if hello.role != SERVER or not hello.owner:
-            hello = hello._replace(memory=hello.memory // self.terms.jobs)
         return hello._replace(pulse=pulse)
 
     # -- the jobs ------------------------------------------------------------------------------
@@ -426,9 +429,7 @@ class ServiceCore:
         yield from self._reclaim_servers(hosted, now)
         members = hosted.core.members
         members.expects_server = not members.staying_servers and (
-            self._has_other_agent(hosted)
-            or count_coming(hosted, self.active) > 0
-            or find_lender(hosted, self.active) is not None
+            self._has_other_agent(hosted) or not self._has_no_prospect(hosted)
         )
 
     def _recall_server(self, needy: HostedJob, now: float) -> None:
@@ -450,17 +451,23 @@ class ServiceCore:
         """End a silent job that holds the only servers for this one, or say why this one waits."""
         since, obstacle = needy.short_since, ""
         holders = [] if since is None else list_server_holders(needy, self.active)
-        if holders and (count_coming(needy, self.active) or find_lender(needy, self.active)):
+        if holders and not self._has_no_prospect(needy):
             # A job whose workers are not back may never finish giving a server back.
             holders = [job for job in holders if job.awaits_workers]
         if since is not None and (silence := judge_jobs(holders, since)) is not None:
             obstacle = f"the job that holds the servers is silent, and {silence.outlook}"
+        elif since is not None and now - since >= RECALL_DELAY and self._has_no_prospect(needy):
+            obstacle = f"no server is free; start one with: {self._server_command}"
         needy.core.explain_wait(obstacle)
         if since is None or now - since < RECLAIM_DELAY:
             return
         if (silent := choose_reclaimed(holders)) is not None:
             needy.short_since = now  # its servers need a moment to register again
             yield from self._step_job(silent, Reclaim(), now)
+
+    def _has_no_prospect(self, needy: HostedJob) -> bool:
+        """Return whether no other job can give a server back for this one."""
+        return not count_coming(needy, self.active) and find_lender(needy, self.active) is None
 
     def _has_other_agent(self, hosted: HostedJob) -> bool:
         """Return whether an agent that is not draining serves other jobs, but not this one.

@@ -13,8 +13,8 @@ UNIQUE_NAME_HINT: Final = "give each job its own name (--job, GRADSUM_JOB)"
 class ServiceLimits(NamedTuple):
     """Limits of a multi-job service.
 
-    ``workers`` is both the maximum and the default world size of a job. If it is 0, there is no
-    limit and each job must set its own.
+    ``jobs`` is the most jobs at once, or 0 for any number. ``workers`` is both the maximum and the
+    default world size of a job. If it is 0, there is no limit and each job must set its own.
     """
 
     jobs: int
@@ -22,6 +22,14 @@ class ServiceLimits(NamedTuple):
     workers: int = 0
     elastic: bool = False
     min_servers: int = 0
+
+    def describe(self) -> str:
+        """Return the limits in a few words."""
+        if self.jobs:
+            return f"up to {self.jobs} jobs, {self.servers} servers expected for each"
+        if self.servers > 1:
+            return f"any number of jobs, {self.servers} servers expected for each"
+        return "any number of jobs"
 
     def size(self, hello: Hello) -> int:
         """Return the world size of the job that this registration request (Hello) starts, or 0
@@ -45,8 +53,17 @@ class ServiceLimits(NamedTuple):
             )
         return None
 
-    def full(self) -> Refusal:
-        """Return the refusal for exceeding the job limit, without revealing other jobs' names."""
+    def only_joins(self, hello: Hello) -> bool:
+        """Return whether a worker waits for a running elastic job, and never starts one."""
+        if hello.rank is not None or hello.world is not None:
+            return False
+        # A job may be elastic by its own settings, and only a launcher with --join omits the size.
+        return self.elastic or (bool(hello.launcher) and not self.workers)
+
+    def refuse_further_job(self, running: int) -> Refusal | None:
+        """Return a refusal if the job limit is reached, without revealing other jobs' names."""
+        if not self.jobs or running < self.jobs:
+            return None
         return Refusal(
             f"this service is at its limit of {self.jobs} concurrent jobs",
             "wait for a job to finish, or start the coordinator with a larger --jobs",
