@@ -1,4 +1,4 @@
-"""Applies the settings that a job brings to its coordinator, for that job alone (E20).
+"""Applies the settings that a job brings to its coordinator, for that job alone (E21).
 
 The operator's settings are the defaults. Until a job has its first plan, any of its workers may add
 a setting, so that it suffices to give one on a single machine. A worker is refused if it asks for
