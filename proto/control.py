@@ -90,7 +90,7 @@ class Hello(NamedTuple):
 
     @property
     def is_further_shard(self) -> bool:
-        """Whether this is a server process that was started for the job of another one (E20).
+        """Whether this is a server process that was started for the job of another one (E22).
 
         The two have the same ``run``. Its ``node_rank`` is its number among that job's processes.
         """

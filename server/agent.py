@@ -6,7 +6,7 @@
   threads or sockets.
 - When the idle process reports that it was assigned a job, the next one is started. A single-job
   coordinator claims its server immediately and gets no second one.
-- A job's first process reports how many shards the coordinator asks for (E20). Only then are the
+- A job's first process reports how many shards the coordinator asks for (E22). Only then are the
   others started. They exit by themselves, and are not replaced.
 - A failed process terminates the agent at once if no coordinator has ever responded, which
   indicates a wrong command line. Later it is replaced. If ``MAX_FAILED_STARTS`` in a row cannot

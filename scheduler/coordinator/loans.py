@@ -3,7 +3,7 @@
 - A job borrows only if it passes fences, at which slices can move, and has no running value.
 - A recalled server drains. If the job reaches no fence within seconds, the server's slices move in
   a forced epoch, as after its loss. That keeps all sums, since the workers push them again.
-- A server's shards count as one server, and are given back together (E20).
+- A server's shards count as one server, and are given back together (E22).
 - A rank that has left cannot push again. So the server must then confirm that it holds nothing for
   the other ranks, such as a broadcast that they have yet to read.
 - A job returns its surplus just before its first running value is registered. A server that has

@@ -72,7 +72,7 @@ class Membership:
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}
-        self.shards: dict[str, int] = {}  # the processes asked of each server, by its ``run`` (E20)
+        self.shards: dict[str, int] = {}  # the processes asked of each server, by its ``run`` (E22)
         self.relays = Relays(lambda: self.servers.values())
         self.departed: dict[bytes, Member] = {}  # by routing ID: the previous job's workers
         self.evicted = dict.fromkeys(ROLES, 0)  # lost members of all jobs
@@ -134,7 +134,7 @@ class Membership:
         return borrowed + [server for server in recalled if not server.hello.owner]
 
     def count_servers(self) -> int:
-        """Return the number of servers, of which each may have several processes (E20)."""
+        """Return the number of servers, of which each may have several processes (E22)."""
         return len(group_shards(self.servers.values()))
 
     def count_staying_servers(self) -> int:
@@ -492,7 +492,7 @@ class Membership:
 
 
 def group_shards(servers: Iterable[Member]) -> list[list[Member]]:
-    """Return the processes of each server, in the order of their first ones (E20)."""
+    """Return the processes of each server, in the order of their first ones (E22)."""
     groups: dict[str | int, list[Member]] = {}
     for server in servers:
         agent = server.hello.launcher if server.hello.node_size else ""

@@ -1,4 +1,4 @@
-"""Asks a server for its further shards when a job takes it, and admits those (E20).
+"""Asks a server for its further shards when a job takes it, and admits those (E22).
 
 - A server offers its shards in ``Hello.node_size``. It starts them when a Welcome asks for them, so
   a coordinator that would count each one as a server never gets any.

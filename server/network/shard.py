@@ -218,7 +218,7 @@ class Shard:
         self._protocol.claim_shard(shard, shards)
 
     def join_team(self, team: str, shard: int, shards: int) -> None:
-        """Be process ``shard`` of up to ``shards`` that an agent starts for one job (E20)."""
+        """Be process ``shard`` of up to ``shards`` that an agent starts for one job (E22)."""
         self._protocol.offer_shards(team, shard, shards)
         self._is_replaced = True
 

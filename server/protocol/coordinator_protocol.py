@@ -8,7 +8,7 @@ Received messages become entries of ``events`` for the engine; messages to send 
 - It keeps a job with a running value instead, since no worker may have a copy of the newest pushes.
 - Its heartbeats say when it last heard a worker, whom the coordinator may not hear (E18).
 - A draining server says so in its heartbeats, and serves until the coordinator releases it.
-- A further shard serves only the job that it was started for, and never registers again (E20).
+- A further shard serves only the job that it was started for, and never registers again (E22).
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
 """
@@ -81,7 +81,7 @@ class ServerProtocol(MemberProtocol):
         self.state = ""  # reported to the agent
         self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
         self.keeps_job = False  # the caller sets this if an outage must not end the job (R3)
-        self.shards = 0  # the processes that its job asks this machine for (E20)
+        self.shards = 0  # the processes that its job asks this machine for (E22)
         self.is_answered = False  # some coordinator has sent it a message
         self.is_dismissed = False  # it is a further shard whose job has no place for it
         self._started = now
@@ -112,7 +112,7 @@ class ServerProtocol(MemberProtocol):
         self.outbox[:] = [self.hello]
 
     def offer_shards(self, team: str, shard: int, shards: int) -> None:
-        """Register as process ``shard`` of up to ``shards`` that serve one job together (E20).
+        """Register as process ``shard`` of up to ``shards`` that serve one job together (E22).
 
         Call it before anything is sent.
         """

@@ -1,4 +1,4 @@
-"""``gradsum server`` without flags starts processes as its jobs take them (E20)."""
+"""``gradsum server`` without flags starts processes as its jobs take them (E22)."""
 
 import signal
 import sys
