@@ -12,7 +12,6 @@ from gradsum.deploy.plan.wording import (
     name_servers,
     wrap,
 )
-from gradsum.proto.address import DEFAULT_PORT
 
 
 def advise(found: Comparison) -> Iterator[str]:
@@ -60,7 +59,7 @@ def advise(found: Comparison) -> Iterator[str]:
         yield "Set SITE to the name of the machine's site."
     if adds_servers:
         yield "At the same time, run this on each CPU machine, with the same keys:"
-        yield f"  gradsum server --coordinator $MASTER:{DEFAULT_PORT} --shards auto --keys keys"
+        yield "  gradsum server --coordinator $MASTER --keys keys"
     compression = found.inputs.training.encoding.compression
     if compression != "none":
         call = f'gradsum.torch.attach(model, compression="{compression}")'

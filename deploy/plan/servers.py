@@ -34,7 +34,7 @@ MAX_LOAD: Final = 0.8
 """The share of a transfer's time for which the cores of a recommended CPU machine may be busy."""
 
 _SIZES: Final = (2, 4, 8, 16, 32, 48, 64)  # vCPUs; more would add neither shards nor threads
-_MAX_SHARDS: Final = 16  # of gradsum server --shards auto
+_MAX_SHARDS: Final = 16  # that gradsum server offers to a job
 _MAX_ROWS: Final = 65  # of the table
 _CONTEXT_ROWS: Final = 5  # of the table, if the user gives only one number
 
@@ -148,7 +148,7 @@ def advise_servers(
 
 
 def build_spare(vcpus: int) -> SpareMachine:
-    """Return what ``gradsum server --shards auto`` starts on a machine of so many vCPUs."""
+    """Return what ``gradsum server`` starts for a job on a machine of so many vCPUs."""
     shards = max(1, min(vcpus // 2, _MAX_SHARDS))
     return SpareMachine(vcpus, shards, share_cores(vcpus, 0, shards))
 

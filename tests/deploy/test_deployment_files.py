@@ -59,7 +59,7 @@ def test_the_wheel_has_every_file() -> None:
 @pytest.mark.parametrize("name", ["service", "jobset", "trainjob-runtime"])
 def test_four_worker_pods_are_not_slower_than_a_ring(name: str) -> None:
     text = (ROOT / f"deploy/files/kubernetes/{name}.yaml").read_text()
-    (count,) = re.findall(r"--servers=(\d+)", text)
+    (count,) = re.findall(r"(?:--servers=|gradsum-server\s+replicas: )(\d+)", text)
     assert compare_with_ring("abcd", [f"cpu{i}" for i in range(int(count))]) >= 1
 
 

@@ -173,8 +173,8 @@ def test_the_printed_commands_parse(output):
     lines = [line.split()[1:] for line in text.splitlines() if line.startswith("  gradsum ")]
     run, server = map(arguments.parse, lines)
     assert run.words[:4] == ["--nnodes", "4", "--nproc-per-node", "8"]
-    assert (server.command, server.shards) == ("server", None)  # None is auto
-    assert "10.0.0.1:7700" in lines[1]
+    assert (server.command, server.shards) == ("server", 0)  # it follows its cores
+    assert server.coordinator == "10.0.0.1"
     assert "gradsum server" not in output(f"{BERT} --servers 2")
 
 

@@ -5,18 +5,20 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from gradsum.proto.transport.keys import generate
+from gradsum.deploy.commands.status import ask
+from gradsum.proto.transport.keys import Keys, generate
 from gradsum.settings.table import options
 from tests.support import service_unit
 from tests.support.held_port import held_port
 from tests.support.notify_socket import NotifySocket
+from tests.support.polling import until
 from tests.support.processes import Processes
 
 COORDINATOR, SERVER = "gradsum-coordinator.service", "gradsum-server@.service"
 
 
 def test_the_units_name_settings_that_exist() -> None:
-    known = {option.variable for option in options()} | {"WORKERS", "SERVERS"}
+    known = {option.variable for option in options()}
     assert service_unit.environment("", Path()).keys() <= known
     assert service_unit.values("gradsum-table-server@.service", "Type") == ["notify"]
     for unit in (COORDINATOR, SERVER):
@@ -42,15 +44,18 @@ def _play(processes: Processes, address: str, folder: Path) -> None:
         running.append(processes.spawn(service_unit.command(unit, env, folder / "state"), **env))
         manager.wait_for("READY=1")
 
+    def has_server() -> bool:
+        return bool(ask(address, 60.0, Keys(folder / "keys", "admin"))["service"]["pool"])
+
     running = []
     start(COORDINATOR)
     start(SERVER)
-    manager.wait_for("waiting for worker ranks 0-1; here: server 0")
+    until(has_server, 60.0, "the server registers")
     coordinator = running.pop(0)
     coordinator.send_signal(signal.SIGTERM)
     assert coordinator.finish()[0] == 0
     start(COORDINATOR)
-    manager.wait_for("waiting for worker ranks 0-1; here: server 0")
+    until(has_server, 60.0, "the server registers")
     for process in running:
         process.send_signal(signal.SIGTERM)
         assert process.finish()[0] == 0

@@ -33,7 +33,6 @@ JOBS = ("jobset.yaml", "trainjob-runtime.yaml", "trainjob.yaml")
 SMALLER = {
     "--servers=4": "--servers=2",
     "--nnodes=4": "--nnodes=2",
-    "--workers=8": "--workers=4",
     "train.py": str(STOCK_DDP),
 }
 SMALLER["lost_node.py"] = str(Path(__file__).with_name("lost_node.py"))
@@ -142,10 +141,9 @@ def test_each_pod_gets_the_keys_that_it_needs_and_no_others_secret(file: str) ->
 
 @pytest.mark.parametrize("file", HOSTS)
 def test_pods_request_gpus_cores_and_shared_memory(file: str) -> None:
-    coordinator, server, worker = roles(file)
+    _, server, worker = roles(file)
     gpus = int(worker["resources"]["limits"]["nvidia.com/gpu"])
     assert f"--nproc-per-node={gpus}" in worker["command"]
-    assert f"--workers={4 * gpus}" in coordinator["args"]
     assert int(worker["resources"]["requests"]["cpu"]) >= gpus + 2  # two for the relay
     assert int(server["resources"]["requests"]["cpu"]) >= 2
     assert mounted(worker, "/dev/shm")["emptyDir"]["medium"] == "Memory"
@@ -298,7 +296,6 @@ def test_the_elastic_job_is_valid() -> None:
 @pytest.mark.parametrize(("lost", "spare"), [("rank", 0), ("pod", 0), ("pod", 4)])
 def test_the_elastic_job_outlives_its_first_workers(lost: str, spare: int, tmp_path: Path) -> None:
     coordinator, server, _ = roles("service.yaml")
-    coordinator["args"] += re.findall(r"# - (--\S+)", (FILES / "service.yaml").read_text())
     (worker,) = containers("elastic-job.yaml")
     worker["command"][worker["command"].index("--") + 1 :] = ["python", "lost_node.py", lost]
     with closing(Pods(tmp_path, "service.yaml", "10.77.0.")) as pods:

@@ -21,10 +21,7 @@ def environment(address: str, keys: Path) -> dict[str, str]:
     found = dict(line.split("=", 1) for line in lines if line and not line.startswith("#"))
     return found | {
         "GRADSUM_COORDINATOR": address,
-        "GRADSUM_BIND": "127.0.0.1",
         "GRADSUM_KEYS": str(keys),
-        "WORKERS": "2",
-        "SERVERS": "1",
     }
 
 
@@ -34,4 +31,6 @@ def command(name: str, env: dict[str, str], state: Path) -> list[str]:
     program, *words = line.replace("%S", str(state)).split()
     assert program == PROGRAM
     words = [re.sub(r"\$\{(\w+)\}", lambda found: env[found[1]], word) for word in words]
+    if words[0] == "coordinator":  # a test must not take port 7700
+        words += ["--bind", env["GRADSUM_COORDINATOR"]]
     return [sys.executable, "-m", "gradsum", *words]

@@ -1,10 +1,10 @@
 # A job for the service of service.yaml that outlives its pods. Each pod is one elastic node: if a
 # worker fails, its launcher restarts the pod's workers; if the pod is lost, Kubernetes replaces it.
-# The other pods go on meanwhile. Needs Kubernetes 1.31, and --min-workers in service.yaml.
+# The other pods go on meanwhile. Needs Kubernetes 1.31.
 # Edit the image, the command, the resources, the storage and these numbers:
 #   4 pods            parallelism and --nnodes; maxFailedIndexes is one less, and completions twice as many
 #   2 GPUs per pod    nvidia.com/gpu and --nproc-per-node
-# Pods times GPUs must equal the coordinator's --workers. No pod connects to another one.
+# No pod connects to another one.
 apiVersion: v1
 kind: PersistentVolumeClaim  # for the checkpoint and the final model
 metadata:
@@ -62,7 +62,7 @@ spec:
         env:
         - name: GRADSUM_JOB  # keeps the workers of two jobs apart
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
-        - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator:7700"}
+        - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator"}
         - {name: GRADSUM_KEYS, value: /keys}
         - {name: HF_HOME, value: /output/cache}  # a new pod downloads nothing
         resources:

@@ -1,8 +1,7 @@
 # A job for the service of service.yaml. Edit the image, the command, the resources and these numbers:
 #   4 pods            parallelism, completions and --nnodes
 #   2 GPUs per pod    nvidia.com/gpu and --nproc-per-node
-# Pods times GPUs must equal the coordinator's --workers. To rename the job, replace every "train"
-# that is a whole value.
+# To rename the job, replace every "train" that is a whole value.
 apiVersion: v1
 kind: Service  # gives the first pod a host name, for MASTER_ADDR
 metadata:
@@ -42,7 +41,7 @@ spec:
         env:
         - name: GRADSUM_JOB  # keeps the workers of two jobs apart
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
-        - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator:7700"}
+        - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator"}
         - {name: GRADSUM_KEYS, value: /keys}
         resources:
           # For each GPU: 4 cores, and 1 GiB of staging beside the script's memory.

@@ -2,7 +2,6 @@
 # keys (see service.yaml). Edit the images, the command, the resources and these numbers:
 #   4 worker pods     parallelism, completions and --nnodes
 #   2 GPUs per pod    nvidia.com/gpu and --nproc-per-node
-#   8 workers         the coordinator's --workers: pods times GPUs
 #   4 servers         parallelism, completions and the coordinator's --servers
 # Keep one server for each worker pod: with fewer, a job can be slower than a ring all-reduce.
 apiVersion: jobset.x-k8s.io/v1alpha2
@@ -26,14 +25,10 @@ spec:
               image: registry.example/gradsum-server:latest
               args:
               - coordinator
-              - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
-              - --workers=8
               - --servers=4
               - --journal=/state/journal
               - --port-file=/tmp/address
               env:
-              - name: POD_IP
-                valueFrom: {fieldRef: {fieldPath: status.podIP}}
               - {name: GRADSUM_KEYS, value: /keys}
               readinessProbe:
                 exec: {command: [test, -s, /tmp/address]}
@@ -67,20 +62,18 @@ spec:
             containers:
             - name: server
               image: registry.example/gradsum-server:latest
-              args: [server, --port-file=/tmp/address]
+              args: [server]
               env:
               - name: GRADSUM_BIND
                 valueFrom: {fieldRef: {fieldPath: status.podIP}}
               - name: JOBSET
                 valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
-              - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
+              - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET)"}
               - {name: GRADSUM_KEYS, value: /keys}
-              readinessProbe:
-                exec: {command: [test, -s, /tmp/address]}
-                periodSeconds: 2
               resources:
-                # 2 cores for each shard, and 8 bytes for each parameter, divided by the pods.
-                # Eight GPUs, 8B parameters: --shards=8 (8 for --servers), 16 cores and 32Gi.
+                # A job gets a shard for every two cores of the node, or of a cpu limit.
+                # Allow 8 bytes for each parameter, divided by the pods.
+                # Eight GPUs, 8B parameters: 16 cores and 32Gi.
                 requests: {cpu: "2", memory: 8Gi}
               volumeMounts:
               - {name: keys, mountPath: /keys, readOnly: true}
@@ -120,7 +113,7 @@ spec:
               env:
               - name: JOBSET
                 valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
-              - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
+              - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET)"}
               - {name: GRADSUM_KEYS, value: /keys}
               resources:
                 # For each GPU: 4 cores, and 1 GiB of staging beside the script's memory.

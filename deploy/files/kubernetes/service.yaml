@@ -1,8 +1,8 @@
-# A long-running service that runs one job at a time. First:
+# A long-running service for any number of jobs. First:
 #   gradsum keygen keys
 #   kubectl create secret generic gradsum-keys --from-file keys
 #   kubectl create configmap gradsum-allowed --from-file keys/allowed
-# Edit the image, and the numbers of workers and servers. job.yaml is a job for this service.
+# Edit the image, and the number of servers. job.yaml is a job for this service.
 # Keep one server for each worker pod: with fewer, a job can be slower than a ring all-reduce.
 #
 # Mount gradsum-allowed without `items` or `subPath`. Otherwise, running pods do not see that a key
@@ -36,16 +36,9 @@ spec:
         image: registry.example/gradsum-server:latest
         args:
         - coordinator
-        - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
-        - --workers=8
-        - --servers=4
-        # - --min-workers=2  # for elastic-job.yaml: a job goes on while one pod is left
-        - --reclaim-after=60  # a job whose pods have vanished makes way for the next
         - --journal=/state/journal
         - --port-file=/tmp/address
         env:
-        - name: POD_IP
-          valueFrom: {fieldRef: {fieldPath: status.podIP}}
         - {name: GRADSUM_KEYS, value: /keys}
         ports: [{containerPort: 7700}]
         readinessProbe:  # the port is open; /readyz would wait for a job, and needs --http
@@ -104,18 +97,16 @@ spec:
       containers:
       - name: server
         image: registry.example/gradsum-server:latest
-        args: [server, --port-file=/tmp/address]
+        args: [server]
         env:
         - name: GRADSUM_BIND  # a new address after each restart, which the coordinator hands out
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
-        - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator:7700"}
+        - {name: GRADSUM_COORDINATOR, value: "gradsum-coordinator"}
         - {name: GRADSUM_KEYS, value: /keys}
-        readinessProbe:
-          exec: {command: [test, -s, /tmp/address]}
-          periodSeconds: 2
         resources:
-          # 2 cores for each shard, and 8 bytes for each parameter, divided by the pods.
-          # Eight GPUs, 8B parameters: --shards=8 (8 for --servers), 16 cores and 32Gi.
+          # A job gets a shard for every two cores of the node, or of a cpu limit.
+          # Allow 8 bytes for each parameter, divided by the pods.
+          # Eight GPUs, 8B parameters: 16 cores and 32Gi.
           requests: {cpu: "2", memory: 8Gi}
         volumeMounts:
         - {name: keys, mountPath: /keys, readOnly: true}

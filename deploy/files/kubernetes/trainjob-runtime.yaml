@@ -1,6 +1,6 @@
 # For Kubeflow Trainer: jobs of 4 nodes with 2 GPUs each that bring a coordinator and 4 servers;
 # trainjob.yaml uses it. Needs the keys (see service.yaml) in the namespace of each job. Edit the
-# images, the resources and the numbers: the coordinator's --workers is numNodes times the GPUs.
+# images, the resources and the numbers: the coordinator's --servers is the number of server pods.
 # Keep one server for each worker pod: with fewer, a job can be slower than a ring all-reduce.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
@@ -29,14 +29,10 @@ spec:
                   image: registry.example/gradsum-server:latest
                   args:
                   - coordinator
-                  - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
-                  - --workers=8
                   - --servers=4
                   - --journal=/state/journal
                   - --port-file=/tmp/address
                   env:
-                  - name: POD_IP
-                    valueFrom: {fieldRef: {fieldPath: status.podIP}}
                   - {name: GRADSUM_KEYS, value: /keys}
                   readinessProbe:
                     exec: {command: [test, -s, /tmp/address]}
@@ -70,20 +66,18 @@ spec:
                 containers:
                 - name: server
                   image: registry.example/gradsum-server:latest
-                  args: [server, --port-file=/tmp/address]
+                  args: [server]
                   env:
                   - name: GRADSUM_BIND
                     valueFrom: {fieldRef: {fieldPath: status.podIP}}
                   - name: JOBSET
                     valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
-                  - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
+                  - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET)"}
                   - {name: GRADSUM_KEYS, value: /keys}
-                  readinessProbe:
-                    exec: {command: [test, -s, /tmp/address]}
-                    periodSeconds: 2
                   resources:
-                    # 2 cores for each shard, and 8 bytes for each parameter, divided by the pods.
-                    # Eight GPUs, 8B parameters: --shards=8 (8 for --servers), 16 cores and 32Gi.
+                    # A job gets a shard for every two cores of the node, or of a cpu limit.
+                    # Allow 8 bytes for each parameter, divided by the pods.
+                    # Eight GPUs, 8B parameters: 16 cores and 32Gi.
                     requests: {cpu: "2", memory: 8Gi}
                   volumeMounts:
                   - {name: keys, mountPath: /keys, readOnly: true}
@@ -114,7 +108,7 @@ spec:
                   env:
                   - name: JOBSET
                     valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
-                  - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
+                  - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET)"}
                   - {name: GRADSUM_KEYS, value: /keys}
                   resources:
                     # For each GPU: 4 cores, and 1 GiB of staging beside the script's memory.
