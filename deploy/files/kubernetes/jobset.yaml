@@ -113,6 +113,7 @@ spec:
               env:
               - name: JOBSET
                 valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+              - {name: GRADSUM_JOB, value: "$(JOBSET)"}
               - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET)"}
               - {name: GRADSUM_KEYS, value: /keys}
               resources:
