@@ -40,4 +40,4 @@ def test_a_command_loads_numpy_without_threads(words):
 
 def test_a_program_that_calls_a_command_keeps_its_threads():
     usual = run_python("-c", "import numpy, os; print(len(os.listdir('/proc/self/task')))")
-    assert run_python("-c", PROBE % "sys.argv[1:]", "server") == [*usual, "2", "2"]
+    assert run_python("-c", PROBE % "sys.argv[1:]", "server", "--shards=1") == [*usual, "2", "2"]
