@@ -17,6 +17,7 @@ from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
+from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 if TYPE_CHECKING:
@@ -144,6 +145,8 @@ class Session(Protocol):
     """Whether some gradients of this job are summed as rows, with ``sparse_gradients``."""
     notes: dict[str, Any]
     """Information that this rank reports to ``gradsum status``, by topic."""
+    hangs: HangNotes
+    """Takes the waits that only this rank sees, and says where the awaited ranks are."""
 
     @property
     def rank(self) -> int:

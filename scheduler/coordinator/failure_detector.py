@@ -58,6 +58,11 @@ BUSY_CAUSE: Final = (
 )
 
 
+def _add_place(worker: Member, cause: str) -> str:
+    """Begin the cause of an eviction with the place at which the worker hangs, if that is known."""
+    return cause if worker.place is None else f"it is in {worker.place}; {cause}"
+
+
 class FailureDetector:
     """Detects failed workers, servers and relays by heartbeats and probes, and evicts them."""
 
@@ -201,9 +206,11 @@ class FailureDetector:
         suspects = [m for m in self._members.everyone() if m.closed is not None or m.heard < recent]
         # A launcher ends the neighbors of a dead worker, so the first to close is the cause.
         suspects.sort(key=lambda m: (m.closed or 0.0) if m.is_worker else math.inf)
+        phases = self._phases
+        if phases.job is not None and phases.phase is JobPhase.RUNNING:
+            phases.job.watch_hangs(now)
         for member in suspects:
             self._check(member, as_of, now)
-        phases = self._phases
         if phases.phase in (JobPhase.IDLE, JobPhase.FAILED) or phases.has_failover:
             self.silence.clear()
         else:
@@ -286,7 +293,7 @@ class FailureDetector:
             self._departures.lose(worker, text, now)
         for worker, seconds in list(find_hung_workers(members, self._config.evict_after, gathers)):
             text = f"the others have waited {seconds:.0f} s for it, longer than evict_after allows"
-            self._departures.lose(worker, text, now)
+            self._departures.lose(worker, _add_place(worker, text), now)
         gathers = {} if job is None else job.gathers.waiting(members.active)
         if (hang := find_hang(members, self._config.evict_after, gathers)) is None:
             self._has_named_hang = False
@@ -302,10 +309,11 @@ class FailureDetector:
         )
         if hang.remaining >= self._config.min_workers:
             for worker in hang.workers:
-                self._departures.lose(worker, text, now)
+                self._departures.lose(worker, _add_place(worker, text), now)
         elif not self._has_named_hang:
             self._has_named_hang = True
             reason = "The job waits until stall_timeout, since --min-workers needs its node"
+            text = _add_place(hang.workers[0], text)
             self._outbox.log("warning", f"{hang.workers[0].title} may hang: {text}. {reason}")
 
     def check_reachability(self, now: float) -> None:

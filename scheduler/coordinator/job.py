@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Set
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
@@ -25,6 +25,7 @@ from gradsum.proto.control import (
     Waiting,
     WindowReport,
 )
+from gradsum.proto.limits import MAX_WAIT_NAME
 from gradsum.proto.plans import IMMEDIATE, AtFence, Consumed, FenceAck, PlanMessage, Replan
 from gradsum.scheduler.changes.hook_reports import HookReports
 from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
@@ -36,6 +37,7 @@ from gradsum.scheduler.coordinator.receipts import Receipts
 from gradsum.scheduler.members import reopening, survey_query
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
+from gradsum.scheduler.members.hang_watch import HangWatch
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
@@ -71,6 +73,7 @@ class RunningJob:
             lambda fresh: self.plans.route.bypasses_relays(self.plans.current, fresh),
         )
         self.gathers = Gathers(self._fill_in)
+        self.hangs = HangWatch(config, members, outbox)
         self._shares = shares
         self._slowest_link: SlowestLink | None = None  # while ranks wait for its rate
         self._rate: survey_query.SurveyRate | None = None  # while they are given it
@@ -187,7 +190,6 @@ class RunningJob:
         for rank, reply in self._stranded_saves.release(now):
             self._outbox.worker(rank, reply)
         for ranks, text in self.gathers.stalled(active, now, limit):
-            self._outbox.log("warning", text)
             for rank in ranks:
                 self._outbox.worker(rank, Waiting(text))
         self._answer_rate(now)
@@ -199,6 +201,16 @@ class RunningJob:
         plan = self.plans.proposal or self.plans.current
         if plan.step != IMMEDIATE:
             self.last_step_fence = plan.fence
+
+    def watch_hangs(self, now: float) -> None:
+        """Find out which ranks the job waits for, and where they are."""
+        ranks, fences = self._members.training_ranks, self.plans.fences
+        meetings: dict[Hashable, tuple[str, Set[int]]] = {}
+        for key, missing in self.gathers.list_incomplete(ranks).items():
+            meetings[key] = f"the gather {key[0][:MAX_WAIT_NAME]!r}", missing
+        if fences.current is not None and (awaited := fences.awaited(ranks)):
+            meetings[fences.current.number] = "a plan change", set(awaited)
+        self.hangs.update(meetings, now)
 
     def record_probe(self, member: Member, message: Probed) -> None:
         """Take the result of a probe, if it has run for ``compression="auto"``."""

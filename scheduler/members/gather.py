@@ -113,6 +113,11 @@ class Gathers:
         missing = {tag: needed - sent.keys() for (tag, _), sent in self._open.items()}
         return {tag: sorted(ranks) for tag, ranks in missing.items() if ranks}
 
+    def list_incomplete(self, needed: Set[int]) -> dict[tuple[str, int], Set[int]]:
+        """Return the missing ranks of each gather that lacks some, by tag and turn."""
+        missing = {key: needed - sent.keys() for key, sent in self._open.items()}
+        return {key: ranks for key, ranks in missing.items() if ranks}
+
     def list_open(self, tags: Container[str]) -> dict[tuple[str, int], set[int]]:
         """Return the ranks that wait in each pending gather with one of ``tags``."""
         return {key: set(sent) for key, sent in self._open.items() if key[0] in tags}

@@ -9,12 +9,14 @@ from __future__ import annotations
 import enum
 import math
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gradsum.proto.codec import pack
 from gradsum.proto.control import EMPTY_REPORT, Failed, Heartbeat, Hello, MemberReport
 from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
+from gradsum.proto.hang_reports import CALL_WAIT, PLACE, CallWait, read_call_wait, read_place
 from gradsum.scheduler.monitoring.progress import counts_optimizer_steps, read_pace
+from gradsum.tracing.places import Place
 
 WORKER: Final = "worker"
 SERVER: Final = "server"
@@ -39,6 +41,16 @@ class MemberState(enum.Enum):
 
 PARTICIPATING: Final = (MemberState.ACTIVE, MemberState.EXHAUSTED)
 _GONE: Final = (MemberState.LEFT, MemberState.LOST)
+
+
+class RankWait(NamedTuple):
+    """A worker's wait in ``what``. In the last ``still`` seconds, it has transferred nothing."""
+
+    seconds: float
+    still: float
+    what: str
+    missing: tuple[int, ...]
+    tensor: str = ""
 
 
 @dataclass(slots=True)
@@ -75,12 +87,21 @@ class Member:
     report: MemberReport = EMPTY_REPORT
     experts: ExpertCounts = field(default_factory=ExpertCounts, compare=False, repr=False)
 
+    # These only inform about a hang; see hang_watch.py.
+    place: Place | None = None  # of its training thread, while others wait for it
+    call_wait: CallWait | None = None
+    coordinator_wait: RankWait | None = None  # in a gather or at a fence
+    is_silent: bool = False  # its last heartbeat is too old to say where it is
+
     def beat(self, message: Heartbeat) -> None:
         """Store a heartbeat's counters and report, and update the member's step time."""
         self.step, self.epoch, self.table = message.step, message.epoch, message.table
         before = read_pace(self.info)
         self.idle, self.info, self.report = message.idle, dict(message.info), message.report
         self.experts.add_report(self.info.pop(EXPERTS, None))
+        self.place = read_place(self.info.pop(PLACE, None))
+        self.call_wait = read_call_wait(self.info.pop(CALL_WAIT, None))
+        self.is_silent = False
         now = read_pace(self.info)
         if before is not None and now is not None and now[0] > before[0] and now[1] > before[1]:
             self.step_time = (now[1] - before[1]) / (now[0] - before[0])

@@ -15,7 +15,7 @@ from gradsum.errors import UsageError
 from gradsum.proto.control import Hello
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.waits import waits
+from gradsum.scheduler.members.waits import list_sum_waits
 
 HANDOVER: Final = "handover: "
 """The prefix of the tags of the gathers in which ranks hand over their state."""
@@ -146,7 +146,7 @@ def find_hung_workers(
     workers = {rank: members.workers[rank] for rank in members.training_ranks}
     awaited = [
         (wait["missing"], wait["seconds"], wait.get("tensor", "").startswith(DECISIONS))
-        for wait in waits(workers.values())
+        for wait in list_sum_waits(workers.values())
     ]
     for tag, missing in gathers.items():
         if tag.startswith(HANDOVER):
@@ -154,7 +154,7 @@ def find_hung_workers(
             awaited.append((missing, max(waiting, default=0.0), False))
     for missing, seconds, allows_work in awaited:
         for worker in (workers[rank] for rank in missing if rank in workers and seconds > limit):
-            own = [rank for wait in waits([worker]) for rank in wait["missing"]]
+            own = [rank for wait in list_sum_waits([worker]) for rank in wait["missing"]]
             is_waiting = any(rank // size != worker.rank // size for rank in own)
             is_active = any(
                 other.idle <= limit or (other.report.waits and other.report.stalled <= limit)
@@ -183,7 +183,7 @@ def find_stuck_newcomers(
     for rank, worker in workers.items() if new else ():
         if worker.idle > limit and (not worker.report.waits or worker.report.stalled > limit):
             calls = {tag: missing for tag, missing in gathers.items() if rank not in missing}
-            calls |= {wait["tensor"]: wait["missing"] for wait in waits([worker])}
+            calls |= {wait["tensor"]: wait["missing"] for wait in list_sum_waits([worker])}
             awaited[rank] = {other: name for name, ranks in calls.items() for other in ranks}
     for rank in sorted(new):
         for other, name in awaited.get(rank, {}).items():

@@ -247,8 +247,8 @@ def test_a_barrier_that_stalls_says_who_is_missing(service: Daemons) -> None:
     with members(settings) as (here, _):
         (found,) = outcomes(here.session.barrier)
         error(found, StallTimeout, "'barrier'", "3 s", "waits for rank 1")
-    assert service.coordinator is not None
-    service.coordinator.wait_for_log("gather 'barrier' waits for rank 1", START)
+        assert service.coordinator is not None
+        service.coordinator.wait_for_log("still in the gather 'barrier': rank 0 has waited", START)
 
 
 def test_others_take_over_from_a_killed_server_and_a_new_one_from_the_last(

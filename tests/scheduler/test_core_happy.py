@@ -181,7 +181,10 @@ def test_the_status_says_who_waits_for_whom() -> None:
         report = MemberReport(waits=LongestWait(*wait))
         driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, {}, report))
     driver.send(b"anybody", StatusQuery(1))
-    assert driver.last(b"anybody", StatusReply).status["waits"] == [
+    found = driver.last(b"anybody", StatusReply).status["waits"]
+    assert [
+        {key: it[key] for key in ("missing", "ranks", "seconds", "tensor")} for it in found
+    ] == [
         {"missing": [1], "ranks": [0, 2], "seconds": 5.25, "tensor": "b"},
         {"missing": [], "ranks": [3], "seconds": 1.5, "tensor": "c"},
     ]

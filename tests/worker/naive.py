@@ -24,6 +24,7 @@ from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange.exchange import Exchange
+from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
@@ -216,6 +217,7 @@ class NaiveSession:
         self.sharing = self.relayed = self.deterministic = False
         self.group_obstacle = ""
         self.notes: dict[str, Any] = {}
+        self.hangs = HangNotes()
         self.trace: Any = None
         self.layout: Layout | None = None
         self.packed_ops = 0

@@ -116,6 +116,7 @@ _TRAINER_PHASES: Final = {
 }
 _AUTOGRAD: Final = ("torch.autograd", "torch.autograd.graph")
 _DDP: Final = "torch.nn.parallel.distributed"
+_CALLERS_OF_COLLECTIVES: Final = (C10D, _DDP, "torch.distributed.utils")
 _AVERAGING_HOOKS: Final = (
     DEFAULT_HOOKS,
     "torch.distributed.algorithms.ddp_comm_hooks",  # of register_ddp_comm_hook()
@@ -343,6 +344,17 @@ def find_frame(function: str) -> FrameType | None:
 def find_current_frame(thread: int) -> FrameType | None:
     """Return the innermost frame of a thread, if it runs."""
     return sys._current_frames().get(thread)
+
+
+def find_running_collective(thread: int) -> str:
+    """Return the function of torch in which a thread may wait for other ranks, or "".
+
+    This looks only at the innermost frame.
+    """
+    frame = find_current_frame(thread)
+    if frame is None or frame.f_globals.get("__name__") not in _CALLERS_OF_COLLECTIVES:
+        return ""
+    return frame.f_code.co_name
 
 
 def is_called_by_split_group() -> bool:

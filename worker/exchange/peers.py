@@ -338,9 +338,11 @@ class Peers:
                 text = f"{wait.what}: timed out after {timeout:g} s waiting for {name}"
                 hint = f"if it is only slow, raise {limit}; {same_calls}"
                 self.fail(StallTimeout(text, peer=peer, hint=hint))
+            self.session.hangs.note_wait(wait.what, waited, wait.ranks)
             if waited > warn_after:
                 warn_after *= 6
-                log.warning("%s: waiting for %s for %.0f s", wait.what, name, waited)
+                place = self.session.hangs.explain_warning()
+                log.warning("%s: waiting for %s for %.0f s%s", wait.what, name, waited, place)
             if waited > probe_after:
                 probe_after = waited + PROBE_INTERVAL
                 self._send_probe(start + waited, (), wait)

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from gradsum.errors import GradsumError, MismatchError, PeerLost, ProtocolError, StallTimeout
+from gradsum.proto.hang_reports import SHORT_WAIT
 from gradsum.worker.exchange.payload import Payload
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, SAME_GROUP_CALLS, Message, Peers
 from gradsum.worker.exchange.pieces import Format, condense_piece, open_piece
@@ -162,7 +163,7 @@ class Transfers:
 
     def wait(self, transfers: Sequence[Transfer], what: str, timeout: float) -> None:
         """Block until transfers are done. A timeout raises StallTimeout, and leaves them open."""
-        start = time.monotonic()
+        start = moved = time.monotonic()
         warn_after = self._peers.session.settings.stall_warning
         waiting = deque(transfers)
         while True:
@@ -173,6 +174,7 @@ class Transfers:
             oldest = waiting[0]
             has_exited = self._have_exited(oldest)
             if self.advance_or_pause(lambda: oldest.is_done) or oldest.is_done:  # noqa: B023
+                moved = time.monotonic()
                 continue
             self.check(what)
             waited = time.monotonic() - start
@@ -182,9 +184,20 @@ class Transfers:
                 raise PeerLost(f"{text} for it in {what}", peer=peer, hint=SAME_GROUP_CALLS)
             if waited > timeout:
                 raise self._describe_stall(oldest, what, timeout)
+            if waited > SHORT_WAIT:
+                self._note_wait(oldest, what, time.monotonic() - moved)
             if waited > warn_after:
                 warn_after *= 6
-                log.warning("%s: waiting for %s for %.0f s", what, self._name_peer(oldest), waited)
+                peer, place = self._name_peer(oldest), self._peers.session.hangs.explain_warning()
+                log.warning("%s: waiting for %s for %.0f s%s", what, peer, waited, place)
+
+    def _note_wait(self, transfer: Transfer, what: str, seconds: float) -> None:
+        """Report the rank that a transfer waits for, so that the job can say where that one is."""
+        hangs = self._peers.session.hangs
+        if transfer.rank is None:
+            hangs.note_wait(what, seconds, self._terms.members, is_exact=False)
+        elif transfer.payload.is_ready():
+            hangs.note_wait(what, seconds, (self._find_awaited(transfer),))
 
     def advance_or_pause(self, is_over: Callable[[], bool]) -> bool:
         """Call ``advance``. If nothing moves, wait briefly for a message, unless ``is_over()``."""

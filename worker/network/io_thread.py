@@ -132,6 +132,7 @@ class IOThread:
             settings.start_timeout,
             settings.drop_in,
             self._prober.start,
+            settings.stall_warning,
         )
         self._client: CoordinatorClient | None = None  # created on this thread
         self._watches: list[tuple[Condition, Future]] = []

@@ -14,6 +14,7 @@ from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.proto.plans import IMMEDIATE, PlanMessage
+from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
@@ -66,6 +67,7 @@ class JobState:
         self.gathered: tuple[int, ...] = ()  # the ranks that took part in the last gather
         self.summed: Iterable[int] = ()  # the ranks of the plan under which the last sum has ended
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
+        self.hangs = HangNotes()
         self.waited = WaitTimer(time.monotonic)
         self.step_gate = StepGate()
         self.ready = threading.Event()

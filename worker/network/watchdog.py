@@ -107,6 +107,7 @@ class Watchdog:
             warning = (
                 f"tensor {oldest.name!r} version {oldest.version}{others}: not complete after "
                 f"{now - oldest.since:.0f} s, {describe_missing(oldest)}"
+                f"{self._job.hangs.explain_warning()}"
             )
             log.warning("%s", warning)
             self.report_stall(oldest.since, warning, now)

@@ -307,7 +307,7 @@ class WorkerProtocol(MemberProtocol):
                 self.fetch(table, now)  # the previous fence's Go was lost
             case plans.Fence() | plans.Consume() | control.Waiting() | control.Dump():
                 self.events.append(message)
-            case control.Drift():
+            case control.Drift() | control.StatusQuery():
                 self.events.append(message)
             case control.TableMessage():
                 specs = tuple(map(parse_spec, message.specs))

@@ -26,6 +26,7 @@ from gradsum.scheduler.plan.slicing import UnitMember
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec, require_own_spec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
+from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.interfaces import Handle, JobRanks, PackedHandle
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
@@ -76,6 +77,7 @@ class LocalSession:
         self.closed = False
         self.turns: dict[str, int] = {}
         self.notes: dict[str, Any] = {}
+        self.hangs = HangNotes()
         self.trace: Trace | None = None
         self._table = Table()
         self._versions: dict[int, int] = {}

@@ -339,7 +339,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
                 self.gpu_calls = None if name in TRANSFERS else self.gpu_calls + 1
             if name not in TRANSFERS and self.parts.nccl_links is not None:
                 self.parts.nccl_links.has_had_collective = True
-        return OpenCall(name, self._calls.peers, gpu)
+        call = OpenCall(name, self._calls.peers, gpu)
+        self.parts.client.session.hangs.group_call = call.since, call.peers
+        return call
 
     def begin_forward(self, ddp: Any) -> None:
         """Record that a DDP model of this group starts a pass, and on which thread."""

@@ -18,6 +18,8 @@ from gradsum.worker.polling import poll
 from gradsum.worker.protocol.rounds import Outcome, Ready
 from gradsum.worker.tensors.sinks import TensorSink
 
+LOCAL_SUM: Final = "the sum within its machine"
+
 _POLL_INTERVAL: Final = 0.5
 """The interval in seconds between checks for a job failure."""
 
@@ -151,9 +153,13 @@ class SumInFlight:
     def _wait_for(self, wait: Callable[[float], bool], timeout: float | None) -> None:
         stall_timeout = self.timeout or self._session.settings.stall_timeout
         limit = stall_timeout + GRACE if timeout is None else timeout
-        deadline = time.monotonic() + limit
+        start = time.monotonic()
+        deadline = start + limit
         while not wait(max(0.0, min(_POLL_INTERVAL, deadline - time.monotonic()))):
             self._session.check()
+            if not self.has_summed:
+                waited = time.monotonic() - start
+                self._session.hangs.note_wait(LOCAL_SUM, waited, (), is_exact=False)
             if time.monotonic() >= deadline:
                 raise self.timeout_error(limit)
         if self._error is not None:
