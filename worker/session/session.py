@@ -141,6 +141,7 @@ class Session:
         )
         exit_report.begin()
         self.notes = self.job.notes
+        self.hangs = self.job.hangs
         self.keeps_sparse = False
         self.drain = Drain(self.job, self.gather, settings)
         self.routes = RouteRequests(
