@@ -347,6 +347,8 @@ class JobPhases:
         if self.stop is not None:
             failure = self.stop.record_failure(failure)
             self.stop.record_end(now)
+        elif self.job is not None:  # workers recognize the message of a stop
+            failure = failure._replace(message=self.job.hangs.explain(failure.message))
         self.phase = JobPhase.FAILED
         self.rollout.drop()
         self._members.ending = True
@@ -393,6 +395,8 @@ class JobPhases:
         self._outbox.log("info", f"job {name!r} is over: {how}")
         owners = self._members.list_owners()
         self._members.reset(failed=failed, preempted=outcome.failure in (INTERRUPTED, EXPIRED))
+        if self.job is not None and outcome.state != "done":
+            outcome = outcome._replace(failure=self.job.hangs.explain(outcome.failure))
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
         self.shares = ShareController(
