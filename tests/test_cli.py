@@ -240,7 +240,6 @@ def test_data_plane_flags_reach_child_processes(command: str) -> None:
     [
         [],
         ["nonsense"],
-        ["coordinator"],
         ["coordinator", "--workers", "0", "--servers", "1"],
         ["launch", "--servers", "-1", "--", "x"],
         ["launch", "--grace", "nan", "--", "x"],

@@ -29,13 +29,25 @@ PAGE_BYTES: Final = 512 << 10  # bytes of one table message, half the limit of c
 PAGE_SPECS: Final = 2000  # entries of one table message
 
 SERVERS_FULL: Final = (
-    "the limit is three quarters of the servers' memory: start the coordinator with more "
-    "--servers, on other machines, or give their containers more memory"
+    "the limit is three quarters of the servers' memory: start servers on more machines (and raise "
+    "the coordinator's --servers, if it has that), or give their containers more memory"
 )
 RELAY_FULL: Final = (
     "the relay of each machine keeps two copies in three quarters of its memory: start the workers "
     "with GRADSUM_LOCAL=off, or give their containers more memory"
 )
+MACHINE_FULL: Final = (
+    "start the job again when another has ended (gradsum jobs lists them), or start servers on "
+    "more machines; max_job_bytes on the coordinator replaces this check"
+)
+
+
+class Place(NamedTuple):
+    """Identifies the processes that share one memory, such as those of one ``gradsum server``."""
+
+    machine: str
+    host: str
+    home: str
 
 
 class Accepted(NamedTuple):
@@ -89,6 +101,8 @@ class Registry:
         self.table = Table()
         self.groups = NameGroups()
         self.nbytes = 0
+        # Returns why the other jobs of a service leave no memory for this many bytes, or "".
+        self.explain_shortage: Callable[[int], str] = lambda nbytes: ""
         self._size = size
         self._max_tensors = max_tensors
         self._max_bytes = max_bytes
@@ -280,14 +294,17 @@ class Registry:
                 hint="raise max_tensors on the coordinator",
             )
         total = self.nbytes + added
+        largest = max(fresh or specs, key=lambda spec: spec.held)
         relay_room = (lambda: 0) if self._bypasses_relays(fresh) else self._relay_room
         for limit, hint in limits(self._max_bytes, self._room, relay_room):
             if limit and total > limit:
                 raise ProtocolError(
                     f"too many bytes in this job: needs {total}, the limit is {limit}",
-                    tensor=max(fresh or specs, key=lambda spec: spec.held).name,
+                    tensor=largest.name,
                     hint=hint,
                 )
+        if not self._max_bytes and (shortage := self.explain_shortage(total)):
+            raise ProtocolError(shortage, tensor=largest.name, hint=MACHINE_FULL)
 
     def _check_conflict(self, rank: int, spec: TensorSpec) -> Rejected | None:
         """Return a rejection if ranks disagree about this tensor's spec, else None.
@@ -369,16 +386,21 @@ def _describe_difference(spec: TensorSpec, other: TensorSpec) -> str:
     return text
 
 
+def locate(hello: Hello) -> Place:
+    """Return the memory that a server or relay uses."""
+    return Place(hello.machine, hello.host, hello.home)
+
+
 def room(servers: Iterable[Hello]) -> int:
     """Return the servers' total capacity for tensors in bytes, or 0 if it is unknown.
 
     This is 75% of their memory limits. Colocated servers share memory and count once.
     """
-    known: dict[tuple[str, str, str], int] = {}
+    known: dict[Place, int] = {}
     for hello in servers:
         if hello.memory <= 0:
             return 0
-        place = (hello.machine, hello.host, hello.home)
+        place = locate(hello)
         known[place] = max(known.get(place, 0), hello.memory)
     return sum(known.values()) * 3 // 4
 

@@ -382,7 +382,7 @@ class CoordinatorCore:
 
     def _dispatch(self, member: Member, message: Any) -> None:
         handler, job = self._handlers.get(type(message)), self._phases.job
-        if self._config.one_job and isinstance(message, Register):
+        if isinstance(message, Register) and self._returns_surplus():
             self.loans.prepare_registration(member, message, self._now)
         if handler is not None:
             handler(member, message)
@@ -390,6 +390,12 @@ class CoordinatorCore:
             self._outbox.reject_message(
                 member.peer, f"{type(message).__name__} from {member.title}"
             )
+
+    def _returns_surplus(self) -> bool:
+        """Return whether the job gives back its further servers before a first running value."""
+        if self.members.takes_all_servers:  # see kept_servers.py
+            return bool(self.loans.list_recalled())
+        return self._config.one_job
 
     def _on_non_member(self, peer: bytes, gone: Member | None, message: Any) -> None:
         """Handle a message from a connection that belongs to no current member.

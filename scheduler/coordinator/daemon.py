@@ -299,10 +299,16 @@ def _create_service(
 
 
 def _open_default_journals(
-    sockets: contextlib.ExitStack, command: object, address: Address, keys: Keys | None
+    sockets: contextlib.ExitStack,
+    command: object,
+    addresses: Sequence[Address],
+    keys: Keys | None,
+    *,
+    inherits: bool,
 ) -> DefaultJournals | None:
-    """Return the default journals of the coordinator that has just bound ``address``.
+    """Return the default journals of the coordinator that has just bound ``addresses``.
 
+    With ``inherits``, they include those of coordinators with other options.
     They are closed before the socket, so the next process that binds the address can lock them.
     """
     folder = find_folder(os.environ)
@@ -310,8 +316,9 @@ def _open_default_journals(
         warn_no_journal("neither HOME nor XDG_STATE_HOME names a directory")
         return None
     key = b"" if keys is None else keys.public
-    place = (identify_network(), str(address), key)
-    journals = DefaultJournals(folder, (command, key), place, time.time())
+    places = [(identify_network(), str(address), key) for address in addresses]
+    inherited = places if inherits else ()
+    journals = DefaultJournals(folder, (command, key), places[0], time.time(), inherited)
     sockets.callback(journals.close)
     return journals
 
@@ -409,7 +416,11 @@ class CoordinatorDaemon:
         self._owner_key = _identify_worker_key(keys) if stands_by else ""
         self._defaults = None
         if command is not None:
-            self._defaults = _open_default_journals(sockets, command, self._address, keys)
+            # With --min-workers, a job whose script expects fixed members would become elastic.
+            inherits = create_service is not None and not config.elastic
+            self._defaults = _open_default_journals(
+                sockets, command, [self._address, *others], keys, inherits=inherits
+            )
         self._core: CoordinatorCore | ServiceCore
         self._step: Callable[[Event, float], list[Action]]
         if create_service is None:

@@ -10,6 +10,9 @@ The same command in another place is either this coordinator before a reboot or 
 container, or a twin that shares the home directory. Only the members know which. So such files are
 taken over when a member brings one of their tokens, and are left alone otherwise.
 
+A service whose jobs bring their own sizes needs no option repeated. It takes over the files of any
+command, at each address that it has bound, so that an operator can drop the options of another one.
+
 These journals never stop a coordinator or a job. At the first error all of them are removed, since
 they would be out of date from then on, and the coordinator continues without any.
 """
@@ -22,7 +25,7 @@ import logging
 import math
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +35,7 @@ from gradsum.scheduler.journal.file import (
     DamagedJournal,
     JournalFile,
     JournalFiles,
+    name_journal,
     peek,
 )
 from gradsum.scheduler.journal.health import TRIAL_BYTES
@@ -60,12 +64,23 @@ def find_folder(environment: Mapping[str, str]) -> Path | None:
 class DefaultJournals(JournalFiles):
     """The default journals of one coordinator. No method raises if the disk fails.
 
-    ``path`` is the journal of a single job, and the stem of those of ``--jobs``. ``failure`` says
+    ``path`` is the journal of a single job, and the stem of those of a service. ``failure`` says
     why the coordinator keeps none anymore, and is "" until then.
     """
 
-    def __init__(self, folder: Path, command: object, place: object, wall_time: float) -> None:
-        """Prepare the directory, and remove the journals that nobody can resume."""
+    def __init__(
+        self,
+        folder: Path,
+        command: object,
+        place: object,
+        wall_time: float,
+        inherited: Sequence[object] = (),
+    ) -> None:
+        """Prepare the directory, and remove the journals that nobody can resume.
+
+        A service that takes over the jobs of any command passes all its places as ``inherited``.
+        """
+        self._inherits = bool(inherited)
         self._command = _hash(command)
         self._place = _hash(place)
         self.path = folder / f"{self._command}-{self._place}"
@@ -75,11 +90,14 @@ class DefaultJournals(JournalFiles):
         self._strays: dict[bytes, str] = {}  # the stems of other places' files, by token
         try:
             self._prepare_folder()
-            self._remove_obsolete(wall_time)
+            self._remove_old(wall_time)
+            for each in inherited:
+                self._inherit(_hash(each))
+            self._remove_obsolete()
         except OSError as error:
             self.abandon(error.strerror or str(error))
             return
-        for path in self._list(f"{self._command}-*"):
+        for path in self._list("[!.]*" if inherited else f"{self._command}-*"):
             if not path.name.startswith(self.path.name):
                 self._strays |= {seat.token: path.stem for seat in peek(path).seats.values()}
 
@@ -91,7 +109,24 @@ class DefaultJournals(JournalFiles):
         if found.st_mode & 0o077:
             self._folder.chmod(0o700)
 
-    def _remove_obsolete(self, wall_time: float) -> None:
+    def _inherit(self, place: str) -> None:
+        for path in self._list(f"[!.]*-{place}*"):
+            if not path.name.startswith(self.path.name):
+                self._take_over(path)
+
+    def _take_over(self, path: Path) -> bool:
+        """Make another coordinator's journal one's own, and return whether that has worked."""
+        # The lock fails if that coordinator is alive, and its job then stays with it.
+        with contextlib.suppress(ConfigError, OSError), contextlib.closing(JournalFile(path)) as it:
+            target = self.path.with_suffix(path.suffix)
+            if self._inherits:
+                target = name_journal(self.path, it.durable.job)
+            if not (self._inherits and target.exists()):  # two addresses had a job of one name
+                path.replace(target)
+                return True
+        return False
+
+    def _remove_obsolete(self) -> None:
         for path in self._list(f"[!.]*-{self._place}*"):
             if not path.name.startswith(self.path.name):
                 _LOG.warning(
@@ -99,6 +134,8 @@ class DefaultJournals(JournalFiles):
                     "options, or another protocol"
                 )
                 path.unlink(missing_ok=True)
+
+    def _remove_old(self, wall_time: float) -> None:
         for path in self._list("*"):
             with contextlib.suppress(OSError):  # another coordinator may remove it first
                 if wall_time - path.stat().st_mtime > MAX_AGE:
@@ -180,13 +217,8 @@ class DefaultJournals(JournalFiles):
         stem = self._strays.pop(token, "")
         if not stem or self.failure:
             return False
-        has_moved = False
-        for path in self._list(f"{stem}*"):
-            # The lock fails if that coordinator is alive, and its job then stays with it.
-            with contextlib.suppress(ConfigError, OSError), contextlib.closing(JournalFile(path)):
-                path.replace(self.path.with_suffix(path.suffix))
-                has_moved = True
-        return has_moved
+        moved = [path for path in self._list(f"{stem}*") if self._take_over(path)]
+        return bool(moved)
 
 
 class _DefaultFile(JournalFile):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import hashlib
 import logging
 import os
 from pathlib import Path
@@ -170,6 +171,12 @@ class JournalFiles:
         """Open an empty journal."""
         path.unlink(missing_ok=True)
         return JournalFile(path)
+
+
+def name_journal(stem: Path, job: str) -> Path:
+    """Return the path of one job's journal in a service of several jobs."""
+    digest = hashlib.sha256(job.encode(errors="replace")).hexdigest()[:32]
+    return stem.with_name(f"{stem.name}.{digest}")
 
 
 def peek(path: Path) -> DurableState:

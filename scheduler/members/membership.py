@@ -56,6 +56,7 @@ class Membership:
         self.server_count = servers
         self.needed_servers = servers  # to start; fewer once ``--min-servers`` applies
         self.takes_all_servers = False  # that exist at its start, since ``--servers`` is not given
+        self.list_dispensable: Callable[[list[Member]], list[Member]] = list  # of its surplus
         self.is_gathering = False  # the service is handing over servers, so the start must wait
         self.adopts_neighbors = False  # the job may use any launcher's daemons on its machines
         self.peak = 0  # the most members at any one time
@@ -129,7 +130,14 @@ class Membership:
         shared = [server for server in staying if not server.hello.owner]
         needed = max(0, self.server_count - (len(staying) - len(shared)))
         recalled = [server for server in self.servers.values() if server.recalled is not None]
-        return shared[needed:] + [server for server in recalled if not server.hello.owner]
+        lent = self.list_dispensable(shared[needed:])
+        return lent + [server for server in recalled if not server.hello.owner]
+
+    def list_uncounted(self) -> list[Member]:
+        """Return the servers that do not raise the limit on the job's bytes (E16)."""
+        if self.takes_all_servers:
+            return [server for server in self.servers.values() if server.recalled is not None]
+        return self.list_borrowed()
 
     def describe_network(self) -> dict[str, float] | None:
         """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""

@@ -46,6 +46,21 @@ def test_a_job_outlasts_each_kind_of_restart(daemons, unused_address, size):
     until(lambda: not list_journals(daemons), START, "the finished job's journal is gone")
 
 
+@pytest.mark.parametrize("size", ["--workers=2", pytest.param("--jobs=2", marks=pytest.mark.long)])
+def test_a_job_outlasts_a_restart_without_the_options(daemons, unused_address, size):
+    daemons.start_coordinator(size, "--servers=1", bind=unused_address)
+    daemons.gradsum("server", "--coordinator", unused_address)
+    with members([daemons.settings(rank, 2, job="a") for rank in (0, 1)]) as job:
+        require_sums(job, "first")
+        daemons.coordinator.terminate()
+        assert daemons.coordinator.wait(START) == 0
+        daemons.start_coordinator(bind=unused_address)
+        require_sums(job, "second")
+    with members([daemons.settings(0, 1, job="b")]) as (next_job,):
+        assert np.array_equal(next_job.total("third", mine(0, 1)), expected(1, 1))
+    until(lambda: not list_journals(daemons), START, "the finished jobs' journals are gone")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("options", [["--workers=2", "--once"], ["--jobs=1"]])
 def test_a_job_that_died_with_its_service_can_be_submitted_again(daemons, unused_address, options):

@@ -122,7 +122,7 @@ def test_a_job_survives_a_restart_of_every_daemon(service):
         service.coordinator.stop()
         wrong = service.gradsum("coordinator", "--bind", bind, *options)
         assert wrong.wait(START) == 2
-        assert "start it with --jobs" in wrong.err
+        assert "add --jobs or remove --workers" in wrong.err
         service.start_coordinator(*options, "--jobs=2", bind=bind)
         for agent in agents:
             until(lambda: len(service.status("a")["servers"]) == 2, START, "two servers")

@@ -205,7 +205,7 @@ def test_a_running_job_of_a_service_needs_the_option_jobs(tmp_path: Path, name: 
     service.server(0)
     service.run("a")
     service.core.active[0].close()
-    with pytest.raises(ConfigError, match="holds job 'a' of a coordinator with --jobs"):
+    with pytest.raises(ConfigError, match="holds job 'a' of a service of several jobs"):
         require_no_hosted_job(tmp_path / name)
     service.open()
     assert [hosted.job for hosted in service.core.active] == ["a"]

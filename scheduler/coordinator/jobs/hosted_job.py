@@ -9,8 +9,8 @@ coordinator runs. Default journals have only the jobs' files.
 
 from __future__ import annotations
 
+import contextlib
 import glob
-import hashlib
 import logging
 import math
 import re
@@ -18,19 +18,22 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError
 from gradsum.proto.control import Dump, Hello
+from gradsum.scheduler.changes.registry import Place
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.jobs.kept_servers import list_dispensable
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
-from gradsum.scheduler.journal.file import JournalFile, JournalFiles
-from gradsum.scheduler.members.durable_state import Service
+from gradsum.scheduler.journal.file import JournalFile, JournalFiles, name_journal
+from gradsum.scheduler.members.durable_state import DurableState, Service
 from gradsum.scheduler.members.events import Action, Event, Log, Received
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import SERVER, WORKER
+from gradsum.scheduler.members.member import SERVER, WORKER, MemberState
 
 Step = Callable[[Event, float], list[Action]]
 
@@ -64,6 +67,8 @@ class HostedJob:
     )
     run: str = ""  # the job's run ID
     short_since: float | None = None  # since when it has lacked a server that it could use
+    # The bytes of its servers and relays. An older journal has only a job's fraction of them.
+    memory: dict[Place, int] = field(default_factory=dict)
 
     def take(self, event: Event, now: float) -> list[Action]:
         """Pass an event to the job's state machine and return its actions. Log any exception."""
@@ -162,8 +167,7 @@ class JobFactory(NamedTuple):
         config = self._config(job, workers)
         if self.journal is None:
             return self._create(job, config, None, now)
-        path = self.journal.with_name(f"{self.journal.name}.{_hash(job)}")
-        return self._create(job, config, self.files.create(path), now)
+        return self._create(job, config, self.files.create(name_journal(self.journal, job)), now)
 
     def resume(self, now: float) -> Iterator[HostedJob]:
         """Yield the jobs found in the journals, logging and skipping corrupt files."""
@@ -184,7 +188,7 @@ class JobFactory(NamedTuple):
                 continue
             config = replace(self._config(job, service.workers), servers=service.servers)
             _LOG.info("job %r is resumed", job)
-            yield self._create(job, config, file, now)
+            yield self._create(job, _keep_elastic(config, file.durable), file, now)
 
     def _config(self, job: str, workers: int) -> Config:
         fitting = (share for pattern, share in self.shares if fnmatchcase(job, pattern))
@@ -192,7 +196,9 @@ class JobFactory(NamedTuple):
 
     def _create(self, job: str, config: Config, file: JournalFile | None, now: float) -> HostedJob:
         core = CoordinatorCore(config, self.name, self.make_token)
-        core.members.takes_all_servers = self.takes_all_servers
+        if self.takes_all_servers:
+            core.members.takes_all_servers = True
+            core.members.list_dispensable = partial(list_dispensable, core)
         if self.evicted is not None:
             core.members.evicted = self.evicted
         if file is None:
@@ -201,25 +207,66 @@ class JobFactory(NamedTuple):
         return HostedJob(job, core, step, file.close, file.delete, run=core.members.run)
 
 
+def _keep_elastic(config: Config, durable: DurableState) -> Config:
+    """Return the configuration of a resumed job whose workers have changed, which is elastic.
+
+    An operator may have dropped ``--min-workers``, which no journal stores. The job then goes on
+    with the workers that it has, since it cannot be known whether fewer would do.
+    """
+    if config.elastic or durable.plan is None:
+        return config
+    planned = dict(durable.plan.members).keys()
+    seats = [seat for seat in durable.seats.values() if seat.role == WORKER]
+    has_changed = len(seats) != config.workers or any(
+        seat.late
+        or seat.state == MemberState.LOST.value
+        or (seat.drained and seat.rank not in planned)
+        for seat in seats
+    )
+    if not has_changed:
+        return config
+    most = max([config.workers, *(seat.rank + 1 for seat in seats)])
+    return replace(config, min_workers=min(len(planned), config.workers), max_workers=most)
+
+
 def claim_journal(file: JournalFile, servers: int, holder: str, fresh: str, now: float) -> str:
     """Claim a journal for a multi-job service and return its ID (``fresh`` if it is new).
 
-    Raise ConfigError if it holds a job of a single-job coordinator.
+    The job of a single-job coordinator moves into a file of its own. It is removed here only
+    afterwards, so a crash between the two steps loses nothing.
+
+    Raises:
+        ConfigError: If that job cannot be moved.
     """
     durable = file.durable
-    if durable.plan is not None:
-        raise ConfigError(
-            f"the journal holds job {durable.plan.job!r} of a coordinator without --jobs",
-            hint="start it without --jobs; or, to abandon that job, with another --journal",
-        )
     name = durable.service.coordinator if durable.service else fresh
-    durable.apply(Service(name, 0, servers, holder))
-    file.compact_if_due(now)
+    if durable.job:
+        path = name_journal(file.path, durable.job)
+        with contextlib.closing(JournalFile(path)) as moved:
+            _replace_state(moved, durable, now)
+    emptied = DurableState(Service(name, 0, servers, holder), durable.highest)
+    if durable.job:  # if it stayed, the next start would replace the job's newer state
+        _replace_state(file, emptied, now)
+    else:
+        file.durable = emptied
+        file.compact_if_due(now)
     return name
 
 
+def _replace_state(file: JournalFile, durable: DurableState, now: float) -> None:
+    """Write a journal that has just been opened anew, or raise ConfigError."""
+    file.durable = durable
+    file.compact_if_due(now)
+    if file.failure:
+        raise ConfigError(
+            f"cannot resume the job of a coordinator with --workers, since journal {file.path} "
+            f"cannot be written: {file.failure}",
+            hint="make room on that disk, or start the coordinator with its former options",
+        )
+
+
 def require_no_hosted_job(journal: Path) -> None:
-    """Raise ConfigError if a coordinator with ``--jobs`` has left a running job in this journal."""
+    """Raise ConfigError if a service of several jobs has left a running job in this journal."""
     for path in _find_job_journals(journal):
         try:
             file = JournalFile(path)
@@ -229,15 +276,12 @@ def require_no_hosted_job(journal: Path) -> None:
         file.close()
         if plan is not None:
             raise ConfigError(
-                f"the journal holds job {plan.job!r} of a coordinator with --jobs",
-                hint="start it with --jobs; or, to abandon that job, with another --journal",
+                f"the journal holds job {plan.job!r} of a service of several jobs",
+                hint="add --jobs or remove --workers; or, to abandon that job, pass another "
+                "--journal",
             )
 
 
 def _find_job_journals(journal: Path) -> list[Path]:
     paths = journal.parent.glob(f"{glob.escape(journal.name)}.*")
     return sorted(path for path in paths if re.fullmatch("[0-9a-f]{32}", path.suffix[1:]))
-
-
-def _hash(job: str) -> str:
-    return hashlib.sha256(job.encode(errors="replace")).hexdigest()[:32]

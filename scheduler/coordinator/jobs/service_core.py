@@ -7,6 +7,7 @@
   it is told that it is unknown; if it keeps running, it registers again for the next job.
 - A finished job's core keeps replying to its workers until the job's name is reused.
 - A silent job makes way for one that needs its place, name or servers; see silent_jobs.py.
+- A job gets only the memory that the others have left; see job_memory.py.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from gradsum.proto.control import (
     Leave,
     Pulse,
     Refusal,
+    Register,
     Restarting,
     StatusQuery,
     StatusReply,
@@ -31,9 +33,11 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Replan
+from gradsum.scheduler.changes.registry import Registry, locate
 from gradsum.scheduler.coordinator.core import SIGNS_OF_LIFE, identify_sender
 from gradsum.scheduler.coordinator.job_phases import JobPhase, is_meant
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
+from gradsum.scheduler.coordinator.jobs.job_memory import explain_shortage, has_room, list_evictable
 from gradsum.scheduler.coordinator.jobs.names import (
     NEEDS_NAME,
     identify_run,
@@ -224,7 +228,26 @@ class ServiceCore:
             return
         if isinstance(message, Hello):
             message = self._scope_hello(hosted, message)
+        if isinstance(message, Register) and hosted.core.job is not None:
+            yield from self._register(hosted, hosted.core.job.registry, peer, message, now)
+            return
         yield from self._step_job(hosted, Received(peer, message), now)
+
+    def _register(
+        self, hosted: HostedJob, registry: Registry, peer: bytes, message: Register, now: float
+    ) -> Iterator[Action]:
+        """Pass on a job's new tensors, which must fit beside those of the other jobs."""
+
+        def explain(nbytes: int) -> str:
+            if list_evictable(hosted, nbytes, self.active):
+                return ""
+            return explain_shortage(hosted, nbytes, self.active)
+
+        before, registry.explain_shortage = registry.nbytes, explain
+        yield from self._step_job(hosted, Received(peer, message), now)
+        if registry.nbytes > before and not hosted.core.config.max_job_bytes:
+            for silent in list_evictable(hosted, registry.nbytes, self.active):
+                yield from self._step_job(silent, Reclaim(), now)
 
     def _is_wanted_elsewhere(self, hosted: HostedJob, peer: bytes, hello: Hello) -> bool:
         """Return whether another job lacks a server that this one has left out (E9d)."""
@@ -262,6 +285,10 @@ class ServiceCore:
             if hello.role == SERVER and former.core.members.find_process(peer, hello):
                 yield from self._hand_over(former, peer, hello, now)  # it may have dropped that job
                 return
+            # A job from the journal of a coordinator of one job may have neither name nor run ID.
+            if hello.role == WORKER and former.core.members.holds(hello.token):
+                yield from self._hand_over(former, peer, hello, now)
+                return
         hello = identify_run(hello)
         name = resolve_name(hello, self._jobs)
         if name is None and hello.role == WORKER:
@@ -273,7 +300,8 @@ class ServiceCore:
             return
         if hello.role == SERVER:  # the reply tells the server that this is a multi-job service
             yield Send(peer, Waiting("this server waits for a job"))
-            if (chosen := choose_job(hello, self.active)) is not None:
+            jobs = [each for each in self.active if has_room(each, hello, self.active)]
+            if (chosen := choose_job(hello, jobs)) is not None:
                 yield from self._hand_over(chosen, peer, hello, now)
             return
         if name is None:  # a relay: its launcher ends it once the workers have been refused
@@ -391,6 +419,8 @@ class ServiceCore:
         taken = any(hello.pulse in other.pulses for other in self.active if other is not hosted)
         pulse = b"" if taken or not hello.pulse.startswith(PULSE_PREFIX) else hello.pulse
         hosted.pulses.add(pulse)
+        if hello.role != WORKER:
+            hosted.memory[locate(hello)] = hello.memory
         if hello.role != SERVER:
             hello = identify_run(hello)._replace(job=hosted.job)
         return hello._replace(pulse=pulse)
@@ -422,6 +452,7 @@ class ServiceCore:
         """Assign idle servers to a job until it has enough or none is available."""
         idle = self._room.list_live_servers(now) if hosted.missing_servers else []
         usable = [(peer, hello) for peer, hello in idle if hosted.may_use(hello)]
+        usable = [(peer, hello) for peer, hello in usable if has_room(hosted, hello, self.active)]
         if usable:
             own = [(peer, hello) for peer, hello in usable if hello.owner]
             yield from self._hand_over(hosted, *(own or usable)[0], now)  # recurses for the next

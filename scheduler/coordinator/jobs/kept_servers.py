@@ -1,0 +1,28 @@
+"""The servers that a job keeps on a service without ``--servers``, although it could start on one.
+
+All of its servers count toward the limit on its bytes. So it gives back only those that it does not
+need for its tensors, and none once it has a running value, which cannot be resliced (E16).
+"""
+
+from __future__ import annotations
+
+from gradsum.scheduler.changes.registry import room
+from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.members.member import Member
+
+
+def list_dispensable(core: CoordinatorCore, surplus: list[Member]) -> list[Member]:
+    """Return those of the operator's servers beyond the first that the job can do without."""
+    job, members = core.job, core.members
+    if job is None:
+        return surplus
+    if job.registry.table.running:
+        return []
+    if core.config.max_job_bytes:
+        return surplus
+    needed = members.staying_servers - {server.rank for server in surplus}
+    kept = [members.servers[index].hello for index in needed]
+    dispensable = list(surplus)
+    while dispensable and 0 < room(kept) < job.registry.nbytes:
+        kept.append(dispensable.pop(0).hello)
+    return dispensable
