@@ -111,7 +111,7 @@ class RunningJob:
     def _find_room(self) -> int:
         """Return the capacity of the job's servers, without those that it may have to return."""
         servers = self._members.servers.values()
-        borrowed = self._members.list_borrowed() if self._config.one_job else []
+        borrowed = self._members.list_uncounted() if self._config.one_job else []
         indices = {server.rank for server in borrowed}
         return room(server.hello for server in servers if server.rank not in indices)
 
