@@ -61,19 +61,16 @@ def measure_when_idle(service, running):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("jobs", [(), ("--jobs", "3")], ids=["one job", "several"])
-def test_a_service_outlives_its_jobs(tmp_path, jobs):
+@pytest.mark.parametrize("limits", [("--workers=2", "--servers=2"), ()], ids=["one job", "several"])
+def test_a_service_outlives_its_jobs(tmp_path, unused_address, limits):
     rng = random.Random(0)
-    with closing(Daemons(tmp_path)) as service:
+    with closing(Daemons(tmp_path, XDG_STATE_HOME=str(tmp_path / "state"))) as service:
         service.expected_errors.append("failed")
-        options = ("--workers", "2", "--servers", "2", "--journal", "journal", *jobs)
-        service.start_coordinator(*options)
+        service.start_coordinator(*limits, bind=unused_address)
         for _ in range(2):
-            service.servers.append(
-                service.gradsum("server", "--coordinator", service.address, *jobs)
-            )
+            service.servers.append(service.gradsum("server", "--coordinator", service.address))
         steady = []
-        if jobs:
+        if not limits:
             steady = [
                 service.worker(rank, 2, "forever:steady", GRADSUM_JOB="steady") for rank in range(2)
             ]
