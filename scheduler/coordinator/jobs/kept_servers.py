@@ -11,8 +11,8 @@ from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.members.member import Member
 
 
-def list_dispensable(core: CoordinatorCore, surplus: list[Member]) -> list[Member]:
-    """Return those of the operator's servers beyond the first that the job can do without."""
+def list_dispensable(core: CoordinatorCore, surplus: list[list[Member]]) -> list[list[Member]]:
+    """Return those of the further servers, each with its shards, that the job can do without."""
     job, members = core.job, core.members
     if job is None:
         return surplus
@@ -20,9 +20,9 @@ def list_dispensable(core: CoordinatorCore, surplus: list[Member]) -> list[Membe
         return []
     if core.config.max_job_bytes:
         return surplus
-    needed = members.staying_servers - {server.rank for server in surplus}
+    needed = members.staying_servers - {shard.rank for server in surplus for shard in server}
     kept = [members.servers[index].hello for index in needed]
     dispensable = list(surplus)
     while dispensable and 0 < room(kept) < job.registry.nbytes:
-        kept.append(dispensable.pop(0).hello)
+        kept += [shard.hello for shard in dispensable.pop(0)]
     return dispensable
