@@ -53,6 +53,9 @@ def measure_when_idle(service, running):
     def is_idle():
         found = ask(service.address, START)["service"]
         is_ready = all(server["available"] for server in found["pool"])
+        # The last job's processes exit a moment after it, and leave one that is idle.
+        for server in service.servers:
+            is_ready &= len(psutil.Process(server.pid).children()) == running + 1
         return len(found["running"]) == running and len(found["pool"]) == 2 and is_ready
 
     until(is_idle, LIMIT, "the service is idle")
