@@ -56,6 +56,8 @@ class Membership:
         self.server_count = servers
         self.needed_servers = servers  # to start; fewer once ``--min-servers`` applies
         self.takes_all_servers = False  # that exist at its start, since ``--servers`` is not given
+        # Returns those of the job's further servers, each with its shards, that it can give back.
+        self.list_dispensable: Callable[[list[list[Member]]], list[list[Member]]] = list
         self.is_gathering = False  # the service is handing over servers, so the start must wait
         self.adopts_neighbors = False  # the job may use any launcher's daemons on its machines
         self.peak = 0  # the most members at any one time
@@ -130,8 +132,14 @@ class Membership:
         shared = group_shards(server for server in staying if not server.hello.owner)
         needed = max(0, self.server_count - (len(group_shards(staying)) - len(shared)))
         recalled = [server for server in self.servers.values() if server.recalled is not None]
-        borrowed = [shard for server in shared[needed:] for shard in server]
+        borrowed = [shard for server in self.list_dispensable(shared[needed:]) for shard in server]
         return borrowed + [server for server in recalled if not server.hello.owner]
+
+    def list_uncounted(self) -> list[Member]:
+        """Return the servers that do not raise the limit on the job's bytes (E16)."""
+        if self.takes_all_servers:
+            return [server for server in self.servers.values() if server.recalled is not None]
+        return self.list_borrowed()
 
     def count_servers(self) -> int:
         """Return the number of servers, of which each may have several processes (E22)."""
