@@ -392,7 +392,7 @@ def _pool(
     """
     counts, needed = service["pool_counts"], service["servers_per_job"]
     level = OK if counts["serving"] + counts["idle"] >= needed else WARN
-    hint = f"start more with: gradsum server --jobs {service['most_jobs']} --coordinator "
+    hint = "start more with: gradsum server --coordinator "
     text = f"{summarize_pool(counts)}; a job needs {needed}"
     yield Finding("server pool", level, text, hint + coordinator)
     for server in service["pool"]:

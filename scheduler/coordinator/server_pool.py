@@ -1,6 +1,6 @@
 """The summation servers of a coordinator, whether or not they serve a job.
 
-``gradsum server --jobs`` runs one process per job and an idle one. Together they are one server.
+``gradsum server`` runs processes for each job, and an idle one. Together they are one server.
 A *shared* server is one of the operator's, and not one that a launcher has started for its job.
 """
 
@@ -37,6 +37,8 @@ class ServerProcess(NamedTuple):
         """Describe a server that is a member of a job, or waits at a single-job coordinator."""
         responds = member.closed is None and member.told != "silent"
         drains = member.report.drains
+        if member.hello.node_size:  # its shards are one server (E22)
+            agent = member.hello.launcher
         return cls(member.hello, agent, member.heard, responds, serving, drains, is_lent)
 
     @classmethod
@@ -71,7 +73,8 @@ def describe_pool(
 def _describe_server(group: list[ServerProcess], now: float) -> dict[str, Any]:
     """Return a server's row. Its address is that of its oldest process that responds."""
     alive = [each for each in group if each.responds]
-    shown, jobs = (alive or group)[0], sum(each.serving for each in group)
+    shown = (alive or group)[0]
+    jobs = len({each.hello.run or each.hello.data for each in group if each.serving})  # (E22)
     state = "draining" if any(each.draining for each in group) else "serving" if jobs else "idle"
     is_shared = not shown.hello.owner
     return {
