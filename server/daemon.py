@@ -20,7 +20,7 @@ from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files, textfile
-from gradsum.system.allocator import keep_freed_memory
+from gradsum.system.allocator import keep_freed_memory, return_freed_memory
 from gradsum.system.payload_threads import count_payload_threads
 from gradsum.system.service_notify import notify
 
@@ -126,6 +126,7 @@ def run(
             tell(UNANSWERED)
             raise
 
+    return_freed_memory()  # what the imports have left, since the agent allocates little more
     return Agent(serve, layout, math.inf if outlives_job else settings.drain_timeout).run()
 
 

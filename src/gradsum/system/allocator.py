@@ -8,6 +8,7 @@ set options; in a worker they belong to the training script.
 from __future__ import annotations
 
 import ctypes
+from contextlib import suppress
 from typing import Final
 
 import numpy as np
@@ -32,6 +33,12 @@ def keep_freed_memory() -> bool:
     options = [(_M_MMAP_THRESHOLD, _MMAP_ABOVE), (_M_TRIM_THRESHOLD, _KEEP), (_M_ARENA_MAX, 1)]
     taken = [bool(mallopt(*option)) for option in options]  # set all, even if one is refused
     return all(taken)
+
+
+def return_freed_memory() -> None:
+    """Give the kernel the pages that are free now, if the C library can."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def raise_dynamic_thresholds() -> None:
