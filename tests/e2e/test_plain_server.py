@@ -109,6 +109,33 @@ def test_each_job_of_a_service_gets_all_shards_and_sigterm_drains_them(service):
     finish_job(service, "a", jobs["a"])
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("options", [["--workers=2"], []])
+def test_a_job_outlasts_its_coordinator_and_any_of_its_shards(service, unused_address, options):
+    def start_coordinator():
+        words = *options, "--slice-bytes=4096", "--journal=journal"
+        service.start_coordinator(*words, bind=unused_address)
+
+    start_coordinator()
+    server = start_server(service)
+    workers = start_job(service, "a")
+    shards = wait_for_shards(service, "a", 3)
+    service.coordinator.kill_group()
+    start_coordinator()
+    assert wait_for_shards(service, "a", 3) == shards
+    (row,) = service.status()["service"]["pool"]
+    assert row["jobs"] == 1
+    first, *_, last = (each["pid"] for each in service.status("a")["servers"])
+    for count, pid in enumerate((last, first), 1):
+        psutil.Process(pid).kill()
+        until(lambda n=count: service.status("a")["evicted"]["server"] == n, START, "it is lost")
+    finish_job(service, "a", workers)
+    wait_for_children(server, 1)
+    workers = start_job(service, "b")
+    wait_for_shards(service, "b", 3)
+    finish_job(service, "b", workers)
+
+
 def test_daemons_say_that_their_coordinator_does_not_answer(service, unused_address):
     commands = ["server"], ["server", "--relay"], ["table-server"]
     daemons = [service.gradsum(*words, "--coordinator", unused_address) for words in commands]
