@@ -16,7 +16,7 @@ from gradsum.proto.member_protocol import WORKER_SILENCE
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.plan.policy import Policy
 
-from .driver import hello, spec
+from .driver import hello, relay, spec
 from .service_driver import ServiceDriver
 
 MEMORY = 8000  # of each machine
@@ -100,6 +100,18 @@ def test_the_first_plan_also_has_the_servers_of_the_launcher():
     service.start_job("a", control="ann")
     plan = service.last(b"a0", PlanMessage)
     assert sorted(server.machine for server in plan.servers) == ["cpu0", "cpu1", "gpu"]
+
+
+def test_the_relay_of_an_unnamed_job_finds_it_by_its_launcher():
+    service = OpenService()
+    unnamed = {"job": "default", "unnamed": True}
+    for pid, owner in enumerate(("ann", "bob")):
+        service.send(owner.encode(), relay(pid, launcher=owner, local=owner, **unnamed))
+    for owner in "bob", "ann":
+        worker = hello("worker", 0, world=1, control=owner, run=owner, machine="one", **unnamed)
+        service.send(f"worker of {owner}".encode(), worker)
+    relays = [hosted.core.members.relays.members.values() for hosted in service.core.active]
+    assert [[each.peer for each in found] for found in relays] == [[b"bob"], [b"ann"]]
 
 
 def test_a_job_without_servers_says_what_to_type_and_takes_up_later_ones():

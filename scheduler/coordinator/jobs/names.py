@@ -1,7 +1,9 @@
 """Names for jobs whose users have not chosen one.
 
 Such a job gets its fallback name (``default``, or Slurm's job ID) if that is free. Otherwise a part
-of its run ID is appended. Its processes find it by their run ID, which the journal stores.
+of its run ID is appended. Its processes find it by their run ID, which the journal stores. A
+relay of ``gradsum run`` outlasts the restarts of its workers, and so has no run ID. It finds the
+job by its launcher's ID instead (E15).
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from typing import Final
 from gradsum.proto.control import Hello, Refusal
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.members.admission import is_late_restart
-from gradsum.scheduler.members.member import WORKER
+from gradsum.scheduler.members.member import RELAY, WORKER
 from gradsum.settings.runs import DEFAULT_JOB, make_id
 
 NEEDS_NAME: Final = Refusal(
@@ -33,6 +35,9 @@ def resolve_name(hello: Hello, jobs: Mapping[str, HostedJob]) -> str | None:
     """Return the name of the job that a process joins or begins, or None if that is ambiguous."""
     if not hello.unnamed:
         return hello.job
+    if hello.role == RELAY and hello.owner and not hello.run:
+        owners = (job for job in jobs.values() if not job.over and job.core.members.owns(hello))
+        return next((job.job for job in owners), None if hello.job == DEFAULT_JOB else hello.job)
     if not hello.run:
         return None if _is_ambiguous(hello, jobs) else hello.job
     short = hello.job.removesuffix(make_suffix(hello.run))

@@ -81,6 +81,7 @@ from gradsum.scheduler.members.events import (
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.member import ROLES, SERVER, WORKER
+from gradsum.scheduler.members.owned_daemons import WAITS_FOR_OWNER
 from gradsum.scheduler.members.silent_job import ReclaimedWorkers
 
 PULSE_PREFIX: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
@@ -305,7 +306,7 @@ class ServiceCore:
                 yield from self._hand_over(chosen, peer, hello, now)
             return
         if name is None:  # a relay: its launcher ends it once the workers have been refused
-            yield Send(peer, Waiting(NEEDS_NAME.message))
+            yield Send(peer, Waiting(WAITS_FOR_OWNER if hello.owner else NEEDS_NAME.message))
             return
         hello = hello._replace(job=name)
         hosted = self._find_job(hello)
