@@ -10,7 +10,7 @@ from typing import Any
 
 from gradsum.deploy.commands.status import query_coordinator
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import fetch_status
+from gradsum.deploy.launch.own_job import fetch_by_owner
 from gradsum.errors import GradsumError, Unreachable
 from gradsum.proto.control import Meet, Met
 from gradsum.proto.transport.keys import keys_of
@@ -50,7 +50,8 @@ class Meeting:
             self._send("")
 
     def _have_workers_started(self) -> bool:
-        return bool((fetch_status(self._settings, self._coordinator) or {}).get("members"))
+        status = fetch_by_owner(self._settings, self._coordinator, "", None)
+        return bool(status and status.get("members"))
 
     def _send(self, value: str) -> tuple[str, ...] | None:
         message = Meet(1, self._name, self._rank, self._size, value)

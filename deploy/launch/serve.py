@@ -19,7 +19,7 @@ from gradsum.deploy.launch import (
 )
 from gradsum.deploy.launch.listed_machines import Listing, locate
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import ServicePlan, fetch_status, is_coordinator_up
+from gradsum.deploy.launch.service import ServicePlan, is_coordinator_up
 from gradsum.deploy.launch.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
@@ -73,7 +73,7 @@ def plan_service(
     else:
         _wait_for_coordinator(named, settings, note)
         found = found or addresses.look_up(host)
-        is_on_node_0 = bool((fetch_status(settings, named) or {}).get("launched"))
+        is_on_node_0 = separate_service.is_of_other_launcher(settings, named)
         if not is_on_node_0 and separate_service.is_separate(settings, named):
             refuse_coordinator_flags(settings)
     bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
