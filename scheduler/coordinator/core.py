@@ -548,7 +548,8 @@ class CoordinatorCore:
         if member.is_worker and self.phase is JobPhase.IDLE:
             self._phases.begin(self._now)
             self._detector.announce_outage_limit()
-        if self.phase is JobPhase.WAITING and not self.members.complete:
+        is_lacking = not self.members.complete and not self.members.is_gathering
+        if self.phase is JobPhase.WAITING and is_lacking:
             self._rendezvous.greet(member, self._now)
 
     def _on_heartbeat(self, member: Member, message: Heartbeat) -> None:

@@ -91,6 +91,7 @@ def test_jobs_of_any_size_start_on_all_servers_that_exist():
         assert (plan.epoch, len(plan.members)) == (1, size)
         assert sorted(server.machine for server in plan.servers) == service.machines
     assert not service.logs("warning")
+    assert not [text for text in service.logs() if "of 1 servers" in text]
 
 
 def test_the_first_plan_also_has_the_servers_of_the_launcher():
