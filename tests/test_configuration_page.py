@@ -13,8 +13,8 @@ import pytest
 from gradsum import config
 from gradsum.cli.arguments import _COMMANDS
 from gradsum.cli.exit_codes import MEANINGS
-from gradsum.deploy.top import view
 from gradsum.settings.table import MIB, Option, options
+from tests.deploy.top_keys import read_top_keys
 
 PAGE = (Path(__file__).parent.parent / "docs/reference/configuration.md").read_text(
     encoding="utf-8"
@@ -87,9 +87,7 @@ def test_the_example_is_a_valid_file() -> None:
 def test_the_page_has_every_key_of_the_json_of_top() -> None:
     section = COMMANDS.partition("#### JSON of gradsum top\n")[2].partition("\n#")[0]
     listed = re.findall(r"`(\w+)`", section)
-    kinds = (view.View, view.WaitView, view.WorkerView, view.ServerView, view.TableServerView)
-    kinds += (view.BottleneckView, view.ServiceView, view.PoolServerView, view.JobView)
-    keys = {key for kind in kinds for key in getattr(kind, "_fields", ()) or kind.__annotations__}
+    keys = {key for part in read_top_keys().values() for key in part}
     assert keys <= set(listed)
 
 

@@ -2,32 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from gradsum.scheduler.monitoring.bottleneck import format_rate
+from gradsum.scheduler.monitoring.job_status import Job
 
 SLOW_MACHINES: Final = 3  # that get a line of their own
 
 
-def list_shares(job: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    """Return the machines in the status of a running or finished job, the slowest first."""
-    return (job.get("shares") or {}).get("machines") or ()
+def describe_slow_link(job: Job) -> Iterator[tuple[str, str]]:
+    """Yield a label and a sentence for a slow link that the bottleneck omits, and for its hint.
 
-
-def describe_slow_link(job: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield a label and a sentence for a slow link that the bottleneck omits, and for its hint."""
-    if not (link := job.get("slow_link")):
+    A link is of no interest if something else is known to limit the job.
+    """
+    link = job["slow_link"]
+    found = job["bottleneck"]
+    if link is None or (found is not None and found["kind"] != "link"):
         return
-    if link["text"] not in (job.get("bottleneck") or {}).get("text", ""):
+    if found is None or link["text"] not in found["text"]:
         yield "slow", link["text"]
-    if link["hint"]:
+    if found is not None and link["hint"]:
         yield "hint", link["hint"]
 
 
-def describe_slow_machines(machines: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def describe_slow_machines(job: Job) -> Iterator[str]:
     """Yield lines such as ``share: cpu1 sums 4.0% of the bytes; its link carries 40 Mbit/s``."""
-    slow = [each for each in machines if each["limit"]]
+    slow = [each for each in job["shares"]["machines"] if each["limit"]]
     for each in slow[:SLOW_MACHINES]:
         share = _format_share(each["share"])
         yield f"share: {each['host']} sums {share} of the bytes; {_explain(each)}"

@@ -6,11 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines, list_shares
+from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.ranges import format_bytes
+from gradsum.scheduler.monitoring.job_status import Job, describe_hang, read_status
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.summary_notes import Topic, Verdict, read_notes, read_verdict, read_verification
 
@@ -31,7 +32,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if not (workers := read_totals(folder)):
         return []
     latest = max(workers, key=lambda worker: worker.last)  # others may predate a restart
-    job = None if status is None else _find_job(status)
+    job = _find_job(status or {})
     lines = [_describe_all_steps(latest, read_earlier_steps(folder))]
     if finding := read_verification(folder):
         lines.append(printable(f"verify: {finding}"))
@@ -39,31 +40,33 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         lines.append(printable(f"{verdict.flag.removeprefix('--')}: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
-    if (network := (job or {}).get("network")) and network["gradients"]:
+    if (network := job["network"]) and network["gradients"]:
         lines.append(_describe_network(network))
     if any(worker.shards_plain for worker in workers):
         lines += _describe_shards(workers, verdict)
     for reason in read_notes(folder, Topic.KEPT_CALLS)[:_MAX_REASONS]:
         lines.append(printable(f"shards: {reason}"))
-    bottleneck = _describe_bottleneck(job, verdict)
-    is_unmeasured = job is not None and not job.get("bottleneck")
+    if job["hang"]:
+        return [*lines, printable(describe_hang(job))]
+    bottleneck = _describe_bottleneck(job, verdict, is_known=status is not None)
+    is_unmeasured = status is not None and job["bottleneck"] is None
     is_exchanged = latest.carried + latest.sealed > latest.served
     if is_exchanged and is_unmeasured and not _has_left_exchange(verdict):
         bottleneck = (
             "bottleneck: not measured; that takes some seconds of steps in which gradsum's sums "
             "and shards are at least a third of the bytes"
         )
-    sums, gathers = _list_blocked_calls(folder, job or {}, verdict)
+    sums, gathers = _list_blocked_calls(folder, job, verdict)
     lines.append(". Also, ".join([bottleneck, *map(printable, [*sums, *gathers])]))
-    lines += map(printable, _describe_slow(job or {}, has_blocked_sums=bool(sums)))
+    lines += map(printable, _describe_slow(job, has_blocked_sums=bool(sums)))
     return lines
 
 
 def _list_blocked_calls(
-    folder: Path, job: Mapping[str, Any], verdict: Verdict | None
+    folder: Path, job: Job, verdict: Verdict | None
 ) -> tuple[list[str], list[str]]:
     """Return why sums and why gathers block, unless that cannot have slowed the job down."""
-    if (job.get("bottleneck") or {}).get("kind") == "computation" or _has_left_exchange(verdict):
+    if _is_limited_by(job, "computation") or _has_left_exchange(verdict):
         return [], []
     sums = read_notes(folder, Topic.BLOCKED_SUMS)[:_MAX_REASONS]
     return sums, read_notes(folder, Topic.BLOCKED_GATHERS)
@@ -74,9 +77,15 @@ def _has_left_exchange(verdict: Verdict | None) -> bool:
     return verdict is not None and verdict.has_switched and verdict.flag == "--compare-all"
 
 
-def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    finished: Sequence[Mapping[str, Any]] = (status.get("service") or {}).get("finished") or ()
-    return finished[0] if finished and not status.get("job") else status
+def _is_limited_by(job: Job, kind: str) -> bool:
+    return job["bottleneck"] is not None and job["bottleneck"]["kind"] == kind
+
+
+def _find_job(reply: Mapping[str, Any]) -> Job:
+    status = read_status(reply)
+    if status["job"] or status["service"] is None or not status["service"]["finished"]:
+        return status
+    return status["service"]["finished"][0]
 
 
 def _describe_all_steps(worker: Totals, earlier: int) -> str:
@@ -152,23 +161,22 @@ def _describe_shards(workers: Sequence[Totals], verdict: Verdict | None) -> Iter
     )
 
 
-def _describe_slow(job: Mapping[str, Any], *, has_blocked_sums: bool) -> Iterator[str]:
+def _describe_slow(job: Job, *, has_blocked_sums: bool) -> Iterator[str]:
     """Yield the slow link, the remedies, and the shares of the slowest machines."""
     for label, text in describe_slow_link(job):
         yield f"{label}: {text}"
-    pushed = (job.get("network") or {}).get("gradients", 0)
-    uses_connections = pushed > (job.get("shards") or {}).get("sent", 0)  # shards do not
-    is_link = (job.get("bottleneck") or {}).get("kind") == "link"
-    if uses_connections and is_link and not has_blocked_sums:
+    pushed = job["network"]["gradients"] if job["network"] else 0
+    uses_connections = pushed > (job["shards"]["sent"] if job["shards"] else 0)  # shards do not
+    if uses_connections and _is_limited_by(job, "link") and not has_blocked_sums:
         yield _FLOW_HINT
-    yield from describe_slow_machines(list_shares(job))
+    yield from describe_slow_machines(job)
 
 
-def _describe_bottleneck(job: Mapping[str, Any] | None, verdict: Verdict | None) -> str:
-    if verdict is not None and verdict.has_switched and not (job or {}).get("bottleneck"):
+def _describe_bottleneck(job: Job, verdict: Verdict | None, *, is_known: bool) -> str:
+    if found := job["bottleneck"]:
+        return printable(f"bottleneck: {found['kind']} ({found['text']})")
+    if verdict is not None and verdict.has_switched:
         return f"bottleneck: not measured, since training continued with {verdict.backend}"
-    if job is None:
+    if not is_known:
         return "bottleneck: unknown here; see the output on the coordinator's machine"
-    if not (found := job.get("bottleneck")):
-        return "bottleneck: unknown; measuring it takes some seconds of steps through the service"
-    return printable(f"bottleneck: {found['kind']} ({found['text']})")
+    return "bottleneck: unknown; measuring it takes some seconds of steps through the service"

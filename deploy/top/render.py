@@ -5,23 +5,21 @@ from __future__ import annotations
 import statistics
 import textwrap
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from gradsum.deploy.commands.shares import describe_slow_machines
+from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines
 from gradsum.deploy.commands.status import summarize_pool
 from gradsum.deploy.terminal_text import Line, Span, columns, format_count, pad, printable
-from gradsum.deploy.top.member_status import daemons, jobs, notes, pool, table_servers
-from gradsum.deploy.top.view import (
-    ServerView,
-    ServiceView,
-    TableServerView,
-    View,
-    WaitView,
-    WorkerView,
+from gradsum.deploy.top.member_status import daemons, jobs, list_waits, notes, pool, table_servers
+from gradsum.scheduler.monitoring.job_status import (
+    GONE,
+    JobRow,
+    JobStatus,
+    MemberStatus,
+    ServiceStatus,
+    describe_hang,
 )
-from gradsum.ranges import named
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 PLAIN_BARS: Final = "_.-=+*%#"  # for terminals without Unicode
@@ -30,7 +28,7 @@ WAITS: Final = 3
 """Maximum number of waits to list."""
 
 HINT_LINES: Final = 3
-"""Maximum number of lines of a hint."""
+"""Maximum number of lines of a hint, or of a wait."""
 
 STUCK: Final = 5.0
 """Seconds without a completed step before a stall is shown; raised if steps are slow."""
@@ -69,35 +67,36 @@ class Viewport(NamedTuple):
     corner: Sequence[str] = ()
 
 
-def render(view: View, steps: Sequence[float], frame: Viewport) -> list[Line]:
+def render(status: JobStatus, frame: Viewport) -> list[Line]:
     """Render the job summary, waits, workers and servers, truncating tables to fit the terminal."""
-    head = [*_head(view, steps, frame), *_slow(view, frame.width), *_waits(view.waits)]
-    services = daemons(view)
+    head = [*_head(status, frame), *_slow(status, frame.width), *_waits(status, frame.width)]
+    workers = notes(status)
+    services = daemons(status)
     room = max(frame.height - len(head) - 4, 0)  # two blank lines and two lines of titles
-    hosts, spare = table_servers(view), 0
+    hosts, spare = table_servers(status), 0
     if hosts:
         room = max(room - 2, 0)
-        spare = min(len(hosts), max(room // 4, room - len(view.workers) - len(services)))
+        spare = min(len(hosts), max(room // 4, room - len(workers) - len(services)))
         room -= spare
-    few = min(len(services), max(room // 4, room - len(view.workers)))
+    few = min(len(services), max(room // 4, room - len(workers)))
     lines = list(head)
-    if view.workers:
-        lines += [(), *_table(WORKER, notes(view), frame.width, room - few, "workers")]
+    if workers:
+        lines += [(), *_table(WORKER, workers, frame.width, room - few, "workers")]
     if services:
         lines += [(), *_table(SERVER, services, frame.width, few, "servers")]
     if hosts:
         lines += [(), *_table(TABLE_SERVER, hosts, frame.width, spare, "table servers")]
-    if view.service is not None:
-        lines += _service(view.service, frame.width, frame.height - len(lines), alone=not view.job)
+    if service := status["service"]:
+        lines += _service(service, frame.width, frame.height - len(lines), alone=not status["job"])
     if frame.lost:  # the rest may be out of date
         lines[len(head) :] = [_faded(line) for line in lines[len(head) :]]
     return lines[: frame.height]
 
 
-def _service(service: ServiceView, width: int, room: int, *, alone: bool) -> Iterator[Line]:
+def _service(service: ServiceStatus, width: int, room: int, *, alone: bool) -> Iterator[Line]:
     """Yield the pool and the jobs in at most ``room`` lines. ``alone`` means no job is shown."""
-    servers = pool(service) if service.multi_job else []
-    listed = jobs(service) if service.multi_job or alone else []
+    servers = list(pool(service)) if service["multi_job"] else []
+    listed = list(jobs(service)) if service["multi_job"] or alone else []
     room -= 2 * (bool(servers) + bool(listed))  # a blank line and titles for each table
     if room < bool(servers) + bool(listed):
         return
@@ -112,68 +111,85 @@ def _faded(line: Line) -> Line:
     return tuple(span._replace(style="dim") for span in line)
 
 
-def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]:
-    job = f"job {printable(view.job)}" if view.job else "no job"
-    here = sum(worker.state not in ("left", "lost") for worker in view.workers)
+def _head(status: JobStatus, frame: Viewport) -> Iterator[Line]:
+    here = sum(worker["state"] not in GONE for worker in status["members"])
     members = (
-        f"{format_count(here, view.workers_expected)} workers, "
-        f"{format_count(len(view.servers), view.servers_expected)} servers"
+        f"{format_count(here, status['workers'])} workers, "
+        f"{format_count(len(status['servers']), status['servers_expected'])} servers"
     )
-    first = f"{job}, {view.state}" if view.job else job
-    if not view.job and view.service is not None and view.service.multi_job:
-        count = len(view.service.running)
-        first = f"{count} jobs" if count else job
-        members = summarize_pool(view.service.pool_counts)
+    first = "no job"
+    service = status["service"]
+    if status["job"]:
+        first = f"job {printable(status['job'])}, {status['state']}"
+    elif service is not None and service["multi_job"]:
+        first = f"{len(service['running'])} jobs" if service["running"] else first
+        members = summarize_pool(service["pool_counts"])
     room = frame.width - columns(first) - len(members) - 4
     corner = next((text for text in frame.corner if len(text) <= room), "")
     yield Span(first, "bold"), Span(f"  {members}  "), Span(corner.rjust(room), "dim")
+    since = "" if status["started"] is None else f"started {_moment(status['started'])}"
+    if origin := ", ".join(filter(None, [status["script"], status["user"], since])):
+        yield (Span(printable(origin), "dim"),)
     if frame.lost:
         yield (Span(printable(frame.lost), "red"),)
-    if view.failure:
-        yield (Span(f"failed: {printable(view.failure)}", "red"),)
-    if view.missing:
-        yield (Span(f"waiting for {printable(view.missing)}", "yellow"),)
-    if view.step is not None:
-        text = f"step {view.step:,}"
-        if view.step_seconds is not None:
-            text += f"  {duration(view.step_seconds)} a step  "
-        yield Span(text), Span(sparkline(steps, frame.width - len(text), frame.bars), "green")
-        if view.stuck > max(STUCK, 3 * (view.step_seconds or 0.0)) and view.step:
-            yield (Span(f"no step for {duration(view.stuck)}", "yellow"),)
-    if (network := view.network) is not None and (network.gradients or network.sums):
-        pushes = f"{rate(network.gradients)}/s of gradients in {rate(network.gradients_condensed)}"
-        sums = f"{rate(network.sums)}/s of sums in {rate(network.sums_condensed)}"
-        label = "network" if view.shards is None else "all-reduces"
-        yield (Span(f"{label}: {pushes}/s, {sums}/s"),)
-    if (shards := view.shards) is not None:
-        sent = f"{rate(shards.plain_per_second)}/s in {rate(shards.sent_per_second)}/s"
-        waits = f"workers wait for them {share(shards.waiting)} of the time"
-        yield (Span(f"shards: {sent}, {rate(shards.cache)} cached; {waits}"),)
-    if view.bottleneck is not None:
-        yield (Span(printable(f"limit: {view.bottleneck.kind}; {view.bottleneck.text}")),)
+    if status["failure"]:
+        yield (Span(f"failed: {printable(status['failure'])}", "red"),)
+    if status["missing"]:
+        yield (Span(f"waiting for {printable(status['missing'])}", "yellow"),)
+    yield from _progress(status, frame)
+    if found := status["bottleneck"]:
+        yield (Span(printable(f"limit: {found['kind']}; {found['text']}")),)
 
 
-def _slow(view: View, width: int) -> Iterator[Line]:
+def _progress(status: JobStatus, frame: Viewport) -> Iterator[Line]:
+    """Yield the step, the step times and the job's rates."""
+    rates = status["rates"]
+    if status["step"] is not None:
+        text = f"step {status['step']:,}"
+        if rates["step_seconds"] is not None:
+            text += f"  {duration(rates['step_seconds'])} a step  "
+        bars = sparkline(status["step_times"], frame.width - len(text), frame.bars)
+        yield Span(text), Span(bars, "green")
+        if status["stuck"] > max(STUCK, 3 * (rates["step_seconds"] or 0.0)) and status["step"]:
+            yield (Span(f"no step for {duration(status['stuck'])}", "yellow"),)
+    network = rates["network"]
+    shards = rates["shards"]
+    if network is not None and (network["gradients"] or network["sums"]):
+        shown = {name: f"{rate(value)}/s" for name, value in network.items()}
+        pushes = f"{shown['gradients']} of gradients in {shown['gradients_condensed']}"
+        sums = f"{shown['sums']} of sums in {shown['sums_condensed']}"
+        yield (Span(f"{'network' if shards is None else 'all-reduces'}: {pushes}, {sums}"),)
+    if shards is not None:
+        sent = f"{rate(shards['plain_per_second'])}/s in {rate(shards['sent_per_second'])}/s"
+        waits = f"workers wait for them {share(shards['waiting'])} of the time"
+        yield (Span(f"shards: {sent}, {rate(shards['cache'])} cached; {waits}"),)
+
+
+def _slow(status: JobStatus, width: int) -> Iterator[Line]:
     """Yield the slow link, the remedy, and the shares of slow machines."""
-    if (link := view.slow_link) is not None:
-        if view.bottleneck is None or link.text not in view.bottleneck.text:
-            yield (Span(printable(f"slow: {link.text}")),)
-        hint = printable(f"hint: {link.hint}") if link.hint else ""
-        for text in textwrap.wrap(hint, max(width, 1), break_on_hyphens=False)[:HINT_LINES]:
-            yield (Span(text, "yellow"),)
-    for text in describe_slow_machines([asdict(each) for each in view.shares]):
+    for label, text in describe_slow_link(status):
+        yield from _wrap(f"{label}: {text}", width, "yellow" if label == "hint" else "")
+    for text in describe_slow_machines(status):
         yield (Span(printable(text)),)
 
 
-def _waits(waits: Sequence[WaitView]) -> Iterator[Line]:
-    for wait in waits[:WAITS]:
-        whom = named("rank", wait.missing) if wait.missing else "others"
-        verb = "waits" if len(wait.ranks) == 1 else "wait"
-        since = "" if wait.seconds is None else f"{duration(wait.seconds)}, "
-        text = f"{named('rank', wait.ranks)} {verb} for {whom}: {since}{printable(wait.what)}"
-        yield (Span(text, "yellow"),)
-    if len(waits) > WAITS:
-        yield (Span(f"and {len(waits) - WAITS} more waits", "yellow"),)
+def _waits(status: JobStatus, width: int) -> Iterator[Line]:
+    """Yield the job's waits. In an overview, yield those that hold up any job."""
+    texts = [wait["text"] for _, wait in list_waits(status)]
+    if status["hang"] and not status["waits"]:  # its ranks are exiting
+        texts.append(describe_hang(status))
+    if not status["job"] and status["service"] is not None:
+        running = status["service"]["running"]
+        texts += [f"job {job['job']}: {job['hang']}" for job in running if job["hang"]]
+    for text in texts[:WAITS]:
+        yield from _wrap(text, width, "yellow")
+    if len(texts) > WAITS:
+        yield (Span(f"and {len(texts) - WAITS} more waits", "yellow"),)
+
+
+def _wrap(text: str, width: int, style: str) -> Iterator[Line]:
+    for part in textwrap.wrap(printable(text), max(width, 1), break_on_hyphens=False)[:HINT_LINES]:
+        yield (Span(part, style),)
 
 
 def sparkline(values: Sequence[float], width: int, bars: str = BARS) -> str:
@@ -259,75 +275,81 @@ def _moment(unix: float | None) -> str:
     return "-" if unix is None else time.strftime("%b %d %H:%M", time.localtime(unix))
 
 
-def _host(member: WorkerView | ServerView | TableServerView) -> str:
-    return printable(member.host)[:24]
+def _name(text: str, most: int) -> str:
+    return printable(text)[:most] or "-"
 
 
-def _site(member: WorkerView | ServerView) -> str:
-    return printable(member.site)[:16] if member.site else "-"
+def _host(member: Mapping[str, Any]) -> str:
+    return _name(member["host"], 24)
+
+
+def _limit(job: JobRow) -> str:
+    return "-" if job["bottleneck"] is None else printable(job["bottleneck"]["kind"])
+
+
+def _rate_of(entry: Mapping[str, Any], name: str) -> str:
+    return rate(entry["rates"].get(name))
+
+
+def _shard_rate(worker: MemberStatus) -> str:
+    shards = worker["rates"]["shards"]
+    return rate(None if shards is None else shards["sent_per_second"])
 
 
 WORKER: Final = (
-    Column("RANK", lambda row: str(row[0].rank)),
+    Column("RANK", lambda row: str(row[0]["rank"])),
     Column("HOST", lambda row: _host(row[0]), 50, right=False),
-    Column("SITE", lambda row: _site(row[0]), 80, right=False, hide_if_empty=True),
-    Column("PID", lambda row: str(row[0].pid), 100),
-    Column("STEP", lambda row: str(row[0].step), 30),
-    Column("STEP TIME", lambda row: duration(row[0].step_seconds), 40),
-    Column("WAITS", lambda row: share(row[0].waiting), 60, hide_if_empty=True),
-    Column(
-        "SHARDS/s",
-        lambda row: rate(row[0].shards and row[0].shards.sent_per_second),
-        80,
-        hide_if_empty=True,
-    ),
-    Column("PUSH/s", lambda row: rate(row[0].pushed_per_second), 70),
-    Column("PULL/s", lambda row: rate(row[0].pulled_per_second), 70),
-    Column("LAST CALL", lambda row: duration(row[0].called), 100),
+    Column("SITE", lambda row: _name(row[0]["site"], 16), 80, right=False, hide_if_empty=True),
+    Column("PID", lambda row: str(row[0]["pid"]), 100),
+    Column("STEP", lambda row: str(row[0]["step"]), 30),
+    Column("STEP TIME", lambda row: duration(row[0]["rates"]["step_seconds"]), 40),
+    Column("WAITS", lambda row: share(row[0]["rates"]["waiting"]), 60, hide_if_empty=True),
+    Column("SHARDS/s", lambda row: _shard_rate(row[0]), 80, hide_if_empty=True),
+    Column("PUSH/s", lambda row: _rate_of(row[0], "pushed"), 70),
+    Column("PULL/s", lambda row: _rate_of(row[0], "pulled"), 70),
+    Column("LAST CALL", lambda row: duration(row[0]["idle"]), 100),
     Column("STATE", lambda row: row[1].text, right=False),
 )
 
 SERVER: Final = (
-    Column("SERVER", lambda row: f"{'relay ' if row[0] == 'relay' else ''}{row[1].index}"),
+    Column("SERVER", lambda row: f"{'relay ' if row[0] == 'relay' else ''}{row[1]['index']}"),
     Column("HOST", lambda row: _host(row[1]), 50, right=False),
-    Column("SITE", lambda row: _site(row[1]), 70, right=False, hide_if_empty=True),
-    Column("PID", lambda row: str(row[1].pid), 100),
-    Column("IN/s", lambda row: rate(row[1].received_per_second), 30),
-    Column("OUT/s", lambda row: rate(row[1].sent_per_second), 30),
-    Column("CPU", lambda row: share(row[1].load), 60),
+    Column("SITE", lambda row: _name(row[1]["site"], 16), 70, right=False, hide_if_empty=True),
+    Column("PID", lambda row: str(row[1]["pid"]), 100),
+    Column("IN/s", lambda row: _rate_of(row[1], "bytes_in"), 30),
+    Column("OUT/s", lambda row: _rate_of(row[1], "bytes_out"), 30),
+    Column("CPU", lambda row: share(row[1]["counters"]["numbers"].get("load")), 60),
     Column("STATE", lambda row: row[2].text, right=False),
 )
 
 JOB: Final = (
-    Column("JOB", lambda row: printable(row[0].job)[:32], right=False),
-    Column("WORKERS", lambda row: str(row[0].workers_present), 50),
-    Column("STEP", lambda row: str(row[0].step), 40),
-    Column(
-        "LIMIT",
-        lambda row: printable(row[0].bottleneck.kind) if row[0].bottleneck else "-",
-        60,
-        right=False,
-    ),
-    Column("ENDED", lambda row: _moment(row[0].ended), 70, hide_if_empty=True),
+    Column("JOB", lambda row: _name(row[0]["job"], 32), right=False),
+    Column("SCRIPT", lambda row: _name(row[0]["script"][-20:], 20), 80, False, hide_if_empty=True),
+    Column("USER", lambda row: _name(row[0]["user"], 12), 80, right=False, hide_if_empty=True),
+    Column("WORKERS", lambda row: str(row[0]["workers_present"]), 50),
+    Column("STEP", lambda row: str(row[0]["step"]), 40),
+    Column("LIMIT", lambda row: _limit(row[0]), 60, right=False),
+    Column("STARTED", lambda row: _moment(row[0]["started"]), 100, hide_if_empty=True),
+    Column("ENDED", lambda row: _moment(row[0]["ended"]), 70, hide_if_empty=True),
     Column("STATE", lambda row: row[1].text, right=False),
 )
 
 POOL: Final = (
-    Column("POOL", lambda row: printable(row[0].address.removeprefix("tcp://"))[:32], right=False),
-    Column("HOST", lambda row: printable(row[0].host)[:24], 60, right=False),
-    Column("JOBS", lambda row: str(row[0].jobs), 40),
+    Column("POOL", lambda row: _name(row[0]["address"].removeprefix("tcp://"), 32), right=False),
+    Column("HOST", lambda row: _host(row[0]), 60, right=False),
+    Column("JOBS", lambda row: str(row[0]["jobs"]), 40),
     Column("STATE", lambda row: row[1].text, right=False),
 )
 
 TABLE_SERVER: Final = (
-    Column("TABLE SERVER", lambda row: printable(row[0].address)[:32], right=False),
+    Column("TABLE SERVER", lambda row: _name(row[0]["address"], 32), right=False),
     Column("HOST", lambda row: _host(row[0]), 110, right=False),
-    Column("PID", lambda row: str(row[0].pid), 130),
-    Column("TABLES", lambda row: str(row[0].tables), 80),
-    Column("MEMORY", lambda row: f"{rate(row[0].used)}/{rate(row[0].memory)}", 45),
-    Column("FETCHED/s", lambda row: _count(row[0].rows_fetched_per_second), 60),
-    Column("UPDATED/s", lambda row: _count(row[0].rows_updated_per_second), 70),
-    Column("IN/s", lambda row: rate(row[0].received_per_second), 95),
-    Column("OUT/s", lambda row: rate(row[0].sent_per_second), 95),
+    Column("PID", lambda row: str(row[0]["pid"]), 130),
+    Column("TABLES", lambda row: str(row[0]["table_count"]), 80),
+    Column("MEMORY", lambda row: f"{rate(row[0]['used'])}/{rate(row[0]['memory'])}", 45),
+    Column("FETCHED/s", lambda row: _count(row[0]["rates"].get("rows_fetched")), 60),
+    Column("UPDATED/s", lambda row: _count(row[0]["rates"].get("rows_updated")), 70),
+    Column("IN/s", lambda row: _rate_of(row[0], "bytes_received"), 95),
+    Column("OUT/s", lambda row: _rate_of(row[0], "bytes_sent"), 95),
     Column("STATE", lambda row: row[1].text, right=False),
 )

@@ -11,21 +11,20 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
-from typing import Any, Final
+from typing import Final
 
 from gradsum.deploy.commands.status import ask
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import draw, printable, supports_ansi, use_color
+from gradsum.deploy.top.as_json import format_json
 from gradsum.deploy.top.render import BARS, PLAIN_BARS, Viewport, render
 from gradsum.deploy.top.screen import Screen, size
-from gradsum.deploy.top.tracker import JobTracker
-from gradsum.deploy.top.view import View
 from gradsum.errors import GradsumError, Unreachable, UsageError
 from gradsum.proto.transport.keys import keys_of
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
+from gradsum.scheduler.monitoring.job_status import JobStatus, read_status
 from gradsum.settings.table import Settings
 
 LATE: Final = 2.0
@@ -37,7 +36,7 @@ MAX_POLLS: Final = 5
 PIPE_WIDTH: Final = 120
 """Output width in columns when stdout is not a terminal."""
 
-Poll = Callable[[], Mapping[str, Any]]
+Poll = Callable[[], JobStatus]
 
 
 class StatusPoller:
@@ -57,7 +56,7 @@ class StatusPoller:
         self._shown = job
         self._overview = overview
 
-    def __call__(self) -> Mapping[str, Any]:
+    def __call__(self) -> JobStatus:
         """Fetch the job's status from the coordinator.
 
         Raises:
@@ -65,7 +64,7 @@ class StatusPoller:
             UsageError: If the job does not exist, or several are running and none was chosen.
         """
         status = self._ask(self._job)
-        names = [str(each["job"]) for each in status.get("jobs") or ()]
+        names = [str(each["job"]) for each in status["jobs"] or ()]
         if self._job or len(names) < 2:
             self._shown = self._job or status["job"] or ""
             return status
@@ -77,8 +76,8 @@ class StatusPoller:
             f"{len(names)} jobs are running: {', '.join(names)}", hint="choose one with --job NAME"
         )
 
-    def _ask(self, job: str) -> Mapping[str, Any]:
-        return ask(self.address, self._timeout, self._keys, job)
+    def _ask(self, job: str) -> JobStatus:
+        return read_status(ask(self.address, self._timeout, self._keys, job))
 
 
 def run(
@@ -105,8 +104,7 @@ def run(
     elif job and not once:
         _wait_for_job(poll, job, interval, settings.start_timeout)
     if once:
-        view, tracker = _once(poll, interval)
-        _print(view, tracker, as_json=as_json, indent=2)
+        _print(_poll_until_step(poll, interval), as_json=as_json, indent=2)
     elif as_json or not supports_ansi(sys.stdout):
         _stream(poll, interval, as_json=as_json)
     else:
@@ -141,35 +139,28 @@ def _wait_for_job(poll: Poll, job: str, interval: float, limit: float) -> None:
         time.sleep(interval)
 
 
-def _once(poll: Poll, interval: float) -> tuple[View, JobTracker]:
-    """Take one snapshot of the job, polling repeatedly because rates need two samples."""
-    tracker = JobTracker()
+def _poll_until_step(poll: Poll, interval: float) -> JobStatus:
+    """Take one snapshot of the job. If it has just started, wait a little for its step time."""
     with Progress("waiting for the rates"):
-        view = _poll_until_step(poll, interval, tracker)
-    return view, tracker
-
-
-def _poll_until_step(poll: Poll, interval: float, tracker: JobTracker) -> View:
-    view = tracker.add(poll(), time.monotonic())
-    for _ in range(MAX_POLLS):
-        if view.step is None or view.step_seconds is not None:
-            break
-        time.sleep(interval)
-        view = tracker.add(poll(), time.monotonic())
-    return view
+        status = poll()
+        for _ in range(MAX_POLLS):
+            if status["step"] is None or status["rates"]["step_seconds"] is not None:
+                break
+            time.sleep(interval)
+            status = poll()
+    return status
 
 
 def _stream(poll: Poll, interval: float, *, as_json: bool) -> None:
-    tracker = JobTracker()
     status = poll()
     while True:
-        _print(tracker.add(status, time.monotonic()), tracker, as_json=as_json)
+        _print(status, as_json=as_json)
         status = _next(poll, interval)
         if not as_json:
             print()
 
 
-def _next(poll: Poll, interval: float) -> Mapping[str, Any]:
+def _next(poll: Poll, interval: float) -> JobStatus:
     """Sleep for one interval and poll the status, retrying until that succeeds."""
     said = False
     while True:
@@ -183,20 +174,20 @@ def _next(poll: Poll, interval: float) -> Mapping[str, Any]:
             said = True
 
 
-def _print(view: View, tracker: JobTracker, *, as_json: bool, indent: int | None = None) -> None:
+def _print(status: JobStatus, *, as_json: bool, indent: int | None = None) -> None:
     if as_json:
-        print(json.dumps(asdict(view), indent=indent), flush=True)
+        print(json.dumps(format_json(status), indent=indent), flush=True)
         return
     frame = Viewport(PIPE_WIDTH, bars=_bars())
     if sys.stdout.isatty():
         width, height = size()
         frame = frame._replace(width=width, height=height - 1)  # one line for the prompt
-    print("\n".join(_drawn(view, tracker, frame)), flush=True)
+    print("\n".join(_drawn(status, frame)), flush=True)
 
 
-def _drawn(view: View, tracker: JobTracker, frame: Viewport) -> list[str]:
+def _drawn(status: JobStatus, frame: Viewport) -> list[str]:
     color = use_color(sys.stdout)
-    return [draw(line, frame.width, color=color) for line in render(view, tracker.steps, frame)]
+    return [draw(line, frame.width, color=color) for line in render(status, frame)]
 
 
 def _bars() -> str:
@@ -209,9 +200,8 @@ def _bars() -> str:
 
 
 def _live(poll: Poll, address: str, interval: float) -> None:
-    tracker = JobTracker()
     with Progress(f"waiting for the coordinator at {address}"):
-        view = tracker.add(poll(), time.monotonic())
+        status = poll()
     answered, lost = time.monotonic(), ""
     with Screen() as screen:
         answers = _PollThread(poll, interval, screen.wake)
@@ -222,7 +212,7 @@ def _live(poll: Poll, address: str, interval: float) -> None:
                     lost = "" if isinstance(answer, Unreachable) else answer.message
                 else:
                     answered, lost = time.monotonic(), ""
-                    view = tracker.add(answer, answered)
+                    status = answer
             away = time.monotonic() - answered
             if away > interval + LATE:
                 lost = lost or f"no answer from {address}"
@@ -231,7 +221,7 @@ def _live(poll: Poll, address: str, interval: float) -> None:
                 said = ""
             corner = f"{time.strftime('%H:%M:%S')}  q: quit", "q: quit"
             frame = Viewport(*size(), bars=_bars(), lost=said, corner=corner)
-            screen.show(_drawn(view, tracker, frame))
+            screen.show(_drawn(status, frame))
             keys = screen.wait(1.0)
 
 
@@ -242,13 +232,13 @@ class _PollThread:
         self._question = poll
         self._interval = interval
         self._tell = tell
-        self._found: queue.SimpleQueue[Mapping[str, Any] | Exception] = queue.SimpleQueue()
+        self._found: queue.SimpleQueue[JobStatus | Exception] = queue.SimpleQueue()
         threading.Thread(target=self._run, name="gradsum-top", daemon=True).start()
 
-    def take(self) -> list[Mapping[str, Any] | GradsumError]:
+    def take(self) -> list[JobStatus | GradsumError]:
         """Return the replies and gradsum errors since the last call. Re-raise any other
         exception."""
-        found: list[Mapping[str, Any] | GradsumError] = []
+        found: list[JobStatus | GradsumError] = []
         while not self._found.empty():
             answer = self._found.get()
             if isinstance(answer, Exception) and not isinstance(answer, GradsumError):

@@ -75,8 +75,13 @@ class BottleneckFinder:
 
     @property
     def slow_link(self) -> SlowLink | None:
-        """The slowest of ``links``, if they are unequal or it limits the job."""
-        return self._suspect if self.last and self.last.kind == "link" else self._slower
+        """The slowest of ``links``, if they are unequal or it limits the job.
+
+        It has advice only in the second case, since busy processors also slow down the probes.
+        """
+        if self.last is not None and self.last.kind == "link":
+            return self._suspect
+        return None if self._slower is None else self._slower._replace(groups=(), hint="")
 
     def current(self, now: float) -> Bottleneck | None:
         """Return what limits the job, or None if it has made too few steps recently."""

@@ -10,7 +10,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from gradsum.proto.expert_counts import EXPERTS, sum_counts
 from gradsum.proto.http.request import PAGE, Answer
@@ -18,20 +18,29 @@ from gradsum.proto.http.server import HttpServer, Route
 from gradsum.proto.releases import RELEASE, UNKNOWN
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_history import JobHistory
+from gradsum.scheduler.coordinator.job_meter import SAMPLE_INTERVAL
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_status import summary
 from gradsum.scheduler.coordinator.server_pool import ServerProcess, describe_pool
-from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
+from gradsum.scheduler.coordinator.status import (
+    DETAILED,
+    TensorList,
+    find_hang,
+    headline,
+    identify,
+    list_waits,
+)
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.journal.health import JournalHealth
 from gradsum.scheduler.members.events import JobOutcome
 from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.progress import is_waiting_known
-from gradsum.scheduler.monitoring.step_history import SAMPLE_INTERVAL, WorkerTiming
+from gradsum.scheduler.monitoring.job_status import Job, JobRow, JobStatus, describe_hang
+from gradsum.scheduler.monitoring.rates import RateWindow
 
 MAX_DETAILED_MEMBERS: Final = 1000  # maximum members for which all counters are included
+TABLE_COUNTERS: Final = ("rows_fetched", "rows_updated", "bytes_received", "bytes_sent")
 
 
 class CoordinatorMonitoring:
@@ -54,6 +63,10 @@ class CoordinatorMonitoring:
         self._tables = tables
         self._server = server
         self._history = JobHistory()
+        for core in view.cores:
+            if core.job is not None:
+                self._history.record(core.members.job or "").is_resumed = True
+        self._table_rates: dict[str, RateWindow] = {}  # by the ID of a table server
         self._tensors: dict[CoordinatorCore, TensorList] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -74,7 +87,7 @@ class CoordinatorMonitoring:
                     lambda snapshot: answers.ready(answers.not_ready_reason(snapshot)),
                 ),
                 "/status.json": self._make_route(self._status, answers.as_json),
-                "/live.json": self._make_route(self._live, answers.as_json),
+                "/live.json": self._make_route(self._live, answers.live),
             }
         )
         sys.stdout.write(f"monitoring on http://{self._server.address}/\n")
@@ -83,15 +96,22 @@ class CoordinatorMonitoring:
     def note(self, level: str, text: str, job: str = "") -> None:
         """Append a log message to the events of the service, and to those of ``job``."""
         self._history.note(job, level, text, time.time())
+        # A job may begin and end between two samples, but it logs both.
+        if job and self._history.record(job).started is None:
+            for core in self._view.cores:
+                if core.members.job == job:
+                    self._identify(core)
 
     def finish(self, outcome: JobOutcome) -> None:
         """Record the end of a job."""
         self._history.finish(outcome, time.time())
 
     def extend(self, status: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a core's status with the job's bottleneck, the service and the table servers."""
-        added = {"release": RELEASE, "service": self._service()}
-        return self._with_bottleneck(status) | added | self._table_servers()
+        """Return a core's status with what was measured, the service and the table servers."""
+        added = {"release": RELEASE, "service": self._service()} | self._table_servers()
+        if "jobs" in status:
+            added["jobs"] = [self._complete_row(row) for row in status["jobs"]]
+        return self._complete({**status, **added}, must_fit=True)
 
     def close(self) -> None:
         """Stop sampling and close the HTTP server."""
@@ -105,40 +125,67 @@ class CoordinatorMonitoring:
     def _sample(self) -> None:
         if self._loop is not None:
             self._timer = self._loop.call_later(SAMPLE_INTERVAL, self._sample)
+        now = time.monotonic()
         if self._journal is not None:
-            self._journal.repair(time.monotonic())
+            self._journal.repair(now)
         cores = {core.members.job or "": core for core in self._view.cores}
         self._history.keep_only(cores)
         self._tensors = {core: self._tensors.get(core) or TensorList() for core in cores.values()}
-        for job, core in cores.items():
-            record = self._history.record(job)
-            workers = [w for w in core.members.workers.values() if w.present]
-            paces = [
-                WorkerTiming(
-                    w.rank,
-                    w.trained,
-                    w.step_time,
-                    w.waited if is_waiting_known(w.info) else None,
-                    w.heard,
-                )
-                for w in workers
-            ]
-            record.steps.add_sample(paces, time.time())
-            if core.phase is JobPhase.RUNNING and core.job is not None:
-                links = core.job.plans.report_links()
-                record.finder.add_sample(core.members.list_working(), time.monotonic(), links)
+        for core in cores.values():
+            self._sample_job(core, now)
+        known = self._table_rates
+        self._table_rates = {}
+        for entry in self._tables.status(now, complete=True):
+            window = known.get(entry["id"]) or RateWindow(TABLE_COUNTERS)
+            window.add(entry["counters"], now - entry["age"])
+            self._table_rates[entry["id"]] = window
 
-    def _with_bottleneck(self, status: Mapping[str, Any]) -> dict[str, Any]:
-        """Add what limits the job to its status or summary."""
-        found = link = None
-        if status["job"] and status["state"] == JobPhase.RUNNING.value:
-            finder = self._history.record(status["job"]).finder
-            found, link = finder.current(time.monotonic()), finder.slow_link
-        return {
-            **status,
-            "bottleneck": None if found is None else found._asdict(),
-            "slow_link": None if link is None else link._asdict(),
-        }
+    def _sample_job(self, core: CoordinatorCore, now: float) -> None:
+        members = core.members
+        record = self._history.record(members.job or "")
+        if members.job and record.started is None:
+            self._identify(core)
+        record.meter.add_sample(members.everyone(), now, time.time())
+        if core.job is None:
+            return
+        hang = find_hang(list_waits(members, core.job, now), members, core.config)
+        is_running = core.phase is JobPhase.RUNNING
+        record.hang.update(hang, members.workers.values(), now, has_failed=not is_running)
+        if is_running:
+            record.finder.add_sample(members.list_working(), now, core.job.plans.report_links())
+
+    def _identify(self, core: CoordinatorCore) -> None:
+        """Record a job's script and user, and its start if it runs."""
+        record = self._history.record(core.members.job or "")
+        record.origin = identify(core.members)
+        if core.job is not None:
+            record.find_start(core.members.workers.values(), time.monotonic(), time.time())
+
+    def _describe_limits(self, job: Mapping[str, Any]) -> Job:
+        """Return the start and the limits of the job that a status or a row describes."""
+        if not job["job"]:
+            return {"started": None, "hang": "", "bottleneck": None, "slow_link": None}
+        record = self._history.record(job["job"])
+        is_running = job["state"] == JobPhase.RUNNING.value
+        hang = job.get("hang", "")
+        if record.hang.is_ending or not is_running:
+            hang = record.hang.text or hang
+        return record.describe(
+            record.finder.current(time.monotonic()) if is_running else None, hang
+        )
+
+    def _complete(self, status: Mapping[str, Any], *, must_fit: bool = False) -> dict[str, Any]:
+        """Return a core's status with the job's start, limits and rates."""
+        whole = {**status, **self._describe_limits(status)}
+        if status["job"]:
+            meter = self._history.record(status["job"]).meter
+            meter.extend(cast(JobStatus, whole), time.monotonic(), must_fit=must_fit)
+        return whole
+
+    def _complete_row(self, row: JobRow) -> JobRow:
+        """Return the row of a running job with its start and limits."""
+        limits = self._describe_limits(row)
+        return {**row, **limits, "about": row["about"] or describe_hang(limits)}
 
     def _service(self, *, with_events: bool = False, complete: bool = False) -> dict[str, Any]:
         """Return the server pool and all jobs, whichever job the rest of a status describes."""
@@ -148,7 +195,7 @@ class CoordinatorMonitoring:
             **describe_pool(self._view.server_processes(), time.monotonic(), complete=complete),
             "release": RELEASE,
             "journal": self._describe_journal(statuses),
-            "running": [self._with_bottleneck(summary(status)) for status in statuses],
+            "running": [self._complete_row(summary(status)) for status in statuses],
             "finished": self._history.finished(with_events=with_events),
             "finished_counts": dict(self._history.totals),
         }
@@ -164,6 +211,9 @@ class CoordinatorMonitoring:
 
     def _table_servers(self, *, complete: bool = False) -> dict[str, Any]:
         entries = self._tables.status(time.monotonic(), complete=complete)
+        for entry in entries:
+            if window := self._table_rates.get(entry["id"]):
+                entry["rates"] = {name: window.per_second(name) for name in TABLE_COUNTERS}
         return {"table_servers": [{"release": UNKNOWN} | entry for entry in entries]}
 
     def _status(self) -> dict[str, Any]:
@@ -171,7 +221,8 @@ class CoordinatorMonitoring:
 
     def _snapshots(self) -> list[dict[str, Any]]:
         """Return the data for metrics. Only the first job has what all jobs share."""
-        first, *others = map(self._with_bottleneck, self._view.snapshots(MAX_DETAILED_MEMBERS))
+        snapshots = self._view.snapshots(MAX_DETAILED_MEMBERS)
+        first, *others = ({**each, **self._describe_limits(each)} for each in snapshots)
         service = self._service(complete=True)
         return [first | self._table_servers(complete=True) | {"service": service}, *others]
 
@@ -189,8 +240,8 @@ class CoordinatorMonitoring:
     def _live_job(self, core: CoordinatorCore) -> dict[str, Any]:
         record = self._history.record(core.members.job or "")
         return {
-            "status": self._with_bottleneck(core.status(MAX_DETAILED_MEMBERS)),
-            "steps": record.steps.snapshot(),
+            "status": self._complete(core.status(MAX_DETAILED_MEMBERS)),
+            "steps": list(record.meter.points),
             "tensors": self._tensors.setdefault(core, TensorList()).get_rows(core.job),
             "events": list(record.events),
         }

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import heapq
 import re
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, cast
 
 from gradsum.proto.control import NODE
+from gradsum.proto.job_description import JobDescription, read_description
 from gradsum.proto.releases import read_member_release
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhases
@@ -15,6 +16,13 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.waits import waits
+from gradsum.scheduler.monitoring.job_status import (
+    JobStatus,
+    MemberStatus,
+    Shares,
+    Wait,
+    describe_wait,
+)
 from gradsum.scheduler.monitoring.network_traffic import (
     BYTE_COUNTERS,
     HOP_BYTES,
@@ -29,12 +37,18 @@ SHOWN_NAMES: Final = 20  # tensors listed as not registered by all ranks
 DETAILED: Final = 256  # maximum members for which all counters are included
 _PROGRESS: Final = ("passed", TRAINED, BY_HAND, "waited", "deferred", BYPASSED)
 BRIEF: Final = (*_PROGRESS, *SENT, *RECEIVED, NODE)
-"""Counters included for jobs of any size: those for the rates of ``gradsum top``, and for nodes."""
+"""Counters included for jobs of any size: those of progress and bytes, and for nodes."""
 
 MAX_WITH_PLAIN: Final = 2000
 """Maximum members for which ``BYTE_COUNTERS`` are included too. A status must fit one message."""
 MAX_WITH_SHARDS: Final = 1500  # the same for ``SHARD_COUNTERS``
 MAX_WITH_RELEASES: Final = 1000  # beyond, a worker has ``release`` only if not ``worker_release``
+
+MAX_SCRIPT: Final = 100  # characters; a status has a row for each job
+MAX_USER: Final = 32
+MAX_HANG: Final = 400
+HANG_STEPS: Final = 3  # a wait holds a job up if it outlasts this many steps,
+HANG_SECONDS: Final = 60.0  # or this time
 
 SHOWN_TENSORS: Final = 100
 SHOWN_GONE: Final = 64  # servers that are listed after they have left
@@ -52,18 +66,21 @@ def headline(phase: str, members: Membership) -> str:
 
 def describe(
     config: Config, members: Membership, phases: JobPhases, now: float, detailed: int = DETAILED
-) -> dict[str, Any]:
+) -> JobStatus:
     """Return a job's status: its members, plan, tensor table and pending operations.
 
     With more than ``detailed`` members, only their main counters are included.
     """
     job = phases.job
+    origin = identify(members)
     weights = {server.number: server.weight for server in job.plans.current.servers} if job else {}
     served = {shard.number: shard.ranks for shard in job.plans.current.machines} if job else {}
-    snapshot: dict[str, Any] = {
+    snapshot: JobStatus = {
         "state": phases.phase.value,
         "failure": phases.failure.message if phases.failure else "",
         "job": members.job,
+        "script": origin.script,
+        "user": origin.user,
         "workers": config.workers,
         "min_workers": config.min_workers,
         "servers_expected": config.servers,
@@ -73,6 +90,7 @@ def describe(
         "servers_gone": _servers_gone(members),
         "missing": "" if members.sealed else members.missing(),
         "epoch": 0,
+        "step": min((members.workers[rank].trained for rank in members.active), default=None),
         "evicted": dict(members.evicted),
         "network": members.describe_network(),
         "shards": members.describe_shards(),
@@ -96,7 +114,10 @@ def describe(
     plan, table = job.plans.current, job.registry.table
     fences, tuning = job.plans.fences, job.plans.auto_replan.tuning
     training_ranks, fence = members.training_ranks, fences.current
+    pending = list_waits(members, job, now)
+    hang = find_hang(pending, members, config)
     snapshot |= {
+        "hang": "" if hang is None else hang["text"],
         "epoch": plan.epoch,
         "draining": any(members.workers[rank].is_interrupted for rank in training_ranks),
         "slice_bytes": plan.slice_bytes,
@@ -105,16 +126,48 @@ def describe(
         "tensors": len(table),
         "bytes": job.registry.nbytes,
         "packing": len(plan.packing),
-        "shares": job.plans.report_links().describe(),
+        "shares": cast(Shares, job.plans.report_links().describe()),
         "tune": None if tuning is None else tuning.snapshot(),
         "fence": None
         if fence is None
         else {**fence._asdict(), "awaited": fences.awaited(training_ranks)},
         "gathers": job.gathers.waiting(training_ranks),
-        "waits": waits(members.workers[rank] for rank in sorted(training_ranks)),
+        "waits": pending,
         "unnamed": job.registry.unnamed(training_ranks, SHOWN_NAMES),
     }
     return snapshot
+
+
+def identify(members: Membership) -> JobDescription:
+    """Return a job's script and user, as its lowest rank has stated them."""
+    if not members.workers:
+        return JobDescription()
+    described = read_description(members.workers[min(members.workers)].hello)
+    script = described.script
+    if len(script) > MAX_SCRIPT:
+        script = "..." + script[3 - MAX_SCRIPT :]  # the file's name says most
+    return JobDescription(script, described.user[:MAX_USER])
+
+
+def list_waits(members: Membership, job: RunningJob, now: float) -> list[Wait]:
+    """Return the waits between a job's ranks, the longest first."""
+    found = waits(members.workers[rank] for rank in sorted(members.training_ranks))
+    return cast(list[Wait], found)
+
+
+def find_hang(pending: Sequence[Wait], members: Membership, config: Config) -> Wait | None:
+    """Return the longest wait that holds a job up. One that is a part of each step does not."""
+    if not pending:
+        return None
+    step_time = max(worker.step_time for worker in members.workers.values() if worker.present)
+    limit = max(config.stall_warning, min(HANG_STEPS * step_time, HANG_SECONDS))
+    # A wait that names the missing ranks says more than a longer one that does not.
+    for wait in sorted(pending, key=lambda wait: not wait["missing"]):
+        reports = [members.workers[rank].report for rank in wait["ranks"]]
+        is_moving = all(each.waits and each.stalled < config.stall_warning for each in reports)
+        if (wait["seconds"] or 0.0) >= limit and not is_moving:
+            return wait | {"text": (wait.get("text") or describe_wait(wait))[:MAX_HANG]}
+    return None
 
 
 def _servers_gone(members: Membership) -> list[int]:
@@ -133,7 +186,7 @@ def _numbers(value: Any) -> bool:
     return len(parts) <= 2 and all(isinstance(part, int | float) for part in parts)
 
 
-def _common(member: Member, now: float) -> dict[str, Any]:
+def _common(member: Member, now: float) -> MemberStatus:
     return {
         "host": member.hello.host,
         "site": member.hello.site,
@@ -151,7 +204,7 @@ def _common(member: Member, now: float) -> dict[str, Any]:
     }
 
 
-def _worker(member: Member, config: Config, now: float) -> dict[str, Any]:
+def _worker(member: Member, config: Config, now: float) -> MemberStatus:
     return {
         "rank": member.rank,
         "step": member.trained,
@@ -166,7 +219,7 @@ def _worker(member: Member, config: Config, now: float) -> dict[str, Any]:
 
 def _relay(
     member: Member, job: RunningJob | None, served: Mapping[int, tuple[int, ...]], now: float
-) -> dict[str, Any]:
+) -> MemberStatus:
     """Return a relay's status entry, including the ranks that it serves."""
     return {
         "index": member.rank,
@@ -177,7 +230,7 @@ def _relay(
     }
 
 
-def _server(member: Member, weights: Mapping[int, float], now: float) -> dict[str, Any]:
+def _server(member: Member, weights: Mapping[int, float], now: float) -> MemberStatus:
     return {
         "index": member.rank,
         "address": member.hello.data,

@@ -16,6 +16,7 @@ from typing import Any
 
 from gradsum.proto.http.request import JSON, Answer, say
 from gradsum.scheduler.monitoring.exposition import CONTENT_TYPE, Family, Sample, render
+from gradsum.scheduler.monitoring.job_status import read_status
 from gradsum.scheduler.monitoring.metrics import families
 
 
@@ -42,6 +43,14 @@ def metrics(snapshots: Sequence[Mapping[str, Any]]) -> Answer:
             found[place] = sample._replace(value=before + sample.value)
     merged = [family._replace(samples=list(found.values())) for family, found in whole.values()]
     return Answer(HTTPStatus.OK, render(merged), CONTENT_TYPE)
+
+
+def live(data: Mapping[str, Any]) -> Answer:
+    """Return the response to ``/live.json``, in which each status has all keys, for the page."""
+    shared = read_status({name: data[name] for name in ("service", "table_servers")})
+    jobs = [job | {"status": read_status(job["status"])} for job in data["jobs"]]
+    service = {"service": shared["service"], "table_servers": shared["table_servers"]}
+    return as_json({**data, **service, "jobs": jobs})
 
 
 def as_json(value: Any) -> Answer:

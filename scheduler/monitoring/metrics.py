@@ -1,4 +1,4 @@
-"""Prometheus metrics of a job, derived from the dictionary that ``gradsum status`` shows.
+"""Prometheus metrics of a job, which format its status.
 
 - Members are labeled by role and number, never by host or process. A replacement with the same
   number continues the series, and Prometheus sees an ordinary counter reset.
@@ -11,35 +11,38 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.proto.releases import UNKNOWN
 from gradsum.scheduler.monitoring.bottleneck import KINDS
+from gradsum.scheduler.monitoring.counters import is_amount
 from gradsum.scheduler.monitoring.exposition import Family, Sample
+from gradsum.scheduler.monitoring.job_status import (
+    GONE,
+    JobStatus,
+    MemberStatus,
+    ServiceStatus,
+    TableServerStatus,
+    read_status,
+)
 from gradsum.scheduler.monitoring.network_traffic import (
     GATHER_CACHE,
-    RECEIVED,
-    SENT,
     SHARDS_HOST,
     SHARDS_PLAIN,
     SHARDS_SENT,
     SHARDS_WAITED,
-    read_tcp_bytes,
 )
-from gradsum.scheduler.monitoring.progress import is_waiting_known
 
-Snapshot = Mapping[str, Any]
+Labels = Mapping[str, str]
 
 JOB: Final = "job_name"
 """The label with the name of the job; Prometheus itself uses ``job``."""
 
 STATES: Final = ("idle", "waiting", "planning", "running", "failed")
-ROLES: Final = {"worker": "members", "server": "servers", "relay": "relays"}
+ROLES: Final = ("worker", "server", "relay")
 WORKER: Final = ("worker",)
 SERVERS: Final = ("server", "relay")
 
@@ -50,47 +53,36 @@ class Metric(NamedTuple):
     name: str
     kind: str
     doc: str
-    read: Callable[[Snapshot], Any]
+    read: Callable[[Any], Any]
     roles: tuple[str, ...] = ()  # roles that report it; empty for a job-level metric
 
 
-def _info(*names: str) -> Callable[[Snapshot], Any]:
-    """Return a function that adds up these counters in a member's status; None if it has none."""
-
-    def read(member: Snapshot) -> Any:
-        info = member.get("info") or {}
-        found = [n for name in names if (n := _number(info.get(name))) is not None]
-        return sum(found) if found else None
-
-    return read
+def _counter(name: str) -> Callable[[MemberStatus], float | None]:
+    """Return a function that reads a member's counter, or gives None if it has none."""
+    return lambda member: member["counters"]["numbers"].get(name)
 
 
-def _over_tcp(names: Iterable[str], *, plain: bool) -> Callable[[Snapshot], Any]:
-    """Return a function that adds up the part of these counters that went over TCP."""
-
-    def read(member: Snapshot) -> Any:
-        found = read_tcp_bytes(member.get("info") or {}, *names)
-        return found and (found.plain if plain else found.condensed)
-
-    return read
-
-
-def _reported(name: str) -> Callable[[Snapshot], Any]:
+def _reported(name: str) -> Callable[[Any], Any]:
     """Return a function that reads a member's field, or gives None before its first heartbeat."""
-    return lambda member: member.get(name) if member.get("info") else None
+    return lambda member: member[name] if member["counters"]["has_reported"] else None
 
 
-def _present(member: Snapshot) -> int:
+def _planned(name: str) -> Callable[[Any], Any]:
+    """Return a function that reads a job's field, or gives None before its first plan."""
+    return lambda job: job[name] if job["slice_bytes"] else None
+
+
+def _present(member: MemberStatus) -> int:
     return int(member["state"] in ("here", "joined"))
 
 
-def _count_servers(job: Snapshot) -> int:
-    if job["state"] == "idle" and "service" in job:
-        return int(job["service"]["pool_counts"]["idle"])
+def _count_servers(job: JobStatus) -> int:
+    if job["state"] == "idle" and job["service"] is not None:
+        return job["service"]["pool_counts"]["idle"]
     return sum(map(_present, job["servers"]))
 
 
-EVERYONE: Final = tuple(ROLES)
+EVERYONE: Final = ROLES
 METRICS: Final = (
     Metric(
         "gradsum_workers",
@@ -102,7 +94,7 @@ METRICS: Final = (
         "gradsum_workers_expected",
         "gauge",
         "Workers required to start the job.",
-        lambda job: job.get("workers"),
+        lambda job: job["workers"],
     ),
     Metric(
         "gradsum_servers",
@@ -114,26 +106,26 @@ METRICS: Final = (
         "gradsum_servers_expected",
         "gauge",
         "Servers required to start the job.",
-        lambda job: job.get("servers_expected"),
+        lambda job: job["servers_expected"],
     ),
-    Metric("gradsum_tensors", "gauge", "Registered tensors.", lambda job: job.get("tensors")),
+    Metric("gradsum_tensors", "gauge", "Registered tensors.", _planned("tensors")),
     Metric(
         "gradsum_tensor_bytes",
         "gauge",
         "Total size of the registered tensors.",
-        lambda job: job.get("bytes"),
+        _planned("bytes"),
     ),
     Metric(
         "gradsum_slice_bytes",
         "gauge",
         "Size of the slices that tensors are split into.",
-        lambda job: job.get("slice_bytes"),
+        _planned("slice_bytes"),
     ),
     Metric(
         "gradsum_fence_awaited_workers",
         "gauge",
         "Workers that a pending plan change is waiting for; 0 if none is pending.",
-        lambda job: len((job.get("fence") or {}).get("awaited") or ()),
+        lambda job: len(job["fence"]["awaited"]) if job["fence"] else 0,
     ),
     Metric(
         "gradsum_member_up",
@@ -146,7 +138,7 @@ METRICS: Final = (
         "gradsum_member_silent_seconds",
         "gauge",
         "Time since the member's last heartbeat.",
-        lambda member: member.get("age"),
+        lambda member: member["age"] if member["pid"] else None,
         EVERYONE,
     ),
     Metric(
@@ -160,119 +152,119 @@ METRICS: Final = (
         "gradsum_sent_bytes_total",
         "counter",
         "Bytes of gradients or sums sent: condensed over TCP, whole through shared memory.",
-        _info(*SENT),
+        _counter("sent"),
         EVERYONE,
     ),
     Metric(
         "gradsum_received_bytes_total",
         "counter",
         "Bytes of gradients or sums received: condensed over TCP, whole through shared memory.",
-        _info(*RECEIVED),
+        _counter("received"),
         EVERYONE,
     ),
     Metric(
         "gradsum_network_sent_bytes_total",
         "counter",
         "Bytes of gradients or sums sent over TCP, after condensing.",
-        _over_tcp(SENT, plain=False),
+        _counter("network_sent"),
         EVERYONE,
     ),
     Metric(
         "gradsum_network_sent_plain_bytes_total",
         "counter",
         "Bytes of gradients or sums sent over TCP, before condensing.",
-        _over_tcp(SENT, plain=True),
+        _counter("network_sent_plain"),
         EVERYONE,
     ),
     Metric(
         "gradsum_network_received_bytes_total",
         "counter",
         "Bytes of gradients or sums received over TCP, after condensing.",
-        _over_tcp(RECEIVED, plain=False),
+        _counter("network_received"),
         EVERYONE,
     ),
     Metric(
         "gradsum_network_received_plain_bytes_total",
         "counter",
         "Bytes of gradients or sums received over TCP, before condensing.",
-        _over_tcp(RECEIVED, plain=True),
+        _counter("network_received_plain"),
         EVERYONE,
     ),
     Metric(
         "gradsum_credit_bytes",
         "gauge",
         "Bytes that flow control currently allows the member to send.",
-        _info("credit"),
+        _counter("credit"),
         EVERYONE,
     ),
     Metric(
         "gradsum_in_flight_bytes",
         "gauge",
         "Bytes sent but not yet acknowledged.",
-        _info("in_flight"),
+        _counter("in_flight"),
         EVERYONE,
     ),
     Metric(
         "gradsum_uplink_bytes_per_second",
         "gauge",
         "Measured outgoing bandwidth.",
-        _info("uplink"),
+        _counter("uplink"),
         EVERYONE,
     ),
     Metric(
         "gradsum_resident_memory_bytes",
         "gauge",
         "Resident memory of the process.",
-        _info("memory"),
+        _counter("memory"),
         EVERYONE,
     ),
     Metric(
         "gradsum_machine_load_ratio",
         "gauge",
         "CPU utilization of the member's machine, from 0 to 1.",
-        _info("load"),
+        _counter("load"),
         EVERYONE,
     ),
     Metric(
         "gradsum_retransmissions_total",
         "counter",
         "Pushes retransmitted after a reconnect, after a plan change, or on request.",
-        _info("resends"),
+        _counter("resends"),
         ("worker", "relay"),
     ),
     Metric(
         "gradsum_shard_bytes_total",
         "counter",
         "Bytes of all-gathers and reduce-scatters for other machines, before coding.",
-        _info(SHARDS_PLAIN),
+        _counter(SHARDS_PLAIN),
         WORKER,
     ),
     Metric(
         "gradsum_shard_sent_bytes_total",
         "counter",
         "Bytes that those all-gathers and reduce-scatters took on the network.",
-        _info(SHARDS_SENT),
+        _counter(SHARDS_SENT),
         WORKER,
     ),
     Metric(
         "gradsum_shard_wait_seconds_total",
         "counter",
         "Time that the script has waited in those calls, but not for its GPU.",
-        _info(SHARDS_WAITED),
+        _counter(SHARDS_WAITED),
         WORKER,
     ),
     Metric(
         "gradsum_shard_host_seconds_total",
         "counter",
         "The part of that time in which the worker coded, encrypted, copied or added shards.",
-        _info(SHARDS_HOST),
+        _counter(SHARDS_HOST),
         WORKER,
     ),
     Metric(
         "gradsum_gather_cache_bytes",
         "gauge",
         "Host memory that holds gathered weights.",
-        _info(GATHER_CACHE),
+        _counter(GATHER_CACHE),
         WORKER,
     ),
     Metric("gradsum_steps_total", "counter", "Training steps.", _reported("step"), WORKER),
@@ -280,14 +272,14 @@ METRICS: Final = (
         "gradsum_step_seconds",
         "gauge",
         "Mean duration of recent steps.",
-        lambda member: member.get("step_time") or None,
+        lambda member: member["step_time"] or None,
         WORKER,
     ),
     Metric(
         "gradsum_wait_seconds_total",
         "counter",
         "Time that training threads have spent waiting for sums.",
-        lambda m: _info("waited")(m) if is_waiting_known(m.get("info") or {}) else None,
+        _counter("waited"),
         WORKER,
     ),
     Metric(
@@ -301,36 +293,36 @@ METRICS: Final = (
         "gradsum_pushes_total",
         "counter",
         "Pushes that were added to a sum.",
-        _info("pushes"),
+        _counter("pushes"),
         ("server",),
     ),
     Metric(
         "gradsum_busy_seconds_total",
         "counter",
         "Time in which the busiest thread of the process ran or waited for a core.",
-        _info("busy_seconds"),
+        _counter("busy_seconds"),
         SERVERS,
     ),
-    Metric("gradsum_sums_total", "counter", "Completed sums.", _info("sums"), SERVERS),
+    Metric("gradsum_sums_total", "counter", "Completed sums.", _counter("sums"), SERVERS),
     Metric(
         "gradsum_duplicates_total",
         "counter",
         "Duplicate pushes that were ignored.",
-        _info("duplicates"),
+        _counter("duplicates"),
         SERVERS,
     ),
     Metric(
         "gradsum_rejected_total",
         "counter",
         "Invalid messages, refused tickets and stalled connections.",
-        _info("rejected"),
+        _counter("rejected"),
         SERVERS,
     ),
     Metric(
         "gradsum_waiting_rounds",
         "gauge",
         "Open sums that are waiting for a push.",
-        _info("rounds"),
+        _counter("rounds"),
         SERVERS,
     ),
 )
@@ -348,13 +340,13 @@ EVICTIONS: Final = Metric(
     "gradsum_evictions_total",
     "counter",
     "Members lost from running jobs, by role.",
-    lambda job: job.get("evicted"),
+    lambda job: job["evicted"],
 )
 REFUSED: Final = Metric(
     "gradsum_refused_connections_total",
     "counter",
     "Connections refused because they had no valid key.",
-    lambda job: job.get("turned_away"),
+    lambda job: job["turned_away"],
 )
 AWAITED: Final = Metric(
     "gradsum_awaited_rounds",
@@ -367,7 +359,7 @@ MISSING: Final = Metric(
     "gradsum_missing_steps",
     "histogram",
     "Staleness of other ranks' updates in steps, sampled every step (local SGD, slack).",
-    lambda member: (member.get("info") or {}).get("missing_steps"),
+    lambda member: member["counters"]["missing_steps"],
     WORKER,
 )
 EXPERT_TOKENS: Final = Metric(
@@ -386,7 +378,7 @@ BOTTLENECK: Final = Metric(
     "gradsum_bottleneck",
     "gauge",
     "1 for the kind of limit on the job's speed, 0 for the others; absent until it is measured.",
-    lambda job: job.get("bottleneck"),
+    lambda job: job["bottleneck"],
 )
 SLOW_LINK: Final = Metric(
     "gradsum_slow_link_bytes_per_second",
@@ -431,38 +423,38 @@ SERVICE_METRICS: Final = (
         "gradsum_shared_servers",
         "gauge",
         "The operator's servers that are serving, lent or idle; not those of launchers.",
-        lambda service: service.get("shared_servers"),
+        lambda service: service["shared_servers"],
     ),
     Metric(
         "gradsum_servers_per_job",
         "gauge",
         "Servers that each job should have (--servers).",
-        lambda service: service.get("servers_per_job"),
+        lambda service: service["servers_per_job"],
     ),
     Metric(
         "gradsum_min_servers",
         "gauge",
         "Servers without which no job starts (--min-servers, or else --servers).",
-        lambda service: service.get("min_servers"),
+        lambda service: service["min_servers"],
     ),
     Metric(
         "gradsum_journal_writable",
         "gauge",
         "1 if the journal can be written, also for a new job; absent without a journal.",
-        lambda service: int(service["journal"]["writable"]) if service.get("journal") else None,
+        lambda service: int(service["journal"]["writable"]) if service["journal"] else None,
     ),
 )
 COORDINATOR_INFO: Final = Metric(
     "gradsum_coordinator_info",
     "gauge",
     "1, with the coordinator's release as a label.",
-    lambda service: service.get("release"),
+    lambda service: service["release"],
 )
 MEMBER_INFO: Final = Metric(
     "gradsum_member_info",
     "gauge",
     "1 while the member is in the job, with its release as a label.",
-    lambda member: member.get("release"),
+    lambda member: member["release"],
     EVERYONE,
 )
 SERVER_RELEASES: Final = Metric(
@@ -470,16 +462,14 @@ SERVER_RELEASES: Final = Metric(
     "gauge",
     "The operator's servers, with or without a job, by host and release.",
     lambda service: Counter(
-        (server["host"], server["release"])
-        for server in service.get("pool", ())
-        if server["shared"]
+        (server["host"], server["release"]) for server in service["pool"] if server["shared"]
     ),
 )
 TABLE_SERVER_INFO: Final = Metric(
     "gradsum_table_server_info",
     "gauge",
     "1, with the table server's release as a label.",
-    lambda server: server.get("release"),
+    lambda server: server["release"],
 )
 JOBS: Final = Metric(
     "gradsum_jobs",
@@ -542,67 +532,58 @@ TABLE_SERVER_METRICS: Final = (
 )
 
 
-def families(snapshot: Snapshot) -> Iterator[Family]:
+def families(snapshot: Mapping[str, Any]) -> Iterator[Family]:
     """Convert a status snapshot to Prometheus metrics. Only a coordinator's has job-level ones."""
-    job = {JOB: snapshot.get("job") or ""}
+    gone = [{"index": index, "state": "lost"} for index in snapshot.get("servers_gone", ())]
+    status = read_status({**snapshot, "servers": [*snapshot.get("servers", ()), *gone]})
+    job = {JOB: status["job"] or ""}
+    groups = status["members"], status["servers"], status["relays"]
     members = [
-        (role, {**job, "role": role, "number": str(m.get("rank", m.get("index")))}, m)
-        for role, key in ROLES.items()
-        for m in snapshot.get(key, ())
+        (role, {**job, "role": role, "number": str(m["rank" if role in WORKER else "index"])}, m)
+        for role, group in zip(ROLES, groups, strict=True)
+        for m in group
     ]
-    members += [
-        ("server", {**job, "role": "server", "number": str(index)}, {"state": "lost"})
-        for index in snapshot.get("servers_gone", ())
-    ]
-    whole = "state" in snapshot
-    if whole:
-        yield _family(STATE, [({**job, "state": s}, int(s == snapshot["state"])) for s in STATES])
-        yield _family(EPOCH, [(job, EPOCH.read(snapshot))])
-        lost = EVICTIONS.read(snapshot) or {}
+    if status["state"]:
+        yield _family(STATE, [({**job, "state": s}, int(s == status["state"])) for s in STATES])
+        yield _family(EPOCH, [(job, EPOCH.read(status))])
+        lost = EVICTIONS.read(status)
         yield _family(EVICTIONS, [({"role": role}, lost.get(role)) for role in ROLES])
-        yield _family(REFUSED, [({}, REFUSED.read(snapshot))])
+        yield _family(REFUSED, [({}, REFUSED.read(status))])
     for metric in METRICS:
         if metric.roles:
             having = [(labels, m) for role, labels, m in members if role in metric.roles]
             yield _family(metric, [(labels, metric.read(m)) for labels, m in having])
-        elif whole:
-            yield _family(metric, [(job, metric.read(snapshot))])
-    yield _family(MEMBER_INFO, _member_releases(members, snapshot.get("worker_release", UNKNOWN)))
-    yield _family(AWAITED, _awaited(job, snapshot))
-    yield Family(
-        *MISSING[:3],
-        [
-            sample
-            for role, labels, m in members
-            if role in MISSING.roles
-            for sample in _histogram(labels, MISSING.read(m), m.get("info") or {})
-        ],
-    )
-    yield from _expert_families(job, snapshot.get(EXPERTS, {}))
-    if found := BOTTLENECK.read(snapshot):
+        elif status["state"]:
+            yield _family(metric, [(job, metric.read(status))])
+    yield _family(MEMBER_INFO, _member_releases(members))
+    yield _family(AWAITED, _awaited(job, status))
+    workers = [(labels, m) for role, labels, m in members if role in MISSING.roles]
+    yield Family(*MISSING[:3], [sample for each in workers for sample in _histogram(*each)])
+    yield from _expert_families(job, status["experts"])
+    if found := BOTTLENECK.read(status):
         yield _family(BOTTLENECK, [({**job, "kind": k}, int(k == found["kind"])) for k in KINDS])
-    yield from _link_families(job, snapshot)
-    if "service" in snapshot:
-        yield from _service_families(snapshot["service"])
-    yield from _table_families(snapshot.get("table_servers", ()))
+    yield from _link_families(job, status)
+    if status["service"] is not None:
+        yield from _service_families(status["service"])
+    yield from _table_families(status["table_servers"])
 
 
 def _member_releases(
-    members: Iterable[tuple[str, Mapping[str, str], Snapshot]], usual: str
-) -> Iterator[tuple[Mapping[str, str], int]]:
-    """Yield a sample for each current member. A large job's status omits the ``usual`` release."""
+    members: Iterable[tuple[str, Labels, MemberStatus]],
+) -> Iterator[tuple[Labels, int]]:
+    """Yield a sample for each current member."""
     for _, labels, member in members:
-        release = MEMBER_INFO.read(member) or usual
-        has_reported = release != UNKNOWN or member.get("info")
-        if has_reported and member["state"] not in ("left", "lost"):
+        release = MEMBER_INFO.read(member)
+        has_reported = release != UNKNOWN or member["counters"]["has_reported"]
+        if has_reported and member["state"] not in GONE:
             yield {**labels, "release": release}, 1
 
 
-def _link_families(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[Family]:
+def _link_families(job: Labels, status: JobStatus) -> Iterator[Family]:
     """Yield the slow link and the machines' shares, or nothing before a job runs."""
-    if not (machines := (snapshot.get("shares") or {}).get("machines")):
+    if not (machines := status["shares"]["machines"]):
         return
-    link = snapshot.get("slow_link") or {"rate": None, "groups": ()}
+    link = status["slow_link"] or {"rate": None, "groups": ()}
     for metric in SLOW_LINK, SUGGESTED_SITES:
         yield _family(metric, [(job, metric.read(link))])
     labeled = [
@@ -612,7 +593,7 @@ def _link_families(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[Famil
         yield _family(metric, [(labels, metric.read(machine)) for labels, machine in labeled])
 
 
-def _service_families(service: Snapshot) -> Iterator[Family]:
+def _service_families(service: ServiceStatus) -> Iterator[Family]:
     """Yield the numbers of servers and jobs, the releases, and the state of the journal."""
     yield _family(POOL, [({"state": state}, n) for state, n in POOL.read(service).items()])
     for metric in SERVICE_METRICS:
@@ -625,7 +606,7 @@ def _service_families(service: Snapshot) -> Iterator[Family]:
     yield _family(FINISHED, [({"outcome": how}, n) for how, n in FINISHED.read(service).items()])
 
 
-def _table_families(entries: Iterable[Snapshot]) -> Iterator[Family]:
+def _table_families(entries: Iterable[TableServerStatus]) -> Iterator[Family]:
     """Yield the metrics of table servers, or nothing if there are none."""
     # Until a lease expires, a replacement may share an address with its predecessor.
     servers = {server["address"]: server for server in entries}
@@ -643,7 +624,7 @@ def _table_families(entries: Iterable[Snapshot]) -> Iterator[Family]:
         yield _family(metric, found)
 
 
-def _expert_families(job: Mapping[str, str], layers: Snapshot) -> Iterator[Family]:
+def _expert_families(job: Mapping[str, str], layers: Mapping[str, Any]) -> Iterator[Family]:
     """Yield the token counts of mixture-of-experts layers."""
     labeled = [({**job, "layer": name}, layer) for name, layer in layers.items()]
     tokens = [
@@ -655,43 +636,32 @@ def _expert_families(job: Mapping[str, str], layers: Snapshot) -> Iterator[Famil
     yield _family(EXPERT_DROPS, [(labels, EXPERT_DROPS.read(layer)) for labels, layer in labeled])
 
 
-def _family(metric: Metric, found: Iterable[tuple[Mapping[str, str], Any]]) -> Family:
-    samples = [Sample(labels, n) for labels, raw in found if (n := _number(raw)) is not None]
+def _family(metric: Metric, found: Iterable[tuple[Labels, Any]]) -> Family:
+    samples = [Sample(labels, value) for labels, value in found if is_amount(value)]
     return Family(metric.name, metric.kind, metric.doc, samples)
 
 
-def _number(raw: Any) -> float | None:
-    """Return ``raw`` if it is a finite, non-negative number, else None."""
-    if isinstance(raw, bool) or not isinstance(raw, int | float) or not math.isfinite(raw):
-        return None
-    return raw if raw >= 0 else None
-
-
-def _awaited(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[tuple[Mapping[str, str], int]]:
+def _awaited(job: Labels, status: JobStatus) -> Iterator[tuple[Labels, float]]:
     """Yield the number of sums waiting for each worker or relay, totaled over all servers."""
-    known = [("worker", m["rank"]) for m in snapshot.get("members", ())]
-    known += [("relay", m["index"]) for m in snapshot.get("relays", ())]
-    waits = dict.fromkeys(known, 0)
-    for member in (*snapshot.get("servers", ()), *snapshot.get("relays", ())):
-        awaited = (member.get("info") or {}).get("awaited")
-        for text, rounds in awaited.items() if isinstance(awaited, Mapping) else ():
-            number = int(text) if str(text).isdecimal() else -1
+    known = [("worker", m["rank"]) for m in status["members"]]
+    known += [("relay", m["index"]) for m in status["relays"]]
+    waits: dict[tuple[str, int], float] = dict.fromkeys(known, 0)
+    for member in (*status["servers"], *status["relays"]):
+        for number, rounds in member["counters"]["awaited"].items():
             who = ("worker", number) if number < MAX_RANKS else ("relay", number - MAX_RANKS)
-            if (who in waits or "state" not in snapshot) and _number(rounds) is not None:
+            if who in waits or not status["state"]:
                 waits[who] = waits.get(who, 0) + rounds
     for (role, number), rounds in waits.items():
         yield {**job, "role": role, "number": str(number)}, rounds
 
 
-def _histogram(labels: Mapping[str, str], counts: Any, info: Snapshot) -> Iterator[Sample]:
-    """Yield the samples of a staleness histogram.
+def _histogram(labels: Labels, worker: MemberStatus) -> Iterator[Sample]:
+    """Yield the samples of a staleness histogram, whose last bucket is unbounded.
 
-    ``counts`` has buckets with upper bounds 0, 1, 2, 4 and so on; the last is unbounded. For a
-    worker that does not report the sum of its observations, their upper bounds are added.
+    For a worker that does not report the sum of its observations, their upper bounds are added.
     """
-    if not isinstance(counts, list | tuple) or not 2 <= len(counts) <= 64:
-        return
-    if not any(counts) or any(not isinstance(n, int) or n < 0 for n in counts):
+    counts = MISSING.read(worker)
+    if not counts:
         return
     total, most = 0, 0
     for kind, count in enumerate(counts):
@@ -699,8 +669,6 @@ def _histogram(labels: Mapping[str, str], counts: Any, info: Snapshot) -> Iterat
         most += count * limit
         bound = str(limit) if kind < len(counts) - 1 else "+Inf"
         yield Sample({**labels, "le": bound}, total, "_bucket")
-    match info.get("missing_sum"):
-        case (int(exact),) if exact >= 0:
-            most = exact
-    yield Sample(labels, most, "_sum")
+    exact = worker["counters"]["missing_sum"]
+    yield Sample(labels, most if exact is None else exact, "_sum")
     yield Sample(labels, total, "_count")

@@ -10,6 +10,7 @@ TRAINED: Final = "trained"  # the number of optimizer steps, and when the last o
 BY_HAND: Final = "by_hand"  # the script has no optimizer, so its fence points stand for its steps
 BYPASSED: Final = "bypassed"  # whether Gloo, NCCL or the exchange moves most bytes of the steps
 FORWARDED: Final = "forwarded"  # the same without the shards, in a job that sends some
+RUNNING_FOR: Final = "running_for"  # seconds since the job began; a later worker does not know
 MAX_UNTIMED: Final = 0.1  # fraction of the timed waiting that may be missing from it
 
 

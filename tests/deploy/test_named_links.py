@@ -4,20 +4,20 @@ import json
 import shutil
 import subprocess
 from contextlib import closing
-from dataclasses import asdict
 
 import pytest
 
 from gradsum.deploy.commands.status import describe
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.terminal_text import join_printable
-from gradsum.deploy.top.tracker import JobTracker
 from gradsum.scheduler.coordinator.job_history import JobHistory
 from gradsum.scheduler.members.events import JobOutcome
 from gradsum.scheduler.monitoring import answers
+from gradsum.scheduler.monitoring.bottleneck import Bottleneck
+from gradsum.scheduler.monitoring.job_status import read_status
 from gradsum.scheduler.monitoring.slow_link import find_slow_link
 from gradsum.system.progress_file import ProgressFile, Totals
-from tests.deploy.statuses import text
+from tests.deploy.statuses import Meter, text
 from tests.scheduler.driver import CoreDriver
 from tests.scheduler.link_reports import MBIT, equal, is_across, one_slow, report, two_sites
 from tests.scheduler.metrics import scrape
@@ -29,6 +29,7 @@ HINT = (
     "leaves each group"
 )
 SHARE = "share: host4 sums 0% of the bytes; its link is narrow"
+LIMITED = {"kind": "link", "member": "", "text": "why"}
 MARKUP = "<b>\x1b[2J"
 
 
@@ -39,6 +40,7 @@ def make_status(links, site="", **more):
         member.hello = member.hello._replace(site=site)
     link = find_slow_link(links)
     found = {"shares": links.describe(), "slow_link": link and link._asdict()}
+    found["bottleneck"] = LIMITED
     return json.loads(json.dumps(driver.core.status() | found | more))
 
 
@@ -58,23 +60,23 @@ def test_status_says_why_a_machine_has_its_share():
 
 
 def test_top_wraps_the_hint_and_has_the_groups_as_json():
-    lines = text(JobTracker(), make_status(GROUPS), 0.0)
+    lines = text(Meter(), make_status(GROUPS), 0.0)
     assert f"slow: {LINK} hint: {HINT}" in " ".join(lines)
-    view = asdict(JobTracker().add(make_status(GROUPS), 0.0))
-    assert view["slow_link"]["groups"][1] == ("host4", "host5", "host6")
-    assert SHARE in text(JobTracker(), make_status(one_slow()), 0.0)
+    view = Meter().json(make_status(GROUPS), 0.0)
+    assert view["slow_link"]["groups"][1] == ["host4", "host5", "host6"]
+    assert SHARE in text(Meter(), make_status(one_slow()), 0.0)
 
 
 def test_a_link_that_is_the_bottleneck_is_named_once():
     reply = make_status(GROUPS, bottleneck={"kind": "link", "member": "", "text": f"{LINK}; why"})
-    for lines in list_words(reply), text(JobTracker(), reply, 0.0):
+    for lines in list_words(reply), text(Meter(), reply, 0.0):
         assert sum(LINK in line for line in lines) == 1
 
 
 def test_members_show_their_site_only_if_they_have_one():
     for site, count in ((MARKUP, 3), ("", 0)):
         reply = make_status(report(equal(4)), site)
-        for lines in list_words(reply), text(JobTracker(), reply, 0.0):
+        for lines in list_words(reply), text(Meter(), reply, 0.0):
             assert sum("<b>?[2J" in line for line in lines) == count
             assert any("site" in line.lower() for line in lines) == bool(site)
 
@@ -85,7 +87,7 @@ def test_members_show_their_site_only_if_they_have_one():
         (report(equal(4)), []),
         (one_slow(is_spare=True), [SHARE]),
         (one_slow(is_spare=True, host=MARKUP), [SHARE.replace("host4", "<b>?[2J")]),
-        (GROUPS, [f"slow: {LINK}", f"hint: {HINT}"]),
+        (GROUPS, [f"slow: {LINK}"]),
         (two_sites(), ["slow: the link between sites east and west carries 190 Mbit/s"]),
     ],
 )
@@ -97,6 +99,23 @@ def test_the_summary_names_the_link_of_a_job_too_short_for_a_bottleneck(tmp_path
         file.write(Totals(2, 1.0, 2.0, 100, 0))
     lines = describe_run(tmp_path, {"job": None, "service": {"finished": history.finished()}})
     assert lines[2].startswith("bottleneck: unknown") and lines[3:] == expected
+
+
+@pytest.mark.parametrize("kind", ["link", "computation", "straggler", "processor"])
+def test_advice_about_links_needs_a_job_that_links_limit(tmp_path, kind):
+    found = Bottleneck(kind, "", "why")
+    history = JobHistory()
+    finder = history.record("job").finder
+    finder.add_sample([], 0.0, GROUPS)
+    finder.last = found
+    history.finish(JobOutcome("job", "done", "", 4, 2), 0.0)
+    assert bool(history.finished()[0]["slow_link"]["hint"]) == (kind == "link")
+    with closing(ProgressFile(str(tmp_path), 0)) as file:
+        file.write(Totals(2, 1.0, 2.0, 100, 0))
+    summary = describe_run(tmp_path, {"job": None, "service": {"finished": history.finished()}})
+    older = make_status(GROUPS, bottleneck=found._asdict())  # 0.9.0 always sends its hint
+    for lines in summary, list_words(older), text(Meter(), older, 0.0):
+        assert ("--site" in " ".join(lines)) == (LINK in " ".join(lines)) == (kind == "link")
 
 
 def test_metrics_have_the_link_and_each_machine():
@@ -114,6 +133,7 @@ def test_metrics_have_the_link_and_each_machine():
 def test_the_page_shows_the_hint_the_sites_and_the_shares_as_text():
     script = answers.page().body.decode().partition("<script>")[2].partition("\nfind(")[0]
     replies = [make_status(GROUPS), make_status(one_slow(host=MARKUP, site="east"), "east")]
+    replies = [read_status(reply) for reply in replies]
     document = """
         const location = {search: ""}, elements = {};
         const element = () => ({

@@ -4,19 +4,17 @@ import json
 import shutil
 import subprocess
 from contextlib import closing
-from dataclasses import asdict
 
 import pytest
 
 from gradsum.deploy.launch.summary import describe_run
-from gradsum.deploy.top.tracker import JobTracker
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.scheduler.coordinator.job_history import JobHistory
 from gradsum.scheduler.members.events import JobOver
 from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.network_traffic import read_tcp_bytes
 from gradsum.system.progress_file import ProgressFile, Totals
-from tests.deploy.statuses import MIB, member, status, text
+from tests.deploy.statuses import MIB, Meter, member, status, text
 from tests.scheduler.driver import CoreDriver
 from tests.scheduler.metrics import scrape
 
@@ -115,27 +113,27 @@ def test_the_summary_has_the_totals_of_the_finished_job(tmp_path):
 
 
 def test_top_shows_the_rates_of_a_relay():
-    tracker = JobTracker()
-    assert tracker.add(make_relay_status(1), 10.0).network is None
+    meter = Meter()
+    assert meter.json(make_relay_status(1), 10.0)["network"] is None
     line = "network: 50.0M/s of gradients in 18.0M/s, 50.0M/s of sums in 24.0M/s"
-    assert line in text(tracker, make_relay_status(2), 12.0)
-    assert asdict(tracker.add(make_relay_status(3), 14.0))["network"] == scale(0.5)
+    assert line in text(meter, make_relay_status(2), 12.0)
+    assert meter.json(make_relay_status(3), 14.0)["network"] == scale(0.5)
 
 
 @pytest.mark.parametrize("counters", [lambda _: {}, lambda n: worker(0) | count("pushed", 0, 0, n)])
 def test_top_has_no_such_line_without_bytes_over_tcp(counters):
-    tracker = JobTracker()
+    meter = Meter()
     for step in (1, 2):
-        lines = text(tracker, status(member(0, step, step, info=counters(step))), step)
+        lines = text(meter, status(member(0, step, step, info=counters(step))), step)
     assert not any("network" in line for line in lines)
 
 
 def test_top_leaves_out_a_lost_worker():
-    tracker = JobTracker()
+    meter = Meter()
     for step, state in ((1, "here"), (2, "lost")):
         workers = member(0, info=worker(step)), member(1, info=worker(step), state=state)
-        view = tracker.add(status(*workers), step)
-    assert asdict(view.network) == scale(1)
+        view = meter.json(status(*workers), step)
+    assert view["network"] == scale(1)
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js to run the page's script")
@@ -143,6 +141,8 @@ def test_the_page_shows_the_rates_of_a_relay_and_the_totals_of_a_finished_job():
     script = answers.page().body.decode().partition("<script>")[2].partition("\nfind(")[0]
     replies = [make_relay_status(times) | {"network": scale(times)} for times in (1, 2)]
     replies.append(status(member(0, 3, incarnation=7)))
+    meter = Meter()
+    replies = [meter.add(reply, 2.0 * index) for index, reply in enumerate(replies)]
     finished = {"step": 1, "workers": 2, "ended": 0, "network": scale(3)}
     showing = f"""
         const shown = [], tables = {{}};

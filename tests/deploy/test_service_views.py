@@ -12,7 +12,6 @@ from gradsum.config import load
 from gradsum.deploy.commands import doctor, jobs, status
 from gradsum.deploy.top import run
 from gradsum.deploy.top.render import Viewport, render
-from gradsum.deploy.top.tracker import JobTracker
 from gradsum.proto.control import Abort, Leave, StopJob
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
@@ -57,8 +56,7 @@ class Service(ServiceDriver):
         return scrape(*self.monitoring._snapshots())
 
     def top(self, height: int = 50) -> list[str]:
-        view = JobTracker().add(run.StatusPoller(SETTINGS, 1.0, overview=True)(), self.now)
-        lines = render(view, (), Viewport(100, height))
+        lines = render(run.StatusPoller(SETTINGS, 1.0, overview=True)(), Viewport(99, height))
         return [" ".join("".join(span.text for span in line).split()) for line in lines]
 
     def doctor(self) -> dict[str, doctor.Finding]:

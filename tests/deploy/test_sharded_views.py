@@ -4,19 +4,17 @@ import json
 import shutil
 import subprocess
 from contextlib import closing
-from dataclasses import asdict
 
 import pytest
 
 from gradsum.deploy.commands.status import describe
 from gradsum.deploy.launch.summary import describe_run
-from gradsum.deploy.top.tracker import JobTracker
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
 from gradsum.scheduler.members.events import JobOver
 from gradsum.scheduler.monitoring import answers
 from gradsum.system.progress_file import ProgressFile, Totals
-from tests.deploy.statuses import MIB, text
+from tests.deploy.statuses import MIB, Meter, text
 from tests.scheduler.driver import CoreDriver
 from tests.scheduler.metrics import scrape
 
@@ -90,11 +88,11 @@ def test_status_metrics_and_top(detailed):
     found, labels = scrape(last), ("job_name=job", "role=worker", "number=1")
     names = "shard_wait", "shard_host", "wait"
     assert [found.get((f"gradsum_{n}_seconds_total", *labels)) for n in names] == [6, 2, None]
-    tracker = JobTracker()
-    assert tracker.add(before, 1.0).shards is None
+    meter = Meter()
+    assert meter.json(before, 1.0)["shards"] is None
     line = "shards: 8.00M/s in 2.00M/s, 6.00M cached; workers wait for them 75% of the time"
-    assert line in text(tracker, last, 2.0)
-    worker = asdict(tracker.add(last, 2.0))["workers"][0]
+    assert line in text(meter, last, 2.0)
+    worker = meter.json(last, 2.0)["workers"][0]
     assert (worker["waiting"], worker["pushed_per_second"]) == (None, 0)
     rates = {"plain_per_second": 4 * MIB, "sent_per_second": MIB}
     assert worker["shards"] == rates | {"cache": 3 * MIB, "waiting": 0.75}
@@ -120,7 +118,9 @@ def test_the_summary_has_the_waiting_and_suggests_no_connections(tmp_path):
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js to run the page's script")
 def test_the_page_shows_rates_and_the_totals_of_a_finished_job():
     script = answers.page().body.decode().partition("<script>")[2].partition("\nfind(")[0]
+    meter = Meter()
     replies = [*Job().statuses[-2:], Job(pushed_plain=MIB).statuses[-1]]
+    replies = [meter.add(reply, now) for now, reply in enumerate(replies)]
     showing = f"""
         const shown = [];
         heading = notice = limit = topology = steps = events = table = () => {{}};

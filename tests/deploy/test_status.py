@@ -119,8 +119,8 @@ def test_waits_between_ranks_are_listed() -> None:
         {"missing": [], "ranks": [4], "seconds": 1.0, "tensor": "bias"},
     ]
     lines = list(status.describe(PICTURE | {"waits": waits}))
-    assert "stalled  rank 1 awaited by ranks 0, 2-3 for 5.2 s, tensor layer.weight" in lines
-    assert "stalled  others awaited by rank 4 for 1.0 s, tensor bias" in lines
+    assert "stalled  ranks 0, 2-3 have waited 5 s for rank 1; tensor layer.weight" in lines
+    assert "stalled  rank 4 has waited 1 s for others; tensor bias" in lines
 
 
 def test_a_journal_that_fails_is_said() -> None:

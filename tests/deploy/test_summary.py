@@ -5,10 +5,9 @@ from contextlib import closing
 import pytest
 
 from gradsum.deploy.launch.summary import describe_run
-from gradsum.deploy.top.tracker import JobTracker
 from gradsum.system.progress_file import ProgressFile, Totals
 from gradsum.system.summary_notes import Topic, Verdict, add_notes, write_verdict
-from tests.deploy.statuses import member, status
+from tests.deploy.statuses import Meter, member, status
 
 
 def test_a_run_is_described_in_three_lines(tmp_path):
@@ -37,11 +36,11 @@ def test_the_general_path_counts_as_gradsum_but_not_as_shards(tmp_path):
     "more, waiting", [({}, 0.0), ({"deferred": 1.0}, None), ({"bypassed": True}, None)]
 )
 def test_top_times_optimizer_steps_and_omits_unmeasured_waiting(more, waiting):
-    tracker = JobTracker()
+    meter = Meter()
     for step in (2, 4):
         info = {"trained": (step, step / 2), "waited": 0.0} | more
-        view = tracker.add(status(member(0, 8 * step, step / 2, info=info)), step / 2)
-    assert (view.step_seconds, view.workers[0].waiting) == (0.5, waiting)
+        view = meter.json(status(member(0, 8 * step, step / 2, info=info)), step / 2)
+    assert (view["step_seconds"], view["workers"][0]["waiting"]) == (0.5, waiting)
 
 
 @pytest.mark.parametrize(

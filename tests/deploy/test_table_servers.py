@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import sys
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,13 +21,14 @@ from gradsum.deploy.commands import doctor
 from gradsum.deploy.commands.status import ask, describe, query_coordinator
 from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.deploy.terminal_text import columns, join_printable
-from gradsum.deploy.top.tracker import JobTracker
 from gradsum.proto.address import parse_address
 from gradsum.proto.control import ListTableServers, TableServerNoted, TableServers
 from gradsum.proto.transport.keys import generate, keys_of
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, connect_dealer, new_context
+from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView
+from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.settings.table import Settings
-from tests.deploy.statuses import member, status, text
+from tests.deploy.statuses import Meter, member, status, text
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.scheduler.driver import CoreDriver
 from tests.scheduler.peer import Peer
@@ -55,12 +57,17 @@ def test_status_lists_table_servers_and_their_tables() -> None:
     ]
 
 
-def test_top_shows_the_rates_of_table_servers() -> None:
-    tracker, job = JobTracker(), status(member(0))
-    assert not any("TABLE" in line for line in text(tracker, job, 0.0))
-    tracker.add(job | {"table_servers": entries(report(0))}, 1.0)
+def test_top_shows_the_rates_of_table_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not any("TABLE" in line for line in text(Meter(), status(member(0)), 0.0))
+    directory = TableDirectory(9.0)
+    monitoring = CoordinatorMonitoring(None, JobView(CoreDriver().core), directory)
     later = entries(report(0, counters=report(40).counters)) + entries(report(1), age=8.0)
-    lines = text(tracker, job | {"table_servers": later}, 3.0, width=100)
+    for now, servers in ((1.0, entries(report(0))), (3.0, later)):
+        monkeypatch.setattr(time, "monotonic", lambda now=now: now)
+        monkeypatch.setattr(directory, "status", lambda *_, servers=servers, **__: servers)
+        monitoring._sample()
+    reply = status(member(0), table_servers=monitoring._status()["table_servers"])
+    lines = text(Meter(), reply, 3.0, width=100)
     assert [" ".join(line.split()) for line in lines[-3:]] == [
         "TABLE SERVER TABLES MEMORY FETCHED/s UPDATED/s IN/s OUT/s STATE",
         "127.0.0.1:7711 1 2.00M/64.0M - - - - silent for 8 s",
@@ -70,7 +77,7 @@ def test_top_shows_the_rates_of_table_servers() -> None:
 
 def test_top_shares_a_small_terminal_between_workers_and_table_servers() -> None:
     job = status(*map(member, range(30)), table_servers=entries(*map(report, range(30))))
-    lines = text(JobTracker(), job, 0.0, width=50, height=24)
+    lines = text(Meter(), job, 0.0, width=50, height=24)
     assert len(lines) == 24
     assert max(map(columns, lines)) <= 50
     assert "and 20 more workers" in lines

@@ -9,63 +9,62 @@ import pytest
 from gradsum.deploy.terminal_text import columns, cut, printable
 from gradsum.deploy.top.member_status import notes
 from gradsum.deploy.top.render import PLAIN_BARS, duration, rate, sparkline
-from gradsum.deploy.top.tracker import JobTracker
-from tests.deploy.statuses import MIB, member, status, text
+from tests.deploy.statuses import MIB, Meter, member, status, text
 
 
 def test_step_times_are_by_the_workers_clocks_and_rates_by_the_heartbeats() -> None:
-    tracker = JobTracker()
-    tracker.add(status(member(0, 10, 5000.0), member(1, 10, 70.0)), 100.0)
+    meter = Meter()
+    meter.add(status(member(0, 10, 5000.0), member(1, 10, 70.0)), 100.0)
     later = status(member(0, 14, 5001.0), member(1, 14, 72.0), tensors=3, bytes=9)
-    view = tracker.add(later, 102.0)
-    assert [worker.step_seconds for worker in view.workers] == [0.25, 0.5]
-    assert [worker.pushed_per_second for worker in view.workers] == [2 * MIB, 2 * MIB]
-    assert view.servers[0].received_per_second == 2 * MIB
-    assert (view.step, view.step_seconds, view.stuck) == (14, 0.5, 0.0)
-    assert (view.tensors, view.bytes, list(tracker.steps)) == (3, 9, [0.5])
+    view = meter.json(later, 102.0)
+    assert [worker["step_seconds"] for worker in view["workers"]] == [0.25, 0.5]
+    assert [worker["pushed_per_second"] for worker in view["workers"]] == [2 * MIB, 2 * MIB]
+    assert view["servers"][0]["received_per_second"] == 2 * MIB
+    assert (view["step"], view["step_seconds"], view["stuck"]) == (14, 0.5, 0.0)
+    assert (view["tensors"], view["bytes"], meter.add(later, 102.0)["step_times"]) == (3, 9, [0.5])
 
 
 def test_the_time_before_the_first_step_is_no_step() -> None:
-    tracker = JobTracker()
+    meter = Meter()
     for step, at in ((0, 0.0), (1, 30.0)):
-        view = tracker.add(status(member(0, step, at)), at)
-        assert view.step_seconds is None
-    assert tracker.add(status(member(0, 2, 30.5)), 31.0).step_seconds == 0.5
+        assert meter.json(status(member(0, step, at)), at)["step_seconds"] is None
+    assert meter.json(status(member(0, 2, 30.5)), 31.0)["step_seconds"] == 0.5
 
 
-@pytest.mark.parametrize("new", ["incarnation", "pid"])
-def test_another_process_has_no_rates_yet(new: str) -> None:
-    tracker = JobTracker()
-    tracker.add(status(member(0, 10, 5.0)), 1.0)
-    view = tracker.add(status(member(0, 12, 7.0, **{new: 5})), 3.0)
-    assert (view.workers[0].step_seconds, view.workers[0].pushed_per_second) == (None, None)
+def test_another_process_has_no_rates_yet() -> None:
+    meter = Meter()
+    meter.add(status(member(0, 10, 5.0)), 1.0)
+    (worker,) = meter.json(status(member(0, 12, 7.0, incarnation=5)), 3.0)["workers"]
+    assert (worker["step_seconds"], worker["pushed_per_second"]) == (None, None)
 
 
 def test_old_values_count_no_more() -> None:
-    tracker = JobTracker()
+    meter = Meter()
     for second in range(30):
-        took = 1.0 if second < 15 else 0.5
         step = second if second < 15 else 15 + 2 * (second - 15)
-        view = tracker.add(status(member(0, step, float(second))), float(second))
-    assert (view.step_seconds, took) == (0.5, 0.5)
-    assert view.workers[0].pushed_per_second == 2 * MIB
+        view = meter.json(status(member(0, step, float(second))), float(second))
+    assert view["step_seconds"] == 0.5
+    assert view["workers"][0]["pushed_per_second"] == 2 * MIB
 
 
 def test_waits_between_ranks_are_shown_first() -> None:
     waits = [{"missing": [2], "ranks": [0, 1], "seconds": 5.25, "tensor": "layer\x1b[2J"}]
-    lines = text(JobTracker(), status(*map(member, range(4)), waits=waits), 1.0)
-    assert "ranks 0-1 wait for rank 2: 5.25 s, tensor layer?[2J" in lines
+    lines = text(Meter(), status(*map(member, range(4)), waits=waits), 1.0)
+    assert "ranks 0-1 have waited 5 s for rank 2; tensor layer?[2J" in lines
     rows = [line.split(maxsplit=5) for line in lines if " node " in line]
     assert [row[0] for row in rows] == ["2", "0", "1", "3"]
     assert rows[0][-1].endswith("awaited by ranks 0-1")
     assert rows[1][-1].endswith("waits for rank 2")
 
 
-def test_a_call_that_others_wait_in_has_a_time_once_it_is_seen_twice() -> None:
-    tracker, reply = JobTracker(), status(member(0), member(1), gathers={"barrier": [1]})
-    assert "rank 0 waits for rank 1: barrier" in text(tracker, reply, 1.0)
-    assert "rank 0 waits for rank 1: 3.00 s, barrier" in text(tracker, reply, 4.0)
-    assert not tracker.add(status(member(0), member(1)), 5.0).waits
+def test_calls_that_others_wait_in_are_shown_once() -> None:
+    reply = status(member(0), member(1), gathers={"barrier": [1]})
+    assert "rank 0 waits for rank 1; barrier" in text(Meter(), reply, 1.0)
+    reply["waits"] = [{"missing": [1], "ranks": [0], "seconds": 3.0, "tensor": "barrier"}]
+    assert [wait["seconds"] for wait in Meter().json(reply, 4.0)["waits"]] == [3.0]
+    fenced = status(member(0), member(1), fence={"step": 7, "awaited": [0]})
+    assert "rank 1 waits for rank 0; change of plan at step 7" in text(Meter(), fenced, 1.0)
+    assert not Meter().json(status(member(0), member(1)), 5.0)["waits"]
 
 
 def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
@@ -83,10 +82,10 @@ def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
             member(9, step, at, info={"silent": {"1": 4.0}}),
         ]
 
-    tracker = JobTracker()
-    tracker.add(status(*make_workers(10, 1.0)), 1.0)
+    meter = Meter()
+    meter.add(status(*make_workers(10, 1.0)), 1.0)
     found = [
-        (w.rank, note.text) for w, note in notes(tracker.add(status(*make_workers(14, 2.0)), 2.0))
+        (w["rank"], note.text) for w, note in notes(meter.add(status(*make_workers(14, 2.0)), 2.0))
     ]
     assert found == [
         (4, "lost"),
@@ -105,13 +104,13 @@ def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
 def test_a_long_job_fits_and_says_how_many_are_not_shown() -> None:
     workers = [member(rank, 3) for rank in range(500)]
     workers[321]["step"] = 1
-    lines = text(JobTracker(), status(*workers), 1.0, height=24)
+    lines = text(Meter(), status(*workers), 1.0, height=24)
     assert len(lines) <= 24
     rows = [line for line in lines if " node " in line]
     assert rows[0].split()[0] == "321"
     assert f"and {500 - len(rows)} more workers" in lines
     assert [line for line in lines if " cpu " in line], "the server is shown, too"
-    whole = text(JobTracker(), status(*workers), 1.0)
+    whole = text(Meter(), status(*workers), 1.0)
     assert len([line for line in whole if " node " in line]) == 500
 
 
@@ -119,7 +118,7 @@ def test_a_long_job_fits_and_says_how_many_are_not_shown() -> None:
 @pytest.mark.parametrize("height", [1, 3, 10, 24])
 def test_every_size_is_respected(width: int, height: int) -> None:
     reply = status(member(0, host="名前" * 20), member(1), job="j" * 300, failure="f\n" * 90)
-    lines = text(JobTracker(), reply, 1.0, width=width, height=height, corner=("12:00:00", "q"))
+    lines = text(Meter(), reply, 1.0, width=width, height=height, corner=("12:00:00", "q"))
     assert 0 < len(lines) <= height
     assert all(columns(line) <= width and line.isprintable() for line in lines)
 
@@ -132,7 +131,7 @@ def test_servers_in_trouble_come_first() -> None:
         server | {"index": 2, "incarnation": 101, "connected": False},
     ]
     relay = server | {"incarnation": 102}
-    lines = text(JobTracker(), status(servers=servers, relays=[relay]), 1.0, corner=("x" * 50, "q"))
+    lines = text(Meter(), status(servers=servers, relays=[relay]), 1.0, corner=("x" * 50, "q"))
     rows = [line.split(" cpu ") for line in lines if " cpu " in line]
     assert [row[0].strip() for row in rows] == ["2", "1", "relay 0", "0"]
     assert [row[1].split("  ")[-1] for row in rows] == [
@@ -147,17 +146,17 @@ def test_servers_in_trouble_come_first() -> None:
 def test_servers_beyond_the_expected_ones_are_counted_apart() -> None:
     reply = status()
     reply["servers"] = [reply["servers"][0] | {"index": index} for index in range(3)]
-    assert "1 + 2 servers" in text(JobTracker(), reply, 1.0)[0]
+    assert "1 + 2 servers" in text(Meter(), reply, 1.0)[0]
 
 
 def test_workers_that_an_elastic_job_has_gained_are_counted_apart() -> None:
     reply = status(*(member(rank, 10, 5.0) for rank in range(3)), workers=2)
-    assert "2 + 1 workers" in text(JobTracker(), reply, 1.0)[0]
+    assert "2 + 1 workers" in text(Meter(), reply, 1.0)[0]
 
 
 def test_without_a_job_it_says_who_is_missing() -> None:
     reply = status(job=None, state="idle", missing="worker ranks 0-1", servers=[])
-    lines = text(JobTracker(), reply, 1.0, lost="no answer from h:1")
+    lines = text(Meter(), reply, 1.0, lost="no answer from h:1")
     assert lines == [
         "no job  0 of 0 workers, 0 of 1 servers",
         "no answer from h:1",
@@ -166,9 +165,9 @@ def test_without_a_job_it_says_who_is_missing() -> None:
 
 
 def test_a_job_that_stands_still_says_so() -> None:
-    tracker = JobTracker()
-    assert "no step for 20.0 s" not in text(tracker, status(member(0, 5, 1.0)), 10.0)
-    assert "no step for 20.0 s" in text(tracker, status(member(0, 5, 1.0)), 30.0)
+    meter = Meter()
+    assert "no step for 20.0 s" not in text(meter, status(member(0, 5, 1.0)), 10.0)
+    assert "no step for 20.0 s" in text(meter, status(member(0, 5, 1.0)), 30.0)
 
 
 def test_sparklines_have_their_median_in_the_middle() -> None:
@@ -202,8 +201,8 @@ def test_texts_of_others_are_cut_by_columns_and_cannot_control_a_terminal() -> N
 
 
 def test_a_relay_that_stands_by_keeps_its_state_in_the_json() -> None:
-    relay = member(0) | {"index": 0, "stands_by": True}
+    relay = member(0) | {"index": 0, "incarnation": 50, "stands_by": True}
     reply = status(member(0), relays=[relay])
-    (shown,) = JobTracker().add(reply, 1.0).relays
-    assert (shown.state, shown.stands_by) == ("here", True)
-    assert any(line.endswith("standing by") for line in text(JobTracker(), reply, 1.0))
+    (shown,) = Meter().json(reply, 1.0)["relays"]
+    assert (shown["state"], shown["stands_by"]) == ("here", True)
+    assert any(line.endswith("standing by") for line in text(Meter(), reply, 1.0))

@@ -27,7 +27,7 @@ import torch, torch.distributed as dist
 dist.init_process_group("gloo")
 weight = torch.nn.Parameter(torch.zeros(200_000))
 optimizer = torch.optim.SGD([weight], 1.0)
-for _ in range(10):
+for _ in range(40):  # enough for the coordinator to measure that the link is the limit
     weight.grad = torch.randn(weight.shape)
     dist.all_reduce(weight.grad)
     optimizer.step()

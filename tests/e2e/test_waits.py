@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,18 +9,18 @@ from typing import Any
 import numpy as np
 
 from gradsum.deploy.commands.status import ask
-from gradsum.deploy.top.tracker import JobTracker
-from gradsum.deploy.top.view import View
+from gradsum.deploy.top.as_json import format_json
+from gradsum.scheduler.monitoring.job_status import read_status
 from tests.e2e.plain_worker import expected, members, mine, outcomes
 from tests.support.daemons import running
 from tests.support.polling import until
 
 
 def test_a_rank_that_does_not_push_is_awaited(tmp_path: Path) -> None:
-    tracker, views = JobTracker(), list[View]()
+    views = []
 
     def view() -> Any:
-        views.append(tracker.add(ask(service.address, 10.0), time.monotonic()))
+        views.append(format_json(read_status(ask(service.address, 10.0))))
         return views[-1]
 
     with running(tmp_path, workers=2, servers=1) as service:
@@ -29,11 +28,13 @@ def test_a_rank_that_does_not_push_is_awaited(tmp_path: Path) -> None:
             both = [partial(each.total, "w", mine(r, 1)) for r, each in enumerate((zero, one))]
             for got in outcomes(*both):
                 assert np.array_equal(got, expected(2, 1))
-            assert not view().waits
+            assert not view()["waits"]
             push = zero.push("w", mine(0, 2))
-            until(lambda: [w.missing for w in view().waits] == [(1,)], 20.0, "the missing rank")
-            (wait,) = views[-1].waits
-            assert (wait.ranks, wait.what) == ((0,), "tensor w")
-            assert wait.seconds is not None and wait.seconds >= 1.0
+            until(
+                lambda: [w["missing"] for w in view()["waits"]] == [[1]], 20.0, "the missing rank"
+            )
+            (wait,) = views[-1]["waits"]
+            assert (wait["ranks"], wait["what"]) == ([0], "tensor w")
+            assert wait["seconds"] is not None and wait["seconds"] >= 1.0
             assert np.array_equal(one.total("w", mine(1, 2)), push.wait())
-            until(lambda: not view().waits, 20.0, "the end of the wait")
+            until(lambda: not view()["waits"], 20.0, "the end of the wait")

@@ -12,12 +12,12 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from gradsum.deploy.top import view
 from gradsum.proto.expert_counts import EXPERTS
 from gradsum.scheduler.monitoring.bottleneck import KINDS
 from gradsum.scheduler.monitoring.exposition import render
 from gradsum.scheduler.monitoring.metrics import families
 from gradsum.scheduler.monitoring.network_traffic import SHARD_COUNTERS, ShardTotals
+from tests.deploy.top_keys import read_top_keys
 from tests.support import PROCESS_LIMIT, ROOT
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
@@ -70,7 +70,7 @@ def read_monitoring(folder):
             "paths of the coordinator": _read_paths(daemons.coordinator),
             "paths of a server": _read_paths(server),
             **_read_status_keys(_read_status(daemons)),
-            **_read_top_keys(),
+            **{f"keys of gradsum top{path}": keys for path, keys in read_top_keys().items()},
         }
 
 
@@ -113,25 +113,3 @@ def _read_status_keys(status):
     for name in ("members", "servers", "relays", "table_servers"):
         parts[f" {name}"] = status[name][0]
     return {f"keys of gradsum status{path}": dict.fromkeys(keys) for path, keys in parts.items()}
-
-
-def _read_top_keys():
-    parts = {
-        "": view.View,
-        " bottleneck": view.BottleneckView,
-        " network": view.NetworkView,
-        " servers": view.ServerView,
-        " service": view.ServiceView,
-        " service.pool": view.PoolServerView,
-        " service.running": view.JobView,
-        " shards": view.ShardsView,
-        " shares": view.ShareView,
-        " slow_link": view.SlowLinkView,
-        " table_servers": view.TableServerView,
-        " waits": view.WaitView,
-        " workers": view.WorkerView,
-    }
-    return {
-        f"keys of gradsum top{path}": dict.fromkeys(kind.__annotations__)
-        for path, kind in parts.items()
-    }

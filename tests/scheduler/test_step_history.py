@@ -9,31 +9,29 @@ import subprocess
 import pytest
 
 from gradsum.proto.control import Register
+from gradsum.scheduler.coordinator.job_meter import MAX_POINTS, JobMeter, Point
 from gradsum.scheduler.coordinator.status import TensorList
+from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.step_history import MAX_POINTS, Point, StepHistory, WorkerTiming
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 
-from .driver import CoreDriver, spec
+from .driver import CoreDriver, hello, spec
+
+
+def worker(rank: int, step: int, step_time: float, waited: float, heard: float) -> Member:
+    info = {"waited": waited}
+    return Member(hello(), rank, rank, b"", b"", heard, step=step, step_time=step_time, info=info)
 
 
 def test_a_point_has_the_usual_and_the_slowest_worker_and_the_part_that_is_waiting() -> None:
-    history = StepHistory()
-    history.add_sample([WorkerTiming(0, 0, 0.0, 0.0, 9.0)], 9.0)
-    assert history.snapshot() == []
-    first = [
-        WorkerTiming(0, 5, 0.2, 1.0, 7.0),
-        WorkerTiming(1, 5, 0.4, 2.0, 7.5),
-        WorkerTiming(2, 4, 0.3, 0.0, 7.0),
-    ]
-    history.add_sample(first, 10.0)
-    then = [
-        WorkerTiming(0, 9, 0.2, 1.5, 8.0),
-        WorkerTiming(1, 9, 0.4, 2.05, 8.0),
-        WorkerTiming(3, 8, 0.3, 9.0, 8.0),
-    ]
-    history.add_sample(then, 11.0)
-    before, second = history.points
+    meter = JobMeter()
+    meter.add_sample([worker(9, 0, 0.0, 0.0, 6.0)], 9.0, 9.0)
+    assert not meter.points
+    first = [worker(0, 5, 0.2, 1.0, 7.0), worker(1, 5, 0.4, 2.0, 7.5), worker(2, 4, 0.3, 0.0, 7.0)]
+    meter.add_sample(first, 10.0, 10.0)
+    then = [worker(0, 9, 0.2, 1.5, 8.0), worker(1, 9, 0.4, 2.05, 8.0), worker(3, 8, 0.3, 9.0, 8.0)]
+    meter.add_sample(then, 11.0, 11.0)
+    before, second = meter.points
     assert before == Point(10.0, 5, 0.3, 0.4, None)
     assert second[:4] == (11.0, 9, 0.3, 0.4)
     assert second.waiting is not None
@@ -41,11 +39,11 @@ def test_a_point_has_the_usual_and_the_slowest_worker_and_the_part_that_is_waiti
 
 
 def test_a_worker_that_was_replaced_begins_anew_and_old_points_go() -> None:
-    history = StepHistory()
+    meter = JobMeter()
     for second in range(MAX_POINTS + 5):
-        history.add_sample([WorkerTiming(0, second, 0.1, 500.0 - second, second)], float(second))
-    assert len(history.points) == MAX_POINTS
-    assert history.points[-1].waiting is None
+        meter.add_sample([worker(0, second, 0.1, 500.0 - second, second)], second, second)
+    assert len(meter.points) == MAX_POINTS
+    assert meter.points[-1].waiting is None
 
 
 def test_the_largest_tensors_come_first() -> None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gradsum.proto.releases import UNKNOWN
+from gradsum.scheduler.monitoring.job_status import GONE, JobRow
 
 if TYPE_CHECKING:
     from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
@@ -18,13 +19,14 @@ def overview(jobs: Sequence[HostedJob], room: WaitingRoom, terms: ServiceLimits)
 
     It also has the keys of a job's status, which are filled in if exactly one job is active.
     """
+    statuses = [hosted.core.status() for hosted in jobs]
     several = {
-        "jobs": [summary(hosted.core.status()) for hosted in jobs],
+        "jobs": [summary(status) for status in statuses],
         "most_jobs": terms.jobs,
         "servers_waiting": len(room.servers()),
     }
     if len(jobs) == 1:
-        return jobs[0].core.status() | several
+        return statuses[0] | several
     return {
         "state": "running" if jobs else "idle",
         "failure": "",
@@ -41,15 +43,18 @@ def overview(jobs: Sequence[HostedJob], room: WaitingRoom, terms: ServiceLimits)
     } | several
 
 
-def summary(status: Mapping[str, Any]) -> dict[str, Any]:
+def summary(status: Mapping[str, Any]) -> JobRow:
     """Return a job's row in the output of ``gradsum jobs``."""
     members = status["members"]
     awaited = status["missing"] or ("" if status["servers"] else "a replacement server")
     return {
         "job": status["job"] or "",
         "state": status["state"],
+        "script": status["script"],
+        "user": status["user"],
+        "hang": status.get("hang", ""),
         "workers": len(members),
-        "workers_present": sum(member["state"] not in ("left", "lost") for member in members),
+        "workers_present": sum(member["state"] not in GONE for member in members),
         "workers_expected": status["workers"],
         "servers": len(status["servers"]),
         "servers_expected": status["servers_expected"],
