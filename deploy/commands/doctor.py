@@ -406,6 +406,8 @@ def _job(job: dict[str, Any]) -> Finding:
     name = f"job {job['job']}"
     if job["state"] == "failed":
         return Finding(name, WARN, f"failed: {job['about']}", "see the output of its workers")
+    if job.get("hang"):
+        return Finding(name, WARN, job["about"], "see what the awaited ranks are doing")
     if job["about"]:
         return Finding(name, WARN, f"waiting for {job['about']}", "start what is missing")
     servers = f"{format_count(job['servers'], job['servers_expected'])} servers"
