@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gradsum.deploy.top.member_status import list_waits, read_state
+from gradsum.deploy.top.member_status import read_state
 from gradsum.scheduler.monitoring.job_status import (
     JobRow,
     JobStatus,
@@ -30,8 +30,8 @@ def format_json(status: JobStatus) -> Json:
         **_pick(status, "servers_expected", "tensors", "bytes", "step", "stuck", "bottleneck"),
         **_pick(rates, "step_seconds", "network", "shards"),
         "waits": [
-            {"what": what, **_pick(wait, "ranks", "missing", "seconds", "places", "text")}
-            for what, wait in list_waits(status)
+            _pick(wait, "what", "ranks", "missing", "seconds", "places", "text")
+            for wait in status["waits"]
         ],
         "workers": [_worker(worker) for worker in status["members"]],
         "servers": [_server(server) for server in status["servers"]],

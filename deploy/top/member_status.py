@@ -7,9 +7,7 @@ import statistics
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from gradsum.deploy.commands.status import describe_wait_in, name_awaited
 from gradsum.deploy.terminal_text import printable
-from gradsum.proto.plans import IMMEDIATE
 from gradsum.ranges import named
 from gradsum.scheduler.monitoring.job_status import (
     JobRow,
@@ -18,7 +16,6 @@ from gradsum.scheduler.monitoring.job_status import (
     ServiceStatus,
     TableServerStatus,
     Wait,
-    describe_wait,
 )
 
 SILENT: Final = 3.0
@@ -47,28 +44,11 @@ def read_state(member: MemberStatus) -> str:
     return "cut off" if member["state"] == "here" and not member["connected"] else member["state"]
 
 
-def list_waits(status: JobStatus) -> Iterator[tuple[str, Wait]]:
-    """Yield the job's waits, each with its tensor or call. Those without a duration come last."""
-    for wait in status["waits"]:
-        yield name_awaited(wait), wait | {"text": describe_wait_in(wait)}
-    calls = dict(status["gathers"])
-    if fence := status["fence"]:
-        where = "" if fence["step"] == IMMEDIATE else f" at step {fence['step']}"
-        calls[f"change of plan{where}"] = fence["awaited"]
-    working = {worker["rank"] for worker in status["members"] if worker["state"] == "here"}
-    named_before = [set(wait["missing"]) for wait in status["waits"]]
-    for what, missing in calls.items():
-        ranks = sorted(working.difference(missing))
-        if missing and ranks and set(missing) not in named_before:
-            wait = Wait(ranks=ranks, missing=list(missing), seconds=None, places=[])
-            yield what, wait | {"text": f"{describe_wait(wait)}; {what}"}
-
-
 def notes(status: JobStatus) -> list[tuple[MemberStatus, StatusLabel]]:
     """Return each worker with its status label, sorted by severity and then by rank."""
     workers = status["members"]
     medians = _Medians.of(workers)
-    waits = [wait for _, wait in list_waits(status)]
+    waits = status["waits"]
     waiting = {rank: wait for wait in reversed(waits) for rank in wait["ranks"]}
     awaited = {rank: wait for wait in reversed(waits) for rank in wait["missing"]}
     found = [

@@ -9,16 +9,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_machines
-from gradsum.deploy.commands.status import summarize_pool
+from gradsum.deploy.commands.status import describe_waits, summarize_pool
 from gradsum.deploy.terminal_text import Line, Span, columns, format_count, pad, printable
-from gradsum.deploy.top.member_status import daemons, jobs, list_waits, notes, pool, table_servers
+from gradsum.deploy.top.member_status import daemons, jobs, notes, pool, table_servers
 from gradsum.scheduler.monitoring.job_status import (
     GONE,
     JobRow,
     JobStatus,
     MemberStatus,
     ServiceStatus,
-    describe_hang,
 )
 
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -175,9 +174,7 @@ def _slow(status: JobStatus, width: int) -> Iterator[Line]:
 
 def _waits(status: JobStatus, width: int) -> Iterator[Line]:
     """Yield the job's waits. In an overview, yield those that hold up any job."""
-    texts = [wait["text"] for _, wait in list_waits(status)]
-    if status["hang"] and not status["waits"]:  # its ranks are exiting
-        texts.append(describe_hang(status))
+    texts = describe_waits(status)
     if not status["job"] and status["service"] is not None:
         running = status["service"]["running"]
         texts += [f"job {job['job']}: {job['hang']}" for job in running if job["hang"]]

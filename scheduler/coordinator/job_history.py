@@ -14,7 +14,7 @@ from gradsum.scheduler.members.events import JobOutcome
 from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.monitoring.bottleneck import Bottleneck
 from gradsum.scheduler.monitoring.counters import is_amount
-from gradsum.scheduler.monitoring.job_status import Job, Wait
+from gradsum.scheduler.monitoring.job_status import Job
 from gradsum.scheduler.monitoring.progress import RUNNING_FOR
 
 OUTCOMES: Final = ("done", "failed", "stopped")
@@ -55,10 +55,10 @@ class HangMemory:
         self._seen = 0.0
 
     def update(
-        self, hang: Wait | None, workers: Collection[Member], now: float, *, has_failed: bool
+        self, hang: str, workers: Collection[Member], now: float, *, has_failed: bool
     ) -> None:
-        """Record the wait that holds the job up now, or None."""
-        if hang is None and not self.text:
+        """Record the sentence about the wait that holds the job up now, or ""."""
+        if not hang and not self.text:
             return
         step = max((worker.trained for worker in workers), default=0)
         ranks = frozenset(worker.rank for worker in workers if _is_staying(worker))
@@ -67,8 +67,8 @@ class HangMemory:
         self.is_ending = bool(self.text) and (has_failed or not ranks >= self._ranks)
         if self.is_ending:
             return
-        if hang is not None:
-            self.text = hang["text"]
+        if hang:
+            self.text = hang
             self._ranks = ranks
             self._step = step
             self._seen = now

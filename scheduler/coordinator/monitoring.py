@@ -30,7 +30,7 @@ from gradsum.scheduler.coordinator.status import (
     find_hang,
     headline,
     identify,
-    list_waits,
+    list_stalls,
 )
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.journal.health import JournalHealth
@@ -148,7 +148,7 @@ class CoordinatorMonitoring:
         record.meter.add_sample(members.everyone(), now, time.time())
         if core.job is None:
             return
-        hang = find_hang(list_waits(members, core.job, now), members, core.config)
+        hang = find_hang(list_stalls(members), members, core.config)
         is_running = core.phase is JobPhase.RUNNING
         record.hang.update(hang, members.workers.values(), now, has_failed=not is_running)
         if is_running:

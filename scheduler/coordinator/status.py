@@ -15,13 +15,12 @@ from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.waits import waits
+from gradsum.scheduler.members.waits import Stall, find_stalls
 from gradsum.scheduler.monitoring.job_status import (
     JobStatus,
     MemberStatus,
     Shares,
     Wait,
-    describe_wait,
 )
 from gradsum.scheduler.monitoring.network_traffic import (
     BYTE_COUNTERS,
@@ -114,10 +113,9 @@ def describe(
     plan, table = job.plans.current, job.registry.table
     fences, tuning = job.plans.fences, job.plans.auto_replan.tuning
     training_ranks, fence = members.training_ranks, fences.current
-    pending = list_waits(members, job, now)
-    hang = find_hang(pending, members, config)
+    stalls = list_stalls(members)
     snapshot |= {
-        "hang": "" if hang is None else hang["text"],
+        "hang": find_hang(stalls, members, config),
         "epoch": plan.epoch,
         "draining": any(members.workers[rank].is_interrupted for rank in training_ranks),
         "slice_bytes": plan.slice_bytes,
@@ -132,7 +130,7 @@ def describe(
         if fence is None
         else {**fence._asdict(), "awaited": fences.awaited(training_ranks)},
         "gathers": job.gathers.waiting(training_ranks),
-        "waits": pending,
+        "waits": [cast(Wait, stall.build_entry()) for stall in stalls],
         "unnamed": job.registry.unnamed(training_ranks, SHOWN_NAMES),
     }
     return snapshot
@@ -149,25 +147,22 @@ def identify(members: Membership) -> JobDescription:
     return JobDescription(script, described.user[:MAX_USER])
 
 
-def list_waits(members: Membership, job: RunningJob, now: float) -> list[Wait]:
+def list_stalls(members: Membership) -> list[Stall]:
     """Return the waits between a job's ranks, the longest first."""
-    found = waits(members.workers[rank] for rank in sorted(members.training_ranks))
-    return cast(list[Wait], found)
+    return find_stalls(members.workers[rank] for rank in sorted(members.training_ranks))
 
 
-def find_hang(pending: Sequence[Wait], members: Membership, config: Config) -> Wait | None:
-    """Return the longest wait that holds a job up. One that is a part of each step does not."""
-    if not pending:
-        return None
-    step_time = max(worker.step_time for worker in members.workers.values() if worker.present)
+def find_hang(stalls: Sequence[Stall], members: Membership, config: Config) -> str:
+    """Return a sentence about the wait that holds a job up, or "". Usual waits do not."""
+    if not stalls:
+        return ""
+    step_time = max(members.workers[rank].step_time for rank in members.training_ranks)
     limit = max(config.stall_warning, min(HANG_STEPS * step_time, HANG_SECONDS))
     # A wait that names the missing ranks says more than a longer one that does not.
-    for wait in sorted(pending, key=lambda wait: not wait["missing"]):
-        reports = [members.workers[rank].report for rank in wait["ranks"]]
-        is_moving = all(each.waits and each.stalled < config.stall_warning for each in reports)
-        if (wait["seconds"] or 0.0) >= limit and not is_moving:
-            return wait | {"text": (wait.get("text") or describe_wait(wait))[:MAX_HANG]}
-    return None
+    for stall in sorted(stalls, key=lambda stall: not stall.missing):
+        if stall.still >= limit:
+            return stall.describe()[:MAX_HANG]
+    return ""
 
 
 def _servers_gone(members: Membership) -> list[int]:

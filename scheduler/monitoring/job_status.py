@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, Final, TypedDict
 
+from gradsum.proto.hang_reports import BEFORE, WAITS_FOR
 from gradsum.proto.releases import UNKNOWN
 from gradsum.ranges import named
 from gradsum.scheduler.monitoring.counters import Counters, read_counters
@@ -91,8 +92,9 @@ class Wait(TypedDict, total=False):
 
     ranks: list[int]
     missing: list[int]
-    seconds: float | None
-    tensor: str
+    seconds: float
+    what: str
+    tensor: str  # if ``what`` is a sum
     places: list[dict[str, Any]]
     text: str
 
@@ -206,13 +208,15 @@ def read_status(reply: Mapping[str, Any]) -> JobStatus:
         status["step"] = min((worker["step"] for worker in working), default=None)
         status["rates"]["step_seconds"] = max((w["step_time"] for w in working), default=0) or None
     for wait in status["waits"]:
-        wait["text"] = wait["text"] or describe_wait(wait)
+        wait["text"] = wait["text"] or _describe_wait(wait)
+        if wait["tensor"]:
+            wait["what"] = f"tensor {wait['tensor']}"
     rows = status["jobs"] or []
     if status["service"] is not None:
         rows = [*rows, *status["service"]["running"], *status["service"]["finished"]]
     for row in rows:
         about = row["failure"] or row["about"]
-        if row["hang"] not in about:
+        if row["hang"] and not any(part in about for part in (row["hang"], BEFORE, WAITS_FOR)):
             about = describe_hang(row) + (about and f"; {about}")
         row["about"] = about
         if row["ended"] is not None:
@@ -225,13 +229,10 @@ def describe_hang(job: Job) -> str:
     return f"stalled: {job['hang']}" if job["hang"] else ""
 
 
-def describe_wait(wait: Wait) -> str:
-    """Return a sentence for a wait that has none."""
+def _describe_wait(wait: Wait) -> str:
     whom = named("rank", wait["missing"]) if wait["missing"] else "others"
-    verb = "waits" if len(wait["ranks"]) == 1 else "wait"
-    if wait["seconds"] is not None:
-        verb = f"{'has' if len(wait['ranks']) == 1 else 'have'} waited {wait['seconds']:.0f} s"
-    return f"{named('rank', wait['ranks'])} {verb} for {whom}"
+    verb = "has" if len(wait["ranks"]) == 1 else "have"
+    return f"{named('rank', wait['ranks'])} {verb} waited {wait['seconds']:.0f} s for {whom}"
 
 
 @cache

@@ -57,16 +57,6 @@ def test_waits_between_ranks_are_shown_first() -> None:
     assert rows[1][-1].endswith("waits for rank 2")
 
 
-def test_calls_that_others_wait_in_are_shown_once() -> None:
-    reply = status(member(0), member(1), gathers={"barrier": [1]})
-    assert "rank 0 waits for rank 1; barrier" in text(Meter(), reply, 1.0)
-    reply["waits"] = [{"missing": [1], "ranks": [0], "seconds": 3.0, "tensor": "barrier"}]
-    assert [wait["seconds"] for wait in Meter().json(reply, 4.0)["waits"]] == [3.0]
-    fenced = status(member(0), member(1), fence={"step": 7, "awaited": [0]})
-    assert "rank 1 waits for rank 0; change of plan at step 7" in text(Meter(), fenced, 1.0)
-    assert not Meter().json(status(member(0), member(1)), 5.0)["waits"]
-
-
 def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
     def make_workers(step: int, at: float) -> list[dict[str, Any]]:
         slow = member(3, step, 2 * at, info={"waited": 0.0})
