@@ -4,7 +4,7 @@ import sys
 import time
 from pathlib import Path
 
-import numpy as np
+import torch
 
 import gradsum
 
@@ -13,7 +13,7 @@ def load_batch(rank):
     while rank == 2 and Path(sys.argv[1]).exists():
         time.sleep(1.0)
     time.sleep(0.1)
-    return np.random.rand(1000).astype(np.float32)
+    return torch.rand(1000)
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ def test_the_page_names_the_place_of_a_hang_also_after_the_end(tmp_path: Path) -
         take_pictures("service")
 
         for worker in workers:
-            worker.process.terminate()
+            worker.terminate()
         shows("finished", PLACE)
         take_pictures("history")
         browser.js("location.hash = '#finished=1'")
