@@ -45,12 +45,19 @@ class JobMeter:
         self._windows: dict[int, RateWindow] = {}  # by incarnation
         self._members: list[Member] = []
         self._measured: tuple[Rates, dict[int, Rates]] | None = None  # until the next sample
+        self._is_stalled = False
         self._step: int | None = None
         self._step_times: deque[float] = deque(maxlen=MAX_POINTS)
         self._moved = 0.0  # when ``_step`` last changed
 
-    def add_sample(self, members: Iterable[Member], now: float, unix_time: float) -> None:
-        """Record the counters of the members that are in the job."""
+    def add_sample(
+        self, members: Iterable[Member], now: float, unix_time: float, *, is_stalled: bool = False
+    ) -> None:
+        """Record the counters of the members that are in the job.
+
+        Workers count a step or a wait when it ends, so those of a stalled job say nothing.
+        """
+        self._is_stalled = is_stalled
         known = self._windows
         self._windows = {}
         self._members = [member for member in members if member.closed is None]
@@ -62,7 +69,7 @@ class JobMeter:
         workers = [member for member in self._members if _is_working(member)]
         steps = [worker.trained for worker in workers]
         times = [worker.step_time for worker in workers if worker.step_time]
-        if times:
+        if times and not is_stalled:
             parts = (self._windows[worker.incarnation].waiting for worker in workers)
             known_parts = [part for part in parts if part is not None]
             waiting = fmean(known_parts) if known_parts else None
@@ -98,6 +105,8 @@ class JobMeter:
         """Return the rates of the job, and those of its members by incarnation."""
         if self._measured is None:
             rates = {number: window.measure() for number, window in self._windows.items()}
+            for found in rates.values() if self._is_stalled else ():
+                found.pop("waiting", None)
             workers = [rates[each.incarnation] for each in self._members if _is_working(each)]
             self._measured = add_rates(workers, list(rates.values())), rates
             for found in rates.values():

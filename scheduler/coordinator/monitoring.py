@@ -145,10 +145,10 @@ class CoordinatorMonitoring:
         record = self._history.record(members.job or "")
         if members.job and record.started is None:
             self._identify(core)
-        record.meter.add_sample(members.everyone(), now, time.time())
+        hang = "" if core.job is None else find_hang(list_stalls(members), members, core.config)
+        record.meter.add_sample(members.everyone(), now, time.time(), is_stalled=bool(hang))
         if core.job is None:
             return
-        hang = find_hang(list_stalls(members), members, core.config)
         is_running = core.phase is JobPhase.RUNNING
         record.hang.update(hang, members.workers.values(), now, has_failed=not is_running)
         if is_running:

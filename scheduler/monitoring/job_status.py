@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, Final, TypedDict
 
-from gradsum.proto.hang_reports import BEFORE, WAITS_FOR
+from gradsum.proto.hang_reports import BEFORE
 from gradsum.proto.releases import UNKNOWN
 from gradsum.ranges import named
 from gradsum.scheduler.monitoring.counters import Counters, read_counters
@@ -215,10 +215,11 @@ def read_status(reply: Mapping[str, Any]) -> JobStatus:
     if status["service"] is not None:
         rows = [*rows, *status["service"]["running"], *status["service"]["finished"]]
     for row in rows:
-        about = row["failure"] or row["about"]
-        if row["hang"] and not any(part in about for part in (row["hang"], BEFORE, WAITS_FOR)):
-            about = describe_hang(row) + (about and f"; {about}")
-        row["about"] = about
+        if row["hang"]:  # the hang comes first, since the rank that fails is often another one
+            row["failure"] = row["failure"].partition(BEFORE)[0]
+            row["about"] = "; ".join(filter(None, [describe_hang(row), row["failure"]]))
+        else:
+            row["about"] = row["failure"] or row["about"]
         if row["ended"] is not None:
             row["workers_present"] = row["workers"]
     return status

@@ -124,6 +124,7 @@ def test_every_view_names_the_place_and_no_other_limit(job, show):
     job.hang(6)
     reply = job.reply()
     assert (reply["state"], reply["bottleneck"]) == ("running", None)
+    assert reply["rates"]["waiting"] is None, "a wait is counted only when it ends"
     for view, text in show(reply).items():
         assert f"ranks 0 and 1 have waited 6 s {WHERE}" in text, view
         assert "computation" not in text, view
@@ -157,6 +158,7 @@ def test_a_job_that_is_ended_keeps_its_hang(job, show, order):
     (ended,) = reply["service"]["finished"]
     assert WHERE in ended["hang"] and ended["bottleneck"] is None
     shown = show(reply)
+    assert shown["jobs"].index(WHERE) < shown["jobs"].index("its connection closed")
     for view in ("jobs", "top", "summary"):
         assert shown[view].count("load_batch (ddp.py:4)") == 1, view
         assert "computation" not in shown[view], view
