@@ -108,7 +108,7 @@ class CoordinatorMonitoring:
 
     def extend(self, status: Mapping[str, Any]) -> dict[str, Any]:
         """Return a core's status with what was measured, the service and the table servers."""
-        added = {"release": RELEASE, "service": self._service()} | self._table_servers()
+        added = {"release": RELEASE, "service": self._service(status)} | self._table_servers()
         if "jobs" in status:
             added["jobs"] = [self._complete_row(row) for row in status["jobs"]]
         return self._complete({**status, **added}, must_fit=True)
@@ -187,9 +187,19 @@ class CoordinatorMonitoring:
         limits = self._describe_limits(row)
         return {**row, **limits, "about": row["about"] or describe_hang(limits)}
 
-    def _service(self, *, with_events: bool = False, complete: bool = False) -> dict[str, Any]:
-        """Return the server pool and all jobs, whichever job the rest of a status describes."""
-        statuses = [core.status(0) for core in self._view.cores if core.members.job]
+    def _service(
+        self,
+        known: Mapping[str, Any] | None = None,
+        *,
+        with_events: bool = False,
+        complete: bool = False,
+    ) -> dict[str, Any]:
+        """Return the server pool and all jobs. The status of a ``known`` job is not made again."""
+        statuses = [
+            known if known and known["job"] == core.members.job else core.status(0)
+            for core in self._view.cores
+            if core.members.job
+        ]
         return {
             **self._view.limits(),
             **describe_pool(self._view.server_processes(), time.monotonic(), complete=complete),
@@ -200,7 +210,7 @@ class CoordinatorMonitoring:
             "finished_counts": dict(self._history.totals),
         }
 
-    def _describe_journal(self, jobs: list[dict[str, Any]]) -> dict[str, Any] | None:
+    def _describe_journal(self, jobs: list[Mapping[str, Any]]) -> dict[str, Any] | None:
         """Return whether all journals can be written and a new one started, or None without any."""
         if self._journal is None:
             return {"writable": True, "error": ""} if self._has_default_journal() else None
