@@ -46,7 +46,8 @@ MAX_WITH_RELEASES: Final = 1000  # beyond, a worker has ``release`` only if not 
 MAX_SCRIPT: Final = 100  # characters; a status has a row for each job
 MAX_USER: Final = 32
 MAX_HANG: Final = 400
-HANG_STEPS: Final = 3  # a wait holds a job up if it outlasts this many steps,
+MIN_HANG: Final = 5.0  # seconds after which a wait holds a job up, unless stall_warning is less
+HANG_STEPS: Final = 3  # it must also outlast this many steps,
 HANG_SECONDS: Final = 60.0  # or this time
 
 SHOWN_TENSORS: Final = 100
@@ -157,7 +158,7 @@ def find_hang(stalls: Sequence[Stall], members: Membership, config: Config) -> s
     if not stalls:
         return ""
     step_time = max(members.workers[rank].step_time for rank in members.training_ranks)
-    limit = max(config.stall_warning, min(HANG_STEPS * step_time, HANG_SECONDS))
+    limit = max(min(config.stall_warning, MIN_HANG), min(HANG_STEPS * step_time, HANG_SECONDS))
     # A wait that names the missing ranks says more than a longer one that does not.
     for stall in sorted(stalls, key=lambda stall: not stall.missing):
         if stall.still >= limit:

@@ -42,7 +42,7 @@ class Job(CoreDriver):
     """A coordinator's core and its monitoring, connected as in the daemon, on virtual time."""
 
     def __init__(self, monkeypatch, workers=3):
-        super().__init__(workers)
+        super().__init__(workers, stall_warning=60.0)  # as under gradsum run
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
         monkeypatch.setattr(time, "time", lambda: EPOCH + self.now)
         self.steps = 0
