@@ -108,6 +108,8 @@ class CoordinatorMonitoring:
 
     def extend(self, status: Mapping[str, Any]) -> dict[str, Any]:
         """Return a core's status with what was measured, the service and the table servers."""
+        if "stop" in status:  # the same kind of message carries the report for ``gradsum stop``
+            return dict(status)
         added = {"release": RELEASE, "service": self._service(status)} | self._table_servers()
         if "jobs" in status:
             added["jobs"] = [self._complete_row(row) for row in status["jobs"]]

@@ -20,6 +20,7 @@ from gradsum.proto.control import (
     LongestWait,
     MemberReport,
     StatusReply,
+    StopJob,
 )
 from gradsum.proto.hang_reports import PLACE
 from gradsum.proto.job_description import JobDescription
@@ -27,6 +28,7 @@ from gradsum.proto.limits import MAX_CONTROL
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.members.events import JobOver, Log
+from gradsum.scheduler.members.stop_notes import AT_ONCE
 from gradsum.scheduler.monitoring.job_status import read_status
 from gradsum.scheduler.monitoring.network_traffic import BYTE_COUNTERS, SHARD_COUNTERS
 from gradsum.scheduler.monitoring.progress import RUNNING_FOR
@@ -199,6 +201,13 @@ def test_after_a_restart_only_the_first_workers_tell_the_start(job):
     assert (job.reply()["script"], job.reply()["started"]) == ("ddp.py", None)
     job.train(1, **{RUNNING_FOR: 6.0})
     assert job.reply()["started"] == EPOCH + 100
+
+
+def test_the_report_of_a_stop_is_passed_on(job):
+    job.hang(6)
+    job.send(b"admin", StopJob(AT_ONCE, "job"))
+    report = job.last(b"admin", StatusReply).status
+    assert job.monitoring.extend(report)["stop"] == report["stop"]
 
 
 def test_events_have_no_debug_lines(job):
