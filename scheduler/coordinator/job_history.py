@@ -87,7 +87,7 @@ class JobRecord:
     Attributes:
         origin: Its script and user.
         started: When it began to run in Unix seconds, or None if it has not or that is unknown.
-        is_resumed: Whether it began under an earlier process of the coordinator.
+        has_waited: Whether it was seen before it ran. Otherwise, it was resumed from a journal.
     """
 
     meter: JobMeter = field(default_factory=JobMeter)
@@ -96,11 +96,11 @@ class JobRecord:
     events: deque[PageEvent] = field(default_factory=lambda: deque(maxlen=MAX_EVENTS))
     origin: JobDescription = field(default_factory=JobDescription)
     started: float | None = None
-    is_resumed: bool = False
+    has_waited: bool = False
 
     def find_start(self, workers: Collection[Member], now: float, unix_time: float) -> None:
         """Set ``started`` for a running job. Only its first workers know that of a resumed one."""
-        if not self.is_resumed:
+        if self.has_waited:
             self.started = unix_time
             return
         ages = [

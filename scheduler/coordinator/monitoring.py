@@ -63,9 +63,6 @@ class CoordinatorMonitoring:
         self._tables = tables
         self._server = server
         self._history = JobHistory()
-        for core in view.cores:
-            if core.job is not None:
-                self._history.record(core.members.job or "").is_resumed = True
         self._table_rates: dict[str, RateWindow] = {}  # by the ID of a table server
         self._tensors: dict[CoordinatorCore, TensorList] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -160,7 +157,9 @@ class CoordinatorMonitoring:
         """Record a job's script and user, and its start if it runs."""
         record = self._history.record(core.members.job or "")
         record.origin = identify(core.members)
-        if core.job is not None:
+        if core.job is None:
+            record.has_waited = True
+        else:
             record.find_start(core.members.workers.values(), time.monotonic(), time.time())
 
     def _describe_limits(self, job: Mapping[str, Any]) -> Job:
