@@ -25,6 +25,7 @@ MAX_FINISHED_EVENTS: Final = 30  # latest events that are kept for each of them
 MAX_FINISHED_MACHINES: Final = (
     8  # slow machines that are kept for each, since a status has them all
 )
+START_TOLERANCE: Final = 0.5  # seconds
 HANG_MEMORY: Final = 10.0  # seconds that the workers of a job may take to exit
 
 
@@ -97,19 +98,27 @@ class JobRecord:
     origin: JobDescription = field(default_factory=JobDescription)
     started: float | None = None
     has_waited: bool = False
+    _claim: tuple[float, float] | None = None  # a start, and when the heartbeat with it arrived
 
     def find_start(self, workers: Collection[Member], now: float, unix_time: float) -> None:
         """Set ``started`` for a running job. Only its first workers know that of a resumed one."""
         if self.has_waited:
             self.started = unix_time
             return
-        ages = [
-            worker.info[RUNNING_FOR] + now - worker.heard
+        claims = [
+            (worker.heard - worker.info[RUNNING_FOR], worker.heard)
             for worker in workers
             if is_amount(worker.info.get(RUNNING_FOR))
         ]
-        if ages and max(ages) < unix_time:
-            self.started = unix_time - max(ages)
+        if not claims:
+            return
+        # A heartbeat may have been queued while the coordinator was down, and then claims too late
+        # a start. So a claim counts only once a later heartbeat has confirmed it.
+        began, heard = min(claims)
+        if self._claim is None or abs(began - self._claim[0]) > START_TOLERANCE:
+            self._claim = began, heard
+        elif heard - self._claim[1] > START_TOLERANCE and now - began < unix_time:
+            self.started = unix_time - (now - began)
 
     def describe(self, found: Bottleneck | None, hang: str) -> Job:
         """Return the job's start and what limits it. Under a hang, ``found`` is out of date."""

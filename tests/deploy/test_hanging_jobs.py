@@ -199,7 +199,10 @@ def test_after_a_restart_only_the_first_workers_tell_the_start(job):
     job.restart_monitoring()
     job.train(2)
     assert (job.reply()["script"], job.reply()["started"]) == ("ddp.py", None)
-    job.train(1, **{RUNNING_FOR: 6.0})
+    for seconds in (2.0, 7.0):  # the first of these heartbeats was queued during the outage
+        job.train(1, **{RUNNING_FOR: seconds})
+        assert job.reply()["started"] is None
+    job.train(1, **{RUNNING_FOR: 8.0})
     assert job.reply()["started"] == EPOCH + 100
 
 
