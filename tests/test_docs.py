@@ -119,7 +119,9 @@ class Reader:
         self._held.close()
 
     def follow(self, block: Block) -> None:
-        body = block.body.replace("10.0.0.", "127.0.0.").replace(":7700", f":{self.port}")
+        body = block.body.replace("coordinator --keys", "coordinator --bind 10.0.0.5:7700 --keys")
+        body = re.sub(r"--coordinator [\d.]+(?= )", r"\g<0>:7700", body)
+        body = body.replace("10.0.0.", "127.0.0.").replace(":7700", f":{self.port}")
         body = body.replace(":7780", ":0")  # the monitoring
         body = body.replace(".stock_ddp", ".stock_ddp --steps 10")
         body = body.replace(".elastic_trainer", ".elastic_trainer --steps 12")
