@@ -34,6 +34,7 @@ from gradsum.deploy.launch import (
     worker_environment,
 )
 from gradsum.deploy.launch.addresses import LOOPBACK
+from gradsum.deploy.launch.job_note import JobAnnouncer
 from gradsum.deploy.launch.kill_rules import Cause, Countdown
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.output import Console
@@ -142,6 +143,7 @@ class _LocalMachine:
         self._env = {name: value for name, value in clean.items() if name not in excluded}
         self._key = private_key.create_variables(settings)  # if it runs the coordinator
         self._node = NodeDirectory(folder)
+        self._announcer = JobAnnouncer(folder, settings, _note)
         self.termination = Termination(self._node, limit, settings.stall_timeout, _note)
         self._keeper: Keeper | None = None
         self._coordinator = ""
@@ -213,6 +215,10 @@ class _LocalMachine:
             )
             self._port = self._port if self._inner is None else self._inner.port
 
+    def announce_job(self) -> None:
+        """Print the job's name once the workers have learned it."""
+        self._announcer.poll(self._node.path)
+
     def require_no_wrong_result(self) -> None:
         """Raise StrictError if ``strict`` or ``verify`` has ended the last round's workers."""
         if self._node.has_wrong_result:
@@ -275,6 +281,7 @@ class _LocalMachine:
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
         self._coordinator = address
+        self._announcer.record_start(address)
         for name in CHOSEN, MAPPING, private_key.VARIABLE:  # of an earlier round
             os.environ.pop(name, None)
         if host == meeting.rank:
@@ -503,6 +510,7 @@ class _LocalMachine:
         """Wait for the other machines' workers, stop the daemons and print the summary."""
         if self._keeper is None or not self._coordinator:
             return
+        self.announce_job()
         if has_finished:
             self._keeper.report_success()
         try:

@@ -52,7 +52,8 @@ def test_a_good_job_ends_with_0_soon_after_the_last_worker(processes: Processes)
     assert len(out.splitlines()) == 4
     assert "ERROR" not in err
     assert "Traceback" not in err
-    assert "gradsum launch" not in err
+    notes = [line for line in err.splitlines() if "gradsum launch" in line]
+    assert notes == ["gradsum launch: the job's name is 'default'"]
 
 
 @pytest.mark.long

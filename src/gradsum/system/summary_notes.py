@@ -22,6 +22,7 @@ class Topic(Enum):
     KEPT_CALLS = "kept-calls"  # why the setting ``collectives`` does not apply to some calls
     BLOCKED_SUMS = "blocked-sums"  # why sums do not overlap with the backward pass
     BLOCKED_GATHERS = "blocked-gathers"  # why asynchronous all-gathers block
+    JOB = "job"  # the ID of the coordinator, and the name that it has given the job
 
 
 def add_notes(folder: str | None, topic: Topic, *notes: str) -> None:
