@@ -33,6 +33,10 @@ def resolve_name(hello: Hello, jobs: Mapping[str, HostedJob]) -> str | None:
     """Return the name of the job that a process joins or begins, or None if that is ambiguous."""
     if not hello.unnamed:
         return hello.job
+    if not hello.run and hello.role != WORKER:  # a relay of gradsum run serves its own workers
+        for name, hosted in jobs.items():
+            if not hosted.over and hello.owner in hosted.core.members.list_owners():
+                return name
     if not hello.run:
         return None if _is_ambiguous(hello, jobs) else hello.job
     short = hello.job.removesuffix(make_suffix(hello.run))
