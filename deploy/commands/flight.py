@@ -46,6 +46,7 @@ def run(folder: Path, *, as_json: bool) -> int:
         summary = {
             "failure": analysis.failure,
             "missing": [one._asdict() for one in missing],
+            "notice": analysis.notice,
             "silent": analysis.silent(),
             "records": [_record(record) for record in records],
             "skipped": {str(path): why for path, why in skipped.items()},
@@ -53,11 +54,10 @@ def run(folder: Path, *, as_json: bool) -> int:
         }
         print(json.dumps(summary, indent=2))
     else:
-        silent = analysis.silent()
-        print(join_printable(_lines(analysis.failure, missing, silent, records, line[-SHOWN:])))
+        print(join_printable(_lines(analysis, missing, records, line[-SHOWN:])))
         if len(found) > len(records):
             print(f"\n{len(found) - len(records)} records of earlier processes were ignored")
-    return int(bool(missing or analysis.failure))
+    return int(bool(missing or analysis.failure or analysis.notice))
 
 
 def timeline(records: Sequence[FlightRecord]) -> list[tuple[str, Event]]:
@@ -80,20 +80,21 @@ def _record(record: FlightRecord) -> dict[str, Any]:
 
 
 def _lines(
-    failure: str,
+    analysis: StallAnalysis,
     missing: Sequence[Straggler],
-    silent: Sequence[str],
     records: Sequence[FlightRecord],
     line: Sequence[tuple[str, Event]],
 ) -> Iterator[str]:
-    if failure:
-        yield f"the job failed: {failure}"
+    if analysis.failure:
+        yield f"the job failed: {analysis.failure}"
     for one in missing:
         yield describe_straggler(one)
         yield f"    {one.last}"
     if not missing:
-        yield "no process was waiting for another"
-    yield from silent
+        yield from analysis.describe_ranks()
+    yield from analysis.silent()
+    if hosts := analysis.list_absent_hosts():
+        yield f"no record here is from {_cut(', '.join(hosts))}: copy theirs here to include them"
     end = max(record.head.at for record in records)
     yield ""
     yield from columns(

@@ -8,6 +8,8 @@ Rules:
   Then the tensor was lost on the way to the server, or it shares a buffer with another tensor that
   this rank has not pushed.
 - Waits shorter than a normal round are ignored, unless the job has failed.
+- The records may be those of one machine. A missing record proves something only if its machine has
+  written others.
 """
 
 from __future__ import annotations
@@ -16,14 +18,23 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from gradsum.deploy.commands.flight_records import FlightRecord
-from gradsum.ranges import format_ranges
-from gradsum.tracing.flight import Seen, Waiting
+from gradsum.proto.hang_reports import WAITS_FOR
+from gradsum.ranges import format_ranges, named
+from gradsum.tracing.flight import AWAITED_CALL, Seen, Waiting
+from gradsum.tracing.places import find_script_frame
+from gradsum.tracing.recorder import parse_stack
 
 MIN_STALL: Final = 0.5
 """Seconds that a round may take normally. Shorter waits are not reported."""
 
 STALE_AGE: Final = 10.0
 """Seconds by which a record may be older than the latest one before its age is mentioned."""
+
+SILENT_AGE: Final = 2.0
+"""Seconds without a message after which a member on a machine without records is mentioned."""
+
+MAX_DESCRIBED: Final = 16
+"""Ranks whose places are listed if none is known to be awaited."""
 
 NOT_PUSHED: Final = "has not pushed"
 NOT_RECEIVED: Final = "has submitted, but the servers have not received,"
@@ -66,7 +77,8 @@ class RankWait(NamedTuple):
 class StallAnalysis:
     """Finds the stragglers in one job's flight records, which must be aligned to one clock.
 
-    ``failure`` is the job's error message, if it failed.
+    ``failure`` is the job's error message, if it failed. ``notice`` is what the coordinator had
+    told a waiting rank about the awaited ones, if anything.
     """
 
     def __init__(self, records: Sequence[FlightRecord]) -> None:
@@ -75,7 +87,13 @@ class StallAnalysis:
         self._seen: dict[tuple[str, int | None], Seen] = {
             (one.role, one.number): one for record in records for one in record.head.seen
         }
-        self._awaited = [wait for record in records for wait in record.head.awaited]
+        heads = [record.head for record in records]
+        self._awaited = [wait for head in heads if head.role != "worker" for wait in head.awaited]
+        reasons = (head.reason.partition(WAITS_FOR)[2] for head in heads if head.role == "worker")
+        awaited = next(filter(None, reasons), "")
+        self.notice = f"the job was waiting for {awaited}" if awaited else ""
+        self._hosts = {head.host for head in heads}
+        self._ranks = {rank for head in heads for rank, _ in head.members}
         self.failure = next((r.head.failure for r in records if r.head.failure), "")
         self._end = max((record.head.at for record in records), default=0.0)
         self._ops = {
@@ -97,7 +115,30 @@ class StallAnalysis:
         groups: dict[tuple[int | None, str], list[RankWait]] = {}
         for wait in (*self._tensor_waits(), *self._barrier_waits()):
             groups.setdefault((wait.rank, wait.what), []).append(wait)
-        return sorted(map(self._summarize, groups.values()), key=lambda found: -found.seconds)
+        found = sorted(map(self._summarize, groups.values()), key=lambda it: -it.seconds)
+        return [*found, *self._list_asked_ranks({straggler.rank for straggler in found})]
+
+    def _list_asked_ranks(self, known: set[int | None]) -> Iterator[Straggler]:
+        """Yield the further ranks that the coordinator had told that others wait for them."""
+        for rank, record in self._workers.items():
+            if record.head.awaited and rank not in known:
+                process, idle, last = self._process(rank), record.head.idle, self._last(rank)
+                yield Straggler(rank, process, NOT_REACHED, AWAITED_CALL, None, 0, (), idle, last)
+
+    def describe_ranks(self) -> Iterator[str]:
+        """Say what the records show if they name no missing rank, and where the ranks are."""
+        if self.notice:
+            yield self.notice
+        elif absent := self._ranks - self._workers.keys():
+            yield f"these records show no wait, but they lack {named('rank', absent)}"
+        else:
+            yield "no process was waiting for a sum, a gather or a plan change"
+        for rank in list(self._workers)[:MAX_DESCRIBED]:
+            yield f"    {self._process(rank)}: {self._last(rank)}"
+
+    def list_absent_hosts(self) -> list[str]:
+        """Return the job's machines from which there is no record, as far as they are known."""
+        return sorted({member.host for member in self._seen.values()} - self._hosts)
 
     def _tensor_waits(self) -> Iterator[RankWait]:
         least = 0.0 if self.failure else MIN_STALL
@@ -158,12 +199,13 @@ class StallAnalysis:
     def silent(self) -> list[str]:
         """Describe each member that wrote no flight record and is not already reported as
         missing."""
-        named = {found.rank for found in self.missing()}
+        blamed = {found.rank for found in self.missing()}
         return [
             f"{m.role} {m.number} ({m.host}:pid {m.pid}) has written no record; the coordinator "
             f"last heard from it {m.age:.1f} s earlier"
             for name, m in self._seen.items()
-            if name not in self._known and (m.role != "worker" or m.number not in named)
+            if name not in self._known and (m.role != "worker" or m.number not in blamed)
+            if m.host in self._hosts or m.age > SILENT_AGE
         ]
 
     def _process(self, rank: int | None) -> str:
@@ -179,10 +221,7 @@ class StallAnalysis:
         if rank is None:
             return "no server has reported which rank is missing"
         if record is None:
-            text = "it has written no record"
-            if member is None:
-                return text
-            return f"{text}; the coordinator last heard from it {member.age:.1f} s earlier"
+            return self._describe_absent(member)
         head = record.head
         late = self._end - head.at
         parts = [f"it wrote its record {late:.0f} s before the others"] if late > STALE_AGE else []
@@ -195,12 +234,26 @@ class StallAnalysis:
         parts.append(f"its script last called gradsum {late + head.idle:.1f} s earlier{place}")
         return "; ".join(parts)
 
+    def _describe_absent(self, member: Seen | None) -> str:
+        """Describe a rank without a record, by what the other processes have heard of it."""
+        if member is None:
+            parts = ["its record is not here: look on its machine"]
+        elif member.host in self._hosts or member.age > SILENT_AGE:
+            parts = ["it has written no record"]
+        else:
+            parts = [f"its record is not here: look on {member.host}"]
+        if member is not None:
+            parts.append(f"the coordinator last heard from it {member.age:.1f} s earlier")
+        if self.notice:
+            parts.append(self.notice)
+        return "; ".join(parts)
+
 
 def _describe_frame(frames: Sequence[str]) -> str:
     """Describe the innermost stack frame that belongs to the user's script."""
-    own = [f for f in frames if "/site-packages/" not in f and "/lib/python3" not in f] or frames
-    where, _, function = (own[-1] if own else "").rpartition(" ")
-    return f" and is in {function} ({where})" if where else ""
+    stack = parse_stack(frames)
+    index = find_script_frame(stack)
+    return "" if index is None else f" and is in {stack[index]}"
 
 
 def describe_straggler(found: Straggler) -> str:
@@ -211,6 +264,8 @@ def describe_straggler(found: Straggler) -> str:
     ranks = f"rank{'s' if len(found.waiting) > 1 else ''} {format_ranges(found.waiting)}"
     have = "have" if len(found.waiting) > 1 else "has"
     waited = f"{ranks} {have} waited {found.seconds:.1f} s" if found.waiting else "no rank waits"
+    if found.tensor == AWAITED_CALL:
+        return f"{found.process} {found.what} {what}"
     if found.rank is None:
         return f"{waited} for {what}"
     return f"{found.process} {found.what} {what}; {waited}"

@@ -104,9 +104,10 @@ class HangWatch:
             self._end(ended)
         if stall is None:
             return
-        self._last = ""
         if stall.has_place:
             self._last, self._last_age = stall.describe(is_past=True), 0.0
+        elif any(worker.is_silent for worker, _ in stall.awaited):
+            self._last = ""  # it may have moved on since
         if not self._is_logged and stall.still >= self._find_patience():
             self._is_logged = True
             text = f"the job stands still in {stall.longest.what}: {stall.describe()}"

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from gradsum.proto.hang_reports import SHORT_WAIT
 from gradsum.ranges import named
 from gradsum.scheduler.members.member import Member, RankWait
 
@@ -144,7 +145,27 @@ def _list_own_waits(workers: Mapping[int, Member]) -> dict[int, RankWait]:
                 found.append(RankWait(call.seconds, call.seconds, call.what, missing))
         if found:
             own[rank] = max(found, key=lambda wait: (bool(wait.missing), wait.seconds))
-    return own
+    return own | _list_device_waits(workers, own)
+
+
+def _list_device_waits(
+    workers: Mapping[int, Member], own: Mapping[int, RankWait]
+) -> dict[int, RankWait]:
+    """Return the waits of ranks whose sums lack no other rank, for their neighbors instead.
+
+    The GPU of such a rank waits in a collective for the ranks of its machine that do not wait.
+    """
+    stuck = [
+        rank for rank, it in own.items() if it.missing in ((), (rank,)) and it.still >= SHORT_WAIT
+    ]
+    others: dict[str, list[int]] = {}
+    for rank in sorted(workers.keys() - own.keys()) if stuck else ():
+        others.setdefault(workers[rank].machine, []).append(rank)
+    return {
+        rank: own[rank]._replace(missing=tuple(others[workers[rank].machine]))
+        for rank in stuck
+        if workers[rank].machine in others
+    }
 
 
 def _follow_chains(

@@ -100,6 +100,7 @@ def test_the_status_the_waiting_ranks_and_the_log_name_the_place() -> None:
     [
         ({0: (1,), 1: (2,)}, {}),
         ({0: (1, 2), 1: ()}, {}),  # behind a relay that has not said whom it lacks
+        ({0: (1,), 1: (1,)}, {}),  # its GPU waits for a neighbor
         ({0: (1,)}, {1: ("all_gather", (2,), True)}),
         ({}, {0: ("all_gather", (1,), True), 1: ("all_gather", (2,), True)}),
         ({}, {0: ("barrier", (1, 2), False), 1: ("barrier", (0, 2), False)}),

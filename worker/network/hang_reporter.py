@@ -44,7 +44,6 @@ class HangReporter:
         self._protocol = protocol
         self._stall_warning = stall_warning
         self._thread = threading.current_thread()
-        self._asked_until = -math.inf
         self._collective: tuple[str, float] | None = None  # and the start of the group's last call
         self._collective_since = 0.0
 
@@ -53,14 +52,14 @@ class HangReporter:
         welcome = self._protocol.welcome
         until = now + max(_MIN_LIFETIME, _LIFETIME * (welcome.heartbeat if welcome else 0.0))
         if message == ASK_PLACE:
-            if now >= self._asked_until:
+            if now >= self._job.hangs.asked_until:
                 self._protocol.send_heartbeat_soon(now)
-            self._asked_until = until
+            self._job.hangs.asked_until = until
         elif (notice := read_notice(message)) is not None:
             self._job.hangs.record_notice(notice, until)
-            self._warn_once(notice)
+            self._name_place_once(notice)
 
-    def _warn_once(self, notice: Notice) -> None:
+    def _name_place_once(self, notice: Notice) -> None:
         """Name the place if the wait has no warning of its own, or if that came too early."""
         hangs = self._job.hangs
         is_long = notice.seconds >= self._stall_warning + _WARNING_DELAY
@@ -72,9 +71,10 @@ class HangReporter:
         """Return the counters that the next heartbeat has because of a hang."""
         info: dict[str, Any] = {}
         self._note_collective(now)
+        self._job.hangs.check_watched(now)
         if (wait := self._job.hangs.find_wait(now)) is not None:
             info[CALL_WAIT] = tuple(wait)
-        if now < self._asked_until and (frame := find_current_frame(self._find_thread())):
+        if now < self._job.hangs.asked_until and (frame := find_current_frame(self._find_thread())):
             if (place := find_place(list_frames(frame))) is not None:
                 info[PLACE] = encode_place(place)
         return info

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from gradsum.proto import data, peer
 from gradsum.proto.data import Frame
-from gradsum.tracing.flight import Waiting
+from gradsum.tracing.flight import AWAITED_CALL, Waiting
 from gradsum.tracing.recorder import FlightRecorder
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import (
@@ -100,12 +100,20 @@ class Recorder(FlightRecorder):
                 self.note(type(event).__name__.lower())
 
     def dump(
-        self, reason: str, core: Core, idle: float, step: int, one_hop: Sequence[Op] = ()
+        self,
+        reason: str,
+        core: Core,
+        idle: float,
+        step: int,
+        one_hop: Sequence[Op] = (),
+        *,
+        is_awaited: bool = False,
     ) -> None:
         """Write the flight record, a log of recent protocol events, to a file.
 
         ``idle`` is the seconds since a training thread last called gradsum. ``step`` counts the
         points passed at which the plan may change. ``one_hop`` has the pending sums of that kind.
+        ``is_awaited`` says that other ranks wait for this one.
         """
         plan = core.plan
         if plan is None:  # not in a job yet, so there is nothing that a record could explain
@@ -121,6 +129,7 @@ class Recorder(FlightRecorder):
                 "idle": idle,
                 "step": step,
                 "waiting": tuple(_open(core, op) for op in waiting[:SHOWN]),
+                "awaited": ((AWAITED_CALL, (core.rank,)),) if is_awaited else (),
             }
 
         self.write(reason, core.rank, about, core.table.name)

@@ -15,6 +15,7 @@ from typing import Final
 
 from gradsum.errors import GradsumError
 from gradsum.proto.control import Dump, LongestWait
+from gradsum.proto.hang_reports import WAITS_FOR
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.monitoring.network_traffic import HOPS_SENT
 from gradsum.worker.network.job_state import JobState
@@ -149,6 +150,8 @@ class Watchdog:
         """Write the flight record, a log of recent protocol events, to a file."""
         core, job = self._server_io.core, self._job
         if core is not None:
-            self._recorder.dump(
-                reason, core, job.idle_for(now), job.step_gate.step, list(job.one_hop)
-            )
+            if WAITS_FOR not in reason:
+                reason += job.hangs.describe()
+            idle, step = job.idle_for(now), job.step_gate.step
+            is_awaited = now < job.hangs.asked_until
+            self._recorder.dump(reason, core, idle, step, list(job.one_hop), is_awaited=is_awaited)

@@ -10,6 +10,9 @@ from typing import Final, NamedTuple
 
 FORMAT: Final = 1  # version
 
+AWAITED_CALL: Final = "the call in which other ranks wait for it"
+"""The name in ``Head.awaited`` by which a worker says that the job waits for it."""
+
 
 class Event(NamedTuple):
     """One event in a flight record.

@@ -20,15 +20,15 @@ import sys
 import tempfile
 import threading
 import time
-import traceback
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.tracing.flight import FORMAT, Event, Head
+from gradsum.tracing.places import Frame, find_script_frame, list_frames
 from gradsum.tracing.trace import clock_name, require_writable
 
 EVENTS: Final = 4096  # events kept per process
@@ -45,6 +45,7 @@ WRITE_TIMEOUT: Final = 1.0
 """Seconds to wait for a record to be written; too short for peers to notice a missed heartbeat."""
 
 FRAMES: Final = 20  # innermost stack frames recorded per thread
+_FRAME: Final = re.compile(r"(.*):(\d{1,9}) (.*)")
 
 log = logging.getLogger("gradsum.flight")
 
@@ -183,13 +184,24 @@ def _stacks() -> dict[str, tuple[str, ...]]:
     """Return the stacks of the other threads, innermost frame last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     return {
-        names.get(ident, str(ident)): tuple(
-            f"{each.f_code.co_filename}:{line} {each.f_code.co_name}"
-            for each, line in reversed(list(traceback.walk_stack(frame))[:FRAMES])  # noqa: TID251
-        )
+        names.get(ident, str(ident)): _format_stack(list_frames(frame))
         for ident, frame in sys._current_frames().items()
         if ident != threading.get_ident()
     }
+
+
+def _format_stack(frames: list[Frame]) -> tuple[str, ...]:
+    """Return the innermost frames, after the script's if a library has called deeper than those."""
+    kept, script = frames[-FRAMES:], find_script_frame(frames)
+    if script is not None and script < len(frames) - FRAMES:
+        kept = [frames[script], *kept[1:]]
+    return tuple(f"{frame.file}:{frame.line} {frame.function}" for frame in kept)
+
+
+def parse_stack(lines: Iterable[str]) -> list[Frame]:
+    """Return the frames of a thread in a flight record."""
+    matches = (_FRAME.fullmatch(line) for line in lines)
+    return [Frame(match[3], match[1], int(match[2])) for match in matches if match]
 
 
 def _private_directory(folder: Path) -> Path:

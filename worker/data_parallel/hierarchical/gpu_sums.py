@@ -129,7 +129,8 @@ class GpuSums(TwoLevelSums):
             return not (backward_calls.were_made or self._unseen.exist)
         has_other_calls = backward_calls.were_made or self._unseen.are_used
         if not is_first:
-            return self._attendance.confirm_bucket(self._limit, objects=has_other_calls)
+            with self._watch_neighbors():
+                return self._attendance.confirm_bucket(self._limit, objects=has_other_calls)
         if has_other_calls:
             self._attendance.postpone_pass()  # for the ranks that are not in those groups
             return False
@@ -139,7 +140,8 @@ class GpuSums(TwoLevelSums):
         """Wait for this machine's ranks, and return False if one of them has postponed the pass."""
         if self._attendance is None:
             return True
-        is_whole = self._attendance.begin_pass(self._limit, may_give_up=may_give_up)
+        with self._watch_neighbors():
+            is_whole = self._attendance.begin_pass(self._limit, may_give_up=may_give_up)
         self._is_whole = bool(is_whole)
         return is_whole is not None
 

@@ -13,12 +13,11 @@ import torch
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.entry import Entry, Sum
+from gradsum.worker.hang_notes import MACHINE_SUM
 from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.rounds import Outcome, Ready
 from gradsum.worker.tensors.sinks import TensorSink
-
-LOCAL_SUM: Final = "the sum within its machine"
 
 _POLL_INTERVAL: Final = 0.5
 """The interval in seconds between checks for a job failure."""
@@ -100,6 +99,14 @@ class SumInFlight:
         """Make ``wait`` raise ``error``, even if the handle has completed with a result."""
         self._error = self._error or error
 
+    def mark_launched(self) -> None:
+        """Record that the sum inside the machine begins, which waits for the machine's ranks."""
+        self.is_launched = True
+        self._session.hangs.watch_call(MACHINE_SUM, self._awaits_machine)
+
+    def _awaits_machine(self) -> bool:
+        return not (self.has_summed or self._done.is_set())
+
     def mark_reduced(self, end: Ready | None) -> None:
         """Record the sum inside the machine. On a device it completes with the event ``end``."""
         self.start = end
@@ -153,13 +160,9 @@ class SumInFlight:
     def _wait_for(self, wait: Callable[[float], bool], timeout: float | None) -> None:
         stall_timeout = self.timeout or self._session.settings.stall_timeout
         limit = stall_timeout + GRACE if timeout is None else timeout
-        start = time.monotonic()
-        deadline = start + limit
+        deadline = time.monotonic() + limit
         while not wait(max(0.0, min(_POLL_INTERVAL, deadline - time.monotonic()))):
             self._session.check()
-            if not self.has_summed:
-                waited = time.monotonic() - start
-                self._session.hangs.note_wait(LOCAL_SUM, waited, (), is_exact=False)
             if time.monotonic() >= deadline:
                 raise self.timeout_error(limit)
         if self._error is not None:

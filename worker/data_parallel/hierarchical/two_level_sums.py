@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +57,7 @@ from gradsum.worker.data_parallel.hierarchical.ranks import (
 from gradsum.worker.data_parallel.hierarchical.sum_in_flight import GRACE, ShardSink, SumInFlight
 from gradsum.worker.data_parallel.hierarchical.task_queue import TaskQueue
 from gradsum.worker.features.components import Component
+from gradsum.worker.hang_notes import MACHINE_SUM
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import Handle as NetworkHandle
@@ -198,11 +199,16 @@ class TwoLevelSums(Component):
         """Connect this machine's ranks, unless they are. All of them must be present."""
         if self._machine is None:
             where = self._client, self.ranks, self._machine_device, self._store
-            if self._avoids_copies:
-                self._machine = lease_communicator(*where, self)
-            else:
-                self._machine = connect_machine(*where)
+            with self._watch_neighbors():
+                if self._avoids_copies:
+                    self._machine = lease_communicator(*where, self)
+                else:
+                    self._machine = connect_machine(*where)
         return self._machine
+
+    def _watch_neighbors(self) -> AbstractContextManager[None]:
+        """Return a context that reports a long wait for the other ranks of this machine."""
+        return self._client.session.hangs.watch_block(MACHINE_SUM, self.ranks.here)
 
     @property
     def postpones(self) -> bool:
@@ -230,7 +236,8 @@ class TwoLevelSums(Component):
             store.set(key, " ".join(map(str, own)))
             return own
         try:
-            return [int(word) for word in store.get(key).split()]
+            with self._watch_neighbors():
+                return [int(word) for word in store.get(key).split()]
         except TimeoutError:
             late = StallTimeout(
                 f"rank {self.ranks.rank} cannot sum its gradients: rank {first} of its machine "
@@ -370,7 +377,7 @@ class TwoLevelSums(Component):
 
     def _admit(self, pending: SumInFlight) -> None:
         """Launch the first half of a new sum."""
-        pending.is_launched = True
+        pending.mark_launched()
         if self.waits:
             self._reduce_and_push(pending)
         else:
