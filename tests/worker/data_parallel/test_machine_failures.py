@@ -14,6 +14,7 @@ from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import TwoLevelSums
 from gradsum.worker.exchange import nccl
+from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.session.local_session import LocalSession
 
 
@@ -86,6 +87,7 @@ def test_the_watchdog_of_nccl_fires_long_after_the_timeout(monkeypatch):
 
 def test_a_failed_job_ends_the_wait_for_a_rank_that_never_connects():
     client = Mock()
+    client.session.hangs = HangNotes()
     client.session.settings.stall_timeout = 10.0
     client.session.check.side_effect = PeerLost("worker rank 1 has failed", hint="see its log")
     ranks, store = MachineRanks(((0, 1),), 0, ""), torch.distributed.HashStore()
