@@ -392,7 +392,7 @@ def _pool(
     """
     counts, needed = service["pool_counts"], service["servers_per_job"]
     level = OK if counts["serving"] + counts["idle"] >= needed else WARN
-    hint = f"start more with: gradsum server --jobs {service['most_jobs']} --coordinator "
+    hint = "start more with: gradsum server --coordinator "
     text = f"{summarize_pool(counts)}; a job needs {needed}"
     yield Finding("server pool", level, text, hint + coordinator)
     for server in service["pool"]:
@@ -406,6 +406,8 @@ def _job(job: dict[str, Any]) -> Finding:
     name = f"job {job['job']}"
     if job["state"] == "failed":
         return Finding(name, WARN, f"failed: {job['about']}", "see the output of its workers")
+    if job.get("hang"):
+        return Finding(name, WARN, job["about"], "see what the awaited ranks are doing")
     if job["about"]:
         return Finding(name, WARN, f"waiting for {job['about']}", "start what is missing")
     servers = f"{format_count(job['servers'], job['servers_expected'])} servers"

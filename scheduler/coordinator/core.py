@@ -75,6 +75,7 @@ from gradsum.scheduler.members.own_settings import OwnSettings
 from gradsum.scheduler.members.owned_daemons import OwnedDaemons
 from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.members.server_shards import ServerShards
 from gradsum.scheduler.members.silent_job import ReclaimedWorkers
 from gradsum.scheduler.members.spare_servers import explain_eviction
 from gradsum.scheduler.members.stop_notes import AT_ONCE, FOLLOW, STOP_ORDER, decode_order
@@ -136,6 +137,7 @@ class CoordinatorCore:
         self.reclaimed = ReclaimedWorkers()
         self.loans = Loans(config, members, outbox, self._phases, self._resync)
         self._owned = OwnedDaemons(config, members, outbox)
+        self._shards = ServerShards(members, outbox, self._rendezvous)
         self._layout_check = LayoutCheck(members, outbox)
         self._now = 0.0
         self._next_dump = 0.0
@@ -297,7 +299,9 @@ class CoordinatorCore:
                 # An elastic job starts without a late machine, and so without its servers.
                 if not daemon.is_relay and len(self.members.workers) < self.members.size:
                     self.members.needed_servers = max(1, self.members.needed_servers - 1)
-        self._phases.advance(self._now)
+        self._shards.request(self._now)
+        if self.phase is not JobPhase.WAITING or not self._shards.are_awaited(self._now):
+            self._phases.advance(self._now)
 
     def _knows_its_workers(self) -> bool:
         """Return whether the workers with which a job starts are there."""
@@ -387,7 +391,7 @@ class CoordinatorCore:
 
     def _dispatch(self, member: Member, message: Any) -> None:
         handler, job = self._handlers.get(type(message)), self._phases.job
-        if self._config.one_job and isinstance(message, Register):
+        if isinstance(message, Register) and self._returns_surplus():
             self.loans.prepare_registration(member, message, self._now)
         if handler is not None:
             handler(member, message)
@@ -395,6 +399,12 @@ class CoordinatorCore:
             self._outbox.reject_message(
                 member.peer, f"{type(message).__name__} from {member.title}"
             )
+
+    def _returns_surplus(self) -> bool:
+        """Return whether the job gives back its further servers before a first running value."""
+        if self.members.takes_all_servers:  # see kept_servers.py
+            return bool(self.loans.list_recalled())
+        return self._config.one_job
 
     def _on_non_member(self, peer: bytes, gone: Member | None, message: Any) -> None:
         """Handle a message from a connection that belongs to no current member.
@@ -507,6 +517,8 @@ class CoordinatorCore:
     def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
         self._departures.evict_dropped(peer, hello, self._now)
+        if self._shards.turn_away(peer, hello):
+            return
         has_other_key = not self.members.admits_key(hello)
         if hello.role != WORKER and (hello.owner or has_other_key):
             is_decided = has_other_key or self._knows_its_workers()
@@ -536,7 +548,8 @@ class CoordinatorCore:
         if member.is_worker and self.phase is JobPhase.IDLE:
             self._phases.begin(self._now)
             self._detector.announce_outage_limit()
-        if self.phase is JobPhase.WAITING and not self.members.complete:
+        is_lacking = not self.members.complete and not self.members.is_gathering
+        if self.phase is JobPhase.WAITING and is_lacking:
             self._rendezvous.greet(member, self._now)
 
     def _on_heartbeat(self, member: Member, message: Heartbeat) -> None:

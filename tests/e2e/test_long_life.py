@@ -53,6 +53,9 @@ def measure_when_idle(service, running):
     def is_idle():
         found = ask(service.address, START)["service"]
         is_ready = all(server["available"] for server in found["pool"])
+        # The last job's processes exit a moment after it, and leave one that is idle.
+        for server in service.servers:
+            is_ready &= len(psutil.Process(server.pid).children()) == running + 1
         return len(found["running"]) == running and len(found["pool"]) == 2 and is_ready
 
     until(is_idle, LIMIT, "the service is idle")
@@ -61,19 +64,16 @@ def measure_when_idle(service, running):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("jobs", [(), ("--jobs", "3")], ids=["one job", "several"])
-def test_a_service_outlives_its_jobs(tmp_path, jobs):
+@pytest.mark.parametrize("limits", [("--workers=2", "--servers=2"), ()], ids=["one job", "several"])
+def test_a_service_outlives_its_jobs(tmp_path, unused_address, limits):
     rng = random.Random(0)
-    with closing(Daemons(tmp_path)) as service:
+    with closing(Daemons(tmp_path, XDG_STATE_HOME=str(tmp_path / "state"))) as service:
         service.expected_errors.append("failed")
-        options = ("--workers", "2", "--servers", "2", "--journal", "journal", *jobs)
-        service.start_coordinator(*options)
+        service.start_coordinator(*limits, bind=unused_address)
         for _ in range(2):
-            service.servers.append(
-                service.gradsum("server", "--coordinator", service.address, *jobs)
-            )
+            service.servers.append(service.gradsum("server", "--coordinator", service.address))
         steady = []
-        if jobs:
+        if not limits:
             steady = [
                 service.worker(rank, 2, "forever:steady", GRADSUM_JOB="steady") for rank in range(2)
             ]
