@@ -66,8 +66,8 @@ class Hello(NamedTuple):
     local: str = ""  # worker: its setting of that name, "" for auto; others: see ``owner``
     run: str = ""  # ID shared by the workers and relays of one start of a job, "" if unknown
     unnamed: bool = False  # ``job`` is a fallback, not the user's choice
-    node_rank: int = 0  # worker: its index among the workers of its launcher
-    node_size: int = 0  # worker: their number, 0 if unknown
+    node_rank: int = 0  # worker: its index among the workers of its launcher; server: see E22
+    node_size: int = 0  # worker: their number, 0 if unknown; server: the shards that it offers
     auto_relay: bool = False  # worker: ``local`` is "relay" only because auto has chosen that
     site: str = ""  # the name of the machines with which it shares a slow uplink, "" for none
     key: str = ""  # the ID of the sender's key; only the coordinator sets it (E19)

@@ -272,7 +272,7 @@ def _create_service(
         least, most = elastic
         bounds = min(least, workers), max(most, workers) if most else 0
         config = config_of(settings, workers, terms.servers, bounds, learnt, terms.min_servers)
-        return replace(config, machine=machine())
+        return replace(config, machine=machine(), worker_limit=bounds[1] or terms.workers)
 
     now = time.monotonic()
     name = secrets.token_hex(8)

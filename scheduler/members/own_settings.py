@@ -138,7 +138,7 @@ def _require_room(config: Config) -> None:
         raise ConfigError(
             f"the job may grow to {config.places} workers, but this coordinator admits "
             f"{config.worker_limit}",
-            hint="lower the job's --max-workers, or raise that of the coordinator",
+            hint="lower the job's --max-workers, or start the coordinator with a larger one",
         )
 
 
