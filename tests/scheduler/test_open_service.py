@@ -222,3 +222,18 @@ def test_a_worker_that_registers_again_finds_its_job_by_its_token():
     again = hello("worker", 0, job="default", world=2, unnamed=True, token=service.tokens[b"d0"])
     service.send(b"again", again)
     assert service.last(b"again", Welcome).token == again.token
+
+
+def test_a_job_that_has_grown_gets_a_replacement_for_its_last_server():
+    service = OpenService()
+    for name, nbytes in ("a", 2000), ("b", 1000):
+        service.start_job(name)
+        assert service.add_tensor(name, nbytes) is None
+    service.steps["a"] = 1
+    service.pass_time(1)
+    assert service.add_tensor("a", 600) is None  # nine tenths of the memory are now in use
+    (lost,) = service.find("a").members.servers.values()
+    service.send(lost.peer, Leave(""))
+    service.pass_time(2)
+    (heir,) = service.find("a").members.servers.values()
+    assert heir.incarnation != lost.incarnation

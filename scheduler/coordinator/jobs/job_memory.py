@@ -65,7 +65,10 @@ def has_room(job: HostedJob, server: Hello, jobs: Sequence[HostedJob]) -> bool:
     servers = job.core.members.servers.values()
     # In the worst case, the operator's machines take all the work from the launchers' servers.
     places = {locate(each.hello) for each in servers if not each.hello.owner} | {place}
-    return not held or held + COPIES * nbytes / len(places) <= STARTING_FRACTION * server.memory
+    # A job that trains would fail without a replacement, which must hold what it has grown to.
+    is_replacement = _has_trained(job) and job.missing_servers
+    fraction = TRAINING_FRACTION if is_replacement else STARTING_FRACTION
+    return not held or held + COPIES * nbytes / len(places) <= fraction * server.memory
 
 
 def _has_trained(job: HostedJob) -> bool:
