@@ -1,5 +1,7 @@
 """A coordinator without options: any number of jobs, on the servers and the memory that exist."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from gradsum.proto.control import (
@@ -14,6 +16,7 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.member_protocol import WORKER_SILENCE
 from gradsum.proto.plans import PlanAck, PlanMessage
+from gradsum.scheduler.coordinator.jobs import job_memory
 from gradsum.scheduler.plan.policy import Policy
 
 from .driver import hello, relay, spec
@@ -237,3 +240,14 @@ def test_a_job_that_has_grown_gets_a_replacement_for_its_last_server():
     service.pass_time(2)
     (heir,) = service.find("a").members.servers.values()
     assert heir.incarnation != lost.incarnation
+
+
+def test_the_work_of_a_registration_does_not_grow_with_the_square_of_the_machines(monkeypatch):
+    service = OpenService(machines=16)
+    for name in "ab":
+        service.start_job(name)
+        assert service.add_tensor(name, 400) is None
+    locate = Mock(wraps=job_memory.locate)
+    monkeypatch.setattr(job_memory, "locate", locate)
+    assert service.add_tensor("a", 4) is None
+    assert 0 < locate.call_count < 16 * 16

@@ -27,9 +27,10 @@ TRAINING_FRACTION: Final = 0.9
 def explain_shortage(job: HostedJob, nbytes: int, jobs: Sequence[HostedJob]) -> str:
     """Return why a job cannot have tensors of ``nbytes`` beside ``jobs``, or "" if it can."""
     fraction = TRAINING_FRACTION if _has_trained(job) else STARTING_FRACTION
+    others = _measure_others(job, jobs)
     for place, copies in _count_copies(job).items():
         needed = round(copies * nbytes)
-        held, memory = _measure_others(job, place, jobs), _find_memory(place, jobs)
+        held, memory = others.get(place, 0), _find_memory(place, jobs)
         if needed and held and memory and held + needed > fraction * memory:
             free = max(0, round(fraction * memory) - held)
             return (
@@ -61,7 +62,7 @@ def has_room(job: HostedJob, server: Hello, jobs: Sequence[HostedJob]) -> bool:
         return True
     if server.is_further_shard:  # it takes a part of what its first process has
         return True
-    held = _measure_others(job, place, jobs)
+    held = _measure_others(job, jobs).get(place, 0)
     servers = job.core.members.servers.values()
     # In the worst case, the operator's machines take all the work from the launchers' servers.
     places = {locate(each.hello) for each in servers if not each.hello.owner} | {place}
@@ -97,9 +98,14 @@ def _count_copies(job: HostedJob) -> dict[Place, float]:
     return copies
 
 
-def _measure_others(job: HostedJob, place: Place, jobs: Sequence[HostedJob]) -> int:
-    others = (each for each in jobs if each is not job)
-    return round(sum(_count_copies(each).get(place, 0) * _count_bytes(each) for each in others))
+def _measure_others(job: HostedJob, jobs: Sequence[HostedJob]) -> dict[Place, int]:
+    """Return the bytes that the other jobs hold on each machine."""
+    held: dict[Place, float] = defaultdict(float)
+    for other in jobs:
+        if other is not job:
+            for place, copies in _count_copies(other).items():
+                held[place] += copies * _count_bytes(other)
+    return {place: round(nbytes) for place, nbytes in held.items()}
 
 
 def _find_memory(place: Place, jobs: Sequence[HostedJob]) -> int:
