@@ -43,7 +43,7 @@ class OwnSettings:
         given: dict[str, Any] = {}
         for hello in hellos:
             given |= read_description(hello).settings
-        if given:
+        if given:  # its limits were checked when it began, and a restart must not end it
             self._use(given, apply_settings(self._operators, given))
 
     def prepare(self, hello: Hello) -> Refusal | None:
@@ -87,7 +87,7 @@ class OwnSettings:
     def _change(self, given: dict[str, Any]) -> Refusal | None:
         try:
             config = apply_settings(self._operators, given)
-            _require_room(config)
+            _require_limits(config, given)
         except ConfigError as error:
             return Refusal(error.message, error.hint or "")
         self._use(given, config)
@@ -111,14 +111,10 @@ def apply_settings(operators: Config, given: Mapping[str, Any]) -> Config:
     if "lease" in values:
         values["is_lease_given"] = True
     if "slice_bytes" in values:
-        values["auto_slices"] = values["slice_bytes"] is None
-        values["slice_bytes"] = values["slice_bytes"] or START
-    config = replace(operators, **values)
-    if values.keys() & set(SIZES):
-        require_bounds(config.workers, config.min_workers, config.max_workers)
-    if config.elastic and "min_workers_wait" in values:
-        require_short_wait(config.min_workers_wait, config.stall_timeout)
-    return config
+        size = values["slice_bytes"] or operators.schedule_bytes
+        values["auto_slices"] = size is None
+        values["slice_bytes"] = size or START
+    return replace(operators, **values)
 
 
 def _parse(name: str, value: object) -> Any:
@@ -133,7 +129,11 @@ def _parse(name: str, value: object) -> Any:
         raise ConfigError(f"the job has an invalid value for {name}", hint=hint) from None
 
 
-def _require_room(config: Config) -> None:
+def _require_limits(config: Config, given: Mapping[str, Any]) -> None:
+    if given.keys() & set(SIZES):
+        require_bounds(config.workers, config.min_workers, config.max_workers)
+    if config.elastic and "min_workers_wait" in given:
+        require_short_wait(config.min_workers_wait, config.stall_timeout)
     if config.elastic and 0 < config.worker_limit < config.places:
         raise ConfigError(
             f"the job may grow to {config.places} workers, but this coordinator admits "

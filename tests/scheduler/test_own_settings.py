@@ -111,6 +111,20 @@ def test_the_journal_keeps_settings_whose_workers_were_all_replaced():
     assert (config.min_workers, config.evict_after, driver.core.members.places) == (1, 7.0, 3)
 
 
+def test_a_restart_with_stricter_limits_keeps_the_job():
+    driver = JournalDriver()
+    own = brings(min_workers=1, min_workers_wait=600.0)
+    start(driver, own, own)
+    driver.config.stall_timeout = 60.0
+    driver.restart()
+    assert (driver.core.members.job, driver.core.config.min_workers_wait) == ("job", 600.0)
+
+
+def test_automatic_slices_leave_a_schedule_its_size():
+    own = brings(slice_bytes="auto")
+    assert start(CoreDriver(schedule_bytes=200_000), own, own).slice_bytes == 200_000
+
+
 @pytest.mark.parametrize(
     ("operators", "asked", "expected"), [(300.0, 900, 900), (300.0, 5, 300), (20.0, 900, 20)]
 )
