@@ -44,7 +44,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
         "slices of 4097": Service(servers=1, settings={"slice_bytes": 4097}),
         "slices of 3": Service(servers=1, settings={"slice_bytes": 3}),
         "tiny credit": Service(
-            settings={"slice_bytes": 65536}, both={"credit_bytes": 1024, "skew_bytes": 1024}
+            settings={"slice_bytes": 65536, "skew_bytes": 1024}, both={"credit_bytes": 1024}
         ),
         "huge": Service(servers=1, settings={"slice_bytes": 10**18}, both={"credit_bytes": 10**18}),
     }

@@ -62,6 +62,9 @@ class Coordinator:
     def size(self):
         return self.cluster.sizes[0]
 
+    def count_servers(self):
+        return len(self.servers)
+
     @property
     def complete(self):
         return len(self.workers) == self.size

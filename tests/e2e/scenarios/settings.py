@@ -19,7 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum
 import gradsum.horovod as hvd
 import gradsum.torch
-from gradsum.errors import NonFinite
+from gradsum.errors import ConfigError, NonFinite
+from gradsum.proto.job_description import CHOICES, SIZES
 from gradsum.settings.table import options
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
@@ -40,19 +41,12 @@ OF_ONE_CALL = """collectives compare differentiable drop_in gather_cache_bytes
     verify""".split()
 OF_LISTENERS = ["advertise", "bind", "http", "http_token", "insecure", "port_range"]
 OF_SERVICE = {
-    "deterministic": True,
     "drain_timeout": 7,
-    "evict_after": 700,
     "max_job_bytes": 7,
     "max_tensors": 7,
-    "min_workers_wait": 7,
-    "pack_bytes": 7,
     "park_bytes": 7,
-    "probe_links": False,
     "reclaim_after": 7,
     "skew_bytes": 7,
-    "slice_bytes": 7,
-    "tune": True,
     "tune_file": "tuned.json",
 }
 JOBS = (
@@ -204,21 +198,28 @@ globals().update({f"settings_with_{kind}": cross(kind) for kind in IGNORED})
 
 @scenario(ranks=(1,), services=("alone",))
 def settings_are_all_listed(stage: Stage) -> None:
-    groups = (OF_SESSION, OF_ONE_CALL, OF_LISTENERS, OF_SERVICE, *JOBS)
+    groups = (OF_SESSION, OF_ONE_CALL, OF_LISTENERS, OF_SERVICE, CHOICES, SIZES, *JOBS)
     equal({name for names in groups for name in names} ^ {o.name for o in options()}, set())
 
 
 @scenario()
-def settings_of_the_service_are_reported_by_a_worker(stage: Stage) -> None:
+def settings_of_the_job_apply_and_those_of_the_service_are_refused(stage: Stage) -> None:
+    def read_plan():
+        plan = stage.session.io_thread.core.plan.message
+        return plan.deterministic, plan.pack_bytes
+
+    usual = read_plan()
+    for name, value in OF_SERVICE.items():
+        with pytest.raises(ConfigError, match=f"--{name.replace('_', '-')} cannot apply"):
+            stage.again(**{name: value})
+    stage.again(deterministic=True, pack_bytes=7)
+    equal(read_plan(), (True, 7))
     variables = {"GRADSUM_DETERMINISTIC": "1", "GRADSUM_PACK_BYTES": "0", "GRADSUM_PARK_BYTES": "7"}
-    for given, env, names in (
-        (OF_SERVICE, {}, sorted(OF_SERVICE)),
-        ({}, variables, ["deterministic", "pack_bytes"]),
-    ):
-        stage.notices.clear()
-        with stage.listening(), mock.patch("gradsum.log.setup"), mock.patch.dict("os.environ", env):
-            stage.again(**given)
-        equal(list_reported(stage.notices), stage.mine(names, []))
+    with mock.patch.dict("os.environ", variables):
+        stage.again()
+    equal(read_plan(), (True, 0))
+    stage.again()
+    equal(read_plan(), usual)
 
 
 @scenario(ranks=(1,), services=("alone",))
