@@ -73,8 +73,9 @@ def plan_service(
     else:
         _wait_for_coordinator(named, settings, note)
         found = found or addresses.look_up(host)
-        is_on_node_0 = separate_service.is_of_other_launcher(settings, named)
-        if not is_on_node_0 and separate_service.is_separate(settings, named):
+        is_launched = separate_service.ask_if_launched(settings, named)
+        is_on_node_0 = bool(is_launched)
+        if is_launched is False:
             refuse_coordinator_flags(settings)
     bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
     launch = replace(launch, master_addr=master or (found if is_on_node_0 else None))

@@ -79,7 +79,7 @@ def test_a_separate_coordinator_gets_no_further_servers(
 ):
     set_cores(40)
     monkeypatch.setattr(serve, "is_coordinator_up", lambda *_: True)
-    monkeypatch.setattr(serve.separate_service, "_ask_if_launched", lambda *_: launched)
+    monkeypatch.setattr(serve.separate_service, "ask_if_launched", lambda *_: launched)
     launch = Launch(("true",), Layout(8, 2, node), GPUS, coordinator="127.0.0.1:7")
     _, found = serve.plan_service(launch, load({}, {}), ServicePlan(relays=1), print)
     assert found.servers == servers

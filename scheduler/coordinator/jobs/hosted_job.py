@@ -256,7 +256,7 @@ def claim_journal(file: JournalFile, servers: int, holder: str, fresh: str, now:
 
 
 def _replace_state(file: JournalFile, durable: DurableState, now: float) -> None:
-    """Write a journal that has just been opened anew, or raise ConfigError."""
+    """Replace the contents of a newly opened journal with ``durable``, or raise ConfigError."""
     file.durable = durable
     file.compact_if_due(now)
     if file.failure:
