@@ -99,6 +99,8 @@ class Termination:
         if names := self._name_children(processes):
             self._note(f"killing {', '.join(names)}: {reason}")
         self.name_leftovers("killing")
+        for worker in self._monitor.running(daemons=False):
+            worker.is_killed_by_launcher = True
         send(processes, signal.SIGKILL)
 
     def run(self, role: Role, failed: Sequence[Child], answered: int) -> None:

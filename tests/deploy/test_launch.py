@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 from gradsum.deploy.launch.child_processes import Child
+from gradsum.settings.node_files import EVICTED
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Process, interruptible
@@ -169,6 +170,17 @@ def test_killed_rank_gives_137(stubs: StubLaunchers) -> None:
     status, _, err = stubs.python(code, workers=3).finish()
     assert status == 137
     assert "rank 1 was killed by SIGKILL (out of memory?), exit code 137" in err
+
+
+def test_an_evicted_rank_that_the_launcher_kills_is_not_said_to_lack_memory(stubs) -> None:
+    code = (
+        "import os, pathlib, time\n"
+        f"pathlib.Path(os.environ['GRADSUM_NODE'], {EVICTED!r}).touch()\n"
+        "time.sleep(600)"
+    )
+    status, _, err = stubs.python(code, workers=1).finish()
+    assert status == 137
+    assert "rank 0 was killed by SIGKILL, exit code 137" in err
 
 
 def test_crashed_server_ends_the_job_and_is_named(stubs: StubLaunchers) -> None:
