@@ -15,7 +15,8 @@ Lane = Sequence[str]
 
 # Without root and Debian, the tests that need these tools are skipped.
 INSTALL_TOOLS = (
-    "tests/support/install_debian.sh nftables; tests/platforms/install.sh compiler; true"
+    "tests/support/install_debian.sh nftables openssh-server openssh-client; "
+    "tests/platforms/install.sh compiler; true"
 )
 
 STEPS: Sequence[Sequence[Lane]] = (

@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import IO
 
+from gradsum.deploy.hosts.messages import Signaled
+from gradsum.deploy.hosts.reports import get_reports
 from gradsum.deploy.launch.child_processes import Child, descendants, listeners, reap, send
 from gradsum.deploy.launch.output import Console, strip_rank_prefix
 
@@ -160,6 +162,7 @@ class ChildMonitor:
 
     def _record_signal(self, number: int, frame: FrameType | None) -> None:
         self.signals.append(number)
+        get_reports().send(Signaled())
 
     def _queue_signal(self, number: int, frame: FrameType | None) -> None:
         self._to_forward.append(signal.Signals(number))

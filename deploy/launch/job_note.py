@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from gradsum.deploy.hosts.reports import get_reports
 from gradsum.deploy.terminal_text import printable
 from gradsum.settings.table import Settings
 from gradsum.system.summary_notes import Topic, read_notes
@@ -63,7 +64,7 @@ class JobAnnouncer:
         self._named_by = node
         service, _, name = lines[-1].partition(" ")
         self._write(self._note._replace(service=service, name=name))
-        if name != self._printed:
+        if name != self._printed and get_reports().is_first:
             self._printed = name
             self._print_line(printable(f"the job's name is {name!r}"))
 

@@ -6,6 +6,7 @@ import sys
 from dataclasses import replace
 
 from gradsum.deploy.commands.local_jobs import PREFIX
+from gradsum.deploy.hosts.reports import get_reports
 from gradsum.deploy.launch import preloaded
 from gradsum.deploy.launch.addresses import choose_site_address
 from gradsum.deploy.launch.child_processes import become_reaper
@@ -40,8 +41,9 @@ def run(launch: Launch, *notes: str) -> int:
     if launch.coordinator and launch.settings and not launch.serve:
         refuse_coordinator_flags(launch.settings)
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
-    for line in notes:
-        console.note(line)
+    if get_reports().is_first:
+        for line in notes:
+            console.note(line)
     if launch.preload:
         preloaded.validate_command(launch.command)
     if launch.site and (launch.servers or not (launch.serve or launch.coordinator)):

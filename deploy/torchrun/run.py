@@ -22,6 +22,8 @@ from typing import Any, Final
 
 from gradsum import __version__
 from gradsum.deploy.commands.local_jobs import PREFIX
+from gradsum.deploy.hosts.messages import Met
+from gradsum.deploy.hosts.reports import get_reports
 from gradsum.deploy.launch import (
     addresses,
     idle_relays,
@@ -44,6 +46,7 @@ from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.torchrun import agent, job_name, routes, sites
+from gradsum.deploy.torchrun.failures import describe_failure
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
@@ -64,6 +67,7 @@ from gradsum.proto.transport.interfaces import CHOSEN
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.own_ports import MAPPING
 from gradsum.proto.transport.ports import can_listen
+from gradsum.settings import exit_record
 from gradsum.settings.runs import FALLBACK_VARIABLE, NAME_VARIABLE, RUN_VARIABLE, make_id
 from gradsum.settings.service_settings import refuse_coordinator_flags
 from gradsum.settings.table import Settings
@@ -114,6 +118,10 @@ def _run_job(words: Sequence[str], machine: _LocalMachine, settings: Settings) -
             _note(unused)
             if settings.verify:
                 _note("verify: no call was checked, since no worker has used the service")
+    except Exception as error:
+        if get_reports().has_runner:
+            get_reports().send(describe_failure(error, os.environ))
+        raise
     finally:
         machine.close(has_finished)
 
@@ -122,6 +130,11 @@ def _note(*lines: str) -> None:
     console = Console(sys.stderr.buffer, sys.stderr.buffer, command="run")
     for line in lines:
         console.note(printable(line))
+
+
+def _admits_spare_machines(bind: str) -> bool:
+    """Return whether the user could add a machine by hand, which the keys of --hosts rule out."""
+    return not is_loopback(bind) and not get_reports().has_runner
 
 
 def _find_live_ranks(status: Mapping[str, Any], lease: float) -> set[int]:
@@ -294,6 +307,9 @@ class _LocalMachine:
             **planning.declare_listeners(plan, settings.port_range),
         )
         os.environ.update(self.termination.begin_round())
+        if get_reports().has_runner:
+            os.environ[exit_record.VARIABLE] = f"{self._node.path}/exit-{exit_record.LOCAL_RANK}"
+            get_reports().send(Met(address))
         if relays and not site:
             os.environ.update(planning.make_relay_variables(settings.local))
         elif settings.local == "auto":
@@ -418,7 +434,7 @@ class _LocalMachine:
         if not all(reached):  # a firewall may yet open, or the script may need no service
             self._obstacle = routes.describe_unreached(meeting, reached.index(None), host, offered)
             _note(f"warning: {self._obstacle}")
-        elif is_host and inner != self._coordinator and not is_loopback(bind):
+        elif is_host and inner != self._coordinator and _admits_spare_machines(bind):
             public = reached[host - 1]  # as another machine has reached it
             options = "--keys DIR" if self._settings.keys else "--bind ADDRESS --insecure"
             command = f"gradsum server --coordinator {public} {options}"
@@ -524,7 +540,7 @@ class _LocalMachine:
         for line in leftovers.describe("leaving", leftovers.find_marked(str(self._folder))):
             _note(line)
         self._keeper.check()
-        summary = describe_run(self._node.path, status)
+        summary = describe_run(self._node.path, status) if get_reports().is_first else []
         if self._obstacle and not has_finished:
             summary = [*summary, self._obstacle]
         if not isinstance(sys.exception(), GradsumError | None):

@@ -21,6 +21,8 @@ from typing import Any, Final
 
 import psutil
 
+from gradsum.deploy.hosts.messages import Signaled
+from gradsum.deploy.hosts.reports import get_reports
 from gradsum.deploy.launch import leftovers
 from gradsum.deploy.launch.child_processes import send
 from gradsum.deploy.launch.events import TERMINATION_SIGNALS
@@ -186,6 +188,7 @@ class Termination:
 
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:
         self.signals.append(number)
+        get_reports().send(Signaled())
         if len(self.signals) == 1 and not self._is_waiting:
             self._handle_first_signal()
         elif not self._is_waiting and number != signal.SIGHUP:

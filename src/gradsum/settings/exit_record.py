@@ -22,6 +22,9 @@ from gradsum.system.private_directory import restore
 VARIABLE: Final = "_GRADSUM_EXIT_RECORD"
 """The path of the record of one start of one worker, which is also its key in the memfd."""
 
+LOCAL_RANK: Final = "{LOCAL_RANK}"
+"""Stands for that variable in the path, since torchrun gives all of its workers the same one."""
+
 
 class Reason(enum.StrEnum):
     """What has ended a worker, other than its script."""
@@ -63,7 +66,7 @@ class RecordWriter:
     """Writes the record that a worker's environment names."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
-        self._path = Path(env[VARIABLE])
+        self._path = Path(_find_path(env))
         self._notes = Path(env.get(NOTES_VARIABLE, ""))
         self._descriptor = -1  # stays open, since a failing script may have run out of them
 
@@ -99,8 +102,10 @@ def read_record(env: Mapping[str, str]) -> ExitRecord | None:
     """
     if VARIABLE not in env:
         return None
-    key, records = os.fsencode(env[VARIABLE]) + b"=", []
-    for entry in _read_entries(env.get(NOTES_VARIABLE, "")) + _read_entries(env[VARIABLE]):
+    path = _find_path(env)
+    key = os.fsencode(path) + b"="
+    records = []
+    for entry in _read_entries(env.get(NOTES_VARIABLE, "")) + _read_entries(path):
         if entry.startswith(key):
             with suppress(ValueError, KeyError):  # it is incomplete
                 fields = json.loads(entry.removeprefix(key))
@@ -111,6 +116,10 @@ def read_record(env: Mapping[str, str]) -> ExitRecord | None:
     if any(Reason.LEAVING in record.reasons for record in records):
         reasons.add(Reason.LEAVING)
     return records[-1]._replace(reasons=tuple(sorted(reasons)))
+
+
+def _find_path(env: Mapping[str, str]) -> str:
+    return env[VARIABLE].replace(LOCAL_RANK, env.get("LOCAL_RANK", ""))
 
 
 def _read_entries(path: str) -> list[bytes]:

@@ -1,0 +1,41 @@
+"""Keys that exist only for one job. They travel inside ssh, and each runner removes its copy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from gradsum.deploy.launch.temp_directory import scratch
+from gradsum.proto.transport.keys import generate
+
+PREFIX: Final = "gradsum-keys-"
+
+
+def create() -> dict[str, bytes]:
+    """Return the files of a new directory of keys, by their paths within it."""
+    with scratch(PREFIX) as folder:
+        paths = generate(folder)
+        return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+
+
+def select_for_server(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the files that a machine needs if it only runs servers."""
+    return {
+        name: key
+        for name, key in files.items()
+        if name == "server.secret" or name.endswith(".public")
+    }
+
+
+@contextmanager
+def install(files: Mapping[str, bytes]) -> Iterator[Path]:
+    """Yield a private directory with these files."""
+    with scratch(PREFIX) as folder:
+        for name, key in files.items():
+            path = folder / name
+            path.parent.mkdir(exist_ok=True)
+            path.touch(0o600)
+            path.write_bytes(key)
+        yield folder
