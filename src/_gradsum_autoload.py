@@ -6,7 +6,7 @@ only when a process group is created.
 
 It also applies the patches with which gradsum takes over process groups, for ``--override-backend``
 or to encrypt them. And it leaves the markers from which ``gradsum launch`` and ``gradsum run``
-learn whether their workers have used the service, or wait for it.
+learn whether their workers have used the service, wait for it, or use Accelerate.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import functools
 import gc
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -34,12 +35,17 @@ ENCRYPT_VARIABLE: Final = "_GRADSUM_ENCRYPTS_GROUPS"
 STORE_PORT_VARIABLE: Final = "_GRADSUM_STORE_PORT"
 """The MASTER_PORT that ``gradsum run`` has given its workers, which a script may overwrite."""
 
+ACCELERATE_VARIABLE: Final = "_GRADSUM_UNAPPLIED_ACCELERATE_FILE"
+"""Accelerate's default file, if it exists and ``gradsum run`` has not applied it."""
+
 JOINED: Final = "joined"
+USES_ACCELERATE: Final = "uses-accelerate"
 STARTED: Final = "started-torch-distributed"
 WAITING: Final = "waiting-"  # and a PID: that process waits for the other ranks to come
 _TOLD: Final = "told-of-unused-service"
 _UNUSED_STEPS: Final = 3  # optimizer steps after which a worker should have joined
 _IMPORT_COLLECTIONS: Final = 300  # of the middle generation; torch's imports cause about 70
+_ACCELERATE_INTERVAL: Final = 1.0  # seconds between two looks at its state
 _C10D: Final = "torch.distributed.distributed_c10d"
 _CREATE_GROUP: Final = "_new_process_group_helper"
 _OVERRIDDEN: Final = {_CREATE_GROUP: "create_group", "rendezvous": "rendezvous"}
@@ -175,6 +181,8 @@ def record_join(*, is_encrypted: bool = False) -> None:
     """
     global _joined_pid, _is_job_encrypted
     is_launched = _is_overriding() or (os.environ.get(ENCRYPT_VARIABLE) == "1" and not is_helper())
+    if ACCELERATE_VARIABLE in os.environ and not _joined_pid:
+        _watch_for_accelerate()
     _joined_pid, _is_job_encrypted = os.getpid(), is_encrypted
     _leave_marker(JOINED)
     if is_launched:
@@ -195,6 +203,30 @@ def _record_start() -> None:
     """Tell the launcher if this process has had a default group, even one that was destroyed."""
     if getattr(sys.modules.get(_C10D), "_backend", None) is not None and not _has_marker(_TOLD):
         _leave_marker(STARTED)
+
+
+def _record_accelerate() -> bool:
+    """Tell the launcher if this process has set Accelerate up, and return whether it has.
+
+    An import says nothing, since transformers imports Accelerate wherever it is installed.
+    """
+    state = getattr(sys.modules.get("accelerate.state"), "PartialState", None)
+    is_used = bool(getattr(state, "_shared_state", None))
+    if is_used:
+        _leave_marker(USES_ACCELERATE)
+    return is_used
+
+
+def _watch_for_accelerate() -> None:
+    """Report Accelerate early, also if the script creates its process group before it."""
+
+    def watch() -> None:
+        while not _record_accelerate():
+            time.sleep(_ACCELERATE_INTERVAL)
+
+    if not _record_accelerate():
+        thread = import_module("threading").Thread
+        thread(target=watch, name="gradsum-accelerate", daemon=True).start()
 
 
 def _has_marker(name: str) -> bool:
@@ -279,6 +311,8 @@ def register() -> None:
         )
         if NODE_VARIABLE in os.environ:
             atexit.register(_record_start)
+        if ACCELERATE_VARIABLE in os.environ:
+            atexit.register(_record_accelerate)
         if _is_overriding():
             for name, method in _OVERRIDDEN.items():
                 _patch(name, method)
