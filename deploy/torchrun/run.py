@@ -44,6 +44,7 @@ from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.torchrun import agent, job_name, routes, sites
+from gradsum.deploy.torchrun.accelerate_default import DefaultFileNote
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.last_status import wait_for_readers
 from gradsum.deploy.torchrun.machines import Machine, Round
@@ -144,6 +145,7 @@ class _LocalMachine:
         self._key = private_key.create_variables(settings)  # if it runs the coordinator
         self._node = NodeDirectory(folder)
         self._announcer = JobAnnouncer(folder, settings, _note)
+        self._accelerate_note = DefaultFileNote(_note)
         self.termination = Termination(self._node, limit, settings.stall_timeout, _note)
         self._keeper: Keeper | None = None
         self._coordinator = ""
@@ -218,6 +220,7 @@ class _LocalMachine:
     def announce_job(self) -> None:
         """Print the job's name once the workers have learned it."""
         self._announcer.poll(self._node.path)
+        self._accelerate_note.poll(self._node.path)
 
     def require_no_wrong_result(self) -> None:
         """Raise StrictError if ``strict`` or ``verify`` has ended the last round's workers."""
