@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 python=$(realpath --no-symlinks "${1:?usage: install.sh PYTHON}")
 
-debian=(slurm-wlm systemd strace iproute2 prometheus chromium chromium-driver)
+debian=(slurm-wlm systemd strace iproute2 pdsh prometheus chromium chromium-driver)
 pypi=("ray[train]" kubernetes-validate kubeflow-trainer-api)
 
 tests/support/install_debian.sh "${debian[@]}"

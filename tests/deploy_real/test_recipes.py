@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from tests.deploy_real.machines import Machines
 from tests.deploy_real.slurm_cluster import ADDRESSES, SlurmCluster
 from tests.support import ROOT
 from tests.support.recipe_script import STEPS
@@ -30,6 +33,22 @@ DEEPSPEED_LAUNCH = (
 SRUN = """#!/bin/bash
 #SBATCH --nodes=2 --ntasks-per-node=2
 MASTER_ADDR=cpu0 MASTER_PORT=29400 GLOO_SOCKET_IFNAME=eth0 srun python train.py
+"""
+SSH = """#!/bin/bash
+while [[ $1 = -* ]]; do
+    case $1 in -l | -o) shift ;; esac
+    shift
+done
+host=$1
+shift
+exec bash "{folder}/$host.enter" env -i HOME="$HOME" PATH="$PATH" bash -c "$*"
+"""
+"""A stand-in for ssh that, like the real one, passes on none of the user's variables."""
+
+SERVICE = """
+gradsum coordinator --bind $HEAD:7700 --workers 2 --servers 1 --keys keys &
+gradsum server --coordinator $HEAD:7700 --bind $HEAD --keys keys &
+trap 'kill $(jobs -p); wait' EXIT
 """
 
 
@@ -68,3 +87,30 @@ def test_deepspeed_with_every_stage_of_zero(cluster: SlurmCluster) -> None:
     assert_equal_weights(folder, 4)
     sums = count_sums(folder)
     assert [sums[16 * (8 + stage) * 4] for stage in range(4)] == [STEPS, STEPS, STEPS, 0], sums
+
+
+def test_deepspeeds_own_launcher_forwards_the_variables_through_pdsh(tmp_path: Path) -> None:
+    hosts = {name: ADDRESSES[name] for name in ("cpu0", "cpu1")}
+    (tmp_path / "hostfile").write_text("cpu0 slots=1\ncpu1 slots=1\n")
+    (tmp_path / "ds_config.json").write_text(json.dumps(DEEPSPEED_CONFIG))
+    (tmp_path / "ssh").write_text(SSH.format(folder=tmp_path))
+    (tmp_path / "ssh").chmod(0o755)
+    env = prepare_folder(tmp_path, "deepspeed")
+    env["PATH"] = os.pathsep.join([str(tmp_path), env["PATH"], f"{DEEPSPEED}/bin"])
+    env["PYTHONPATH"] += f"{os.pathsep}{DEEPSPEED}"
+    env |= {"HEAD": hosts["cpu0"], "DS_ACCELERATOR": "cpu", "HOME": str(tmp_path)}
+    own = "FRAMEWORK=deepspeed\nDS_ACCELERATOR=cpu\nOMP_NUM_THREADS=1\nGLOO_SOCKET_IFNAME=eth0"
+    scripts = {
+        "gloo": "deepspeed --hostfile hostfile train.py --deepspeed_config ds_config.json",
+        "gradsum": SERVICE + read_recipe("deepspeed_service", 1),
+    }
+    with closing(Machines(tmp_path, "eth0")) as machines:
+        for name, address in hosts.items():
+            machines.add(name, {"eth0": address}, hosts)
+            (tmp_path / f"{name}.enter").write_text(f'exec {shlex.join(machines.on(name))} "$@"')
+        for name, script in scripts.items():
+            (tmp_path / ".deepspeed_env").write_text(f"{own}\nRESULTS={name}")  # no last newline
+            variables = env | {"RESULTS": name, "GRADSUM_TRACE": str(tmp_path)}
+            run_on_machines(tmp_path, script, [machines.on("cpu0")], **variables)
+    assert_equal_weights(tmp_path, 2)
+    assert count_sums(tmp_path)[16 * 8 * 4] == STEPS, count_sums(tmp_path)

@@ -19,6 +19,14 @@ from tests.support.recipes import (
 from tests.support.unmodified import count_sums
 
 GRADIENT_BYTES = 16 * 8 * 4
+ACCELERATE_CONFIG = """
+distributed_type: MULTI_GPU
+mixed_precision: bf16
+num_machines: 2
+num_processes: 2
+main_process_ip: 127.0.0.1
+main_process_port: {port}
+"""
 LIGHTNING = "MASTER_ADDR=$HEAD MASTER_PORT=$PORT NODE_RANK=$NODE python train.py"
 SRUN = """
 srun() {
@@ -52,7 +60,11 @@ def compare(folder, framework, usual, recipe, workers=1):
 
 
 def test_accelerate(tmp_path):
-    outputs = compare(tmp_path, "accelerate", ACCELERATE_LAUNCH, read_recipe("accelerate", 1))
+    config = ACCELERATE_CONFIG.format(port=find_lasting_port())
+    (tmp_path / "accelerate.yaml").write_text(config)
+    usual = "accelerate launch --config_file accelerate.yaml --machine_rank $NODE train.py"
+    recipe = "unset PET_MASTER_PORT\n" + read_recipe("accelerate", 1)
+    outputs = compare(tmp_path, "accelerate", usual, recipe)
     assert all("bytes went through gradsum" in output for output in outputs), outputs
 
 

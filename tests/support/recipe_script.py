@@ -46,7 +46,11 @@ def with_accelerate():
     accelerator = Accelerator(cpu=True)
     assert accelerator.mixed_precision == "bf16"
     model, optimizer = make_model()
-    train(*accelerator.prepare(model, optimizer), accelerator.backward)
+    dtypes = set()
+    model.register_forward_hook(lambda module, inputs, output: dtypes.add(output.dtype))
+    wrapped = torch.nn.Sequential(model)  # Accelerate casts the outermost result to float32
+    train(*accelerator.prepare(wrapped, optimizer), accelerator.backward)
+    assert dtypes == {torch.bfloat16}
     return [model.weight]
 
 
