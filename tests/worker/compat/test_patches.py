@@ -71,6 +71,7 @@ def test_the_private_names_exist(file):
 def test_every_file_with_private_names_is_checked():
     files = {file.stem for file in (targets.ROOT / "worker" / "compat").glob("*.py")}
     others = {"huggingface", "import_hooks", "missing", "patches", "patching", "stack"}
+    others |= {"accelerate_launch"}  # tests/frameworks/test_accelerate_config.py runs all of it
     checked = {*SOURCES, "fork_server", "last_at_exit"}
     assert set(filter(targets.find_private_names, files - others)) == checked
 
