@@ -22,7 +22,7 @@ TORCH  :=
 NEWEST := 2.16.0
 CUDA   := .venv-cuda-$(or $(TORCH),$(NEWEST))
 ORACLE := $(if $(TORCH),$(CUDA),$(VENV))
-NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,benchmarks comparison eight_gpus examples frameworks pretrained spot)
+NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,accelerate_config benchmarks comparison eight_gpus examples frameworks pretrained spot)
 
 # The option for so many pytest workers per core. Most tests wait for a part of their time.
 workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
