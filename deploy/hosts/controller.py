@@ -128,7 +128,7 @@ class Controller:
             self._take_turn()
 
     def _count_gpus(self) -> None:
-        if self._job.has_ranks:
+        if not self._job.counts_gpus:
             return
         timeout = self._settings.start_timeout
         asked = [machine for machine in self._trainers if not machine.host.slots]
@@ -145,8 +145,9 @@ class Controller:
 
     def _describe_node(self, machine: Machine) -> Node:
         facts = _get_facts(machine)
-        gpus = 0 if machine.gpus is None else machine.gpus.number
-        ranks = 0 if self._job.has_ranks else machine.host.slots or gpus or 1
+        ranks = machine.host.slots if self._job.uses_slots else 0
+        if machine.gpus is not None:
+            ranks = max(machine.gpus.number, 1)
         address = self._find_address(machine)
         return Node(machine.host.name, address, facts.store_port, facts.coordinator_port, ranks)
 

@@ -59,6 +59,8 @@ def compute_digest(target: Target) -> str:
     """Return a text that is equal where a target is equal, or "" if it is missing."""
     if target.kind == "program":  # programs may differ, as between distributions
         return "present" if shutil.which(target.name) else ""
+    if target.may_differ:
+        return "present" if os.path.isfile(os.path.expanduser(target.name)) else ""
     name = _find_module(target.name) if target.kind == "module" else target.name
     if name and os.path.isdir(name):
         name = os.path.join(name, "__main__.py")

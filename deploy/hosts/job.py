@@ -31,7 +31,8 @@ class Job:
     Attributes:
         command: "run" or "launch".
         words: The user's words after it, without the options of ``--hosts``.
-        has_ranks: Whether those say how many ranks a machine has, in place of its slots or GPUs.
+        uses_slots: Whether slots give a machine's ranks, since those words do not.
+        counts_gpus: Whether its GPUs do so if it has no slots, and not a file of Accelerate.
     """
 
     command: str
@@ -42,7 +43,8 @@ class Job:
     python: str
     variables: Mapping[str, str]
     settings: Settings
-    has_ranks: bool
+    uses_slots: bool
+    counts_gpus: bool
     is_verbose: bool
 
     @property

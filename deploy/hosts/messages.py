@@ -38,6 +38,7 @@ class Target(NamedTuple):
 
     kind: str
     name: str
+    may_differ: bool = False  # between machines
 
 
 class Inspect(NamedTuple):

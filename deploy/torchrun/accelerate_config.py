@@ -6,7 +6,6 @@ for training. Only the machines and ranks are translated, into options of torchr
 
 from __future__ import annotations
 
-import json
 import os
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final
 from gradsum.deploy.torchrun import accelerate_default
 from gradsum.deploy.torchrun.accelerate_topology import Topology, choose_topology
 from gradsum.errors import ConfigError, GradsumError
+from gradsum.system import textfile
 
 _FLAG: Final = "--accelerate-config"
 
@@ -48,12 +48,11 @@ def apply(file: str | None, words: Sequence[str]) -> list[str]:
 
 def _read(file: str) -> str:
     try:
-        data = Path(os.path.expanduser(file)).read_bytes()
-        text = data.decode(json.detect_encoding(data))  # Windows adds byte order marks
+        text = textfile.read(Path(os.path.expanduser(file)))
     except OSError as error:
         hint = "pass the file that accelerate launch takes as --config_file, on each machine"
         raise ConfigError(f"{_FLAG} {file}: {error.strerror}", hint=hint) from None
-    except UnicodeError:
+    except ValueError:
         raise ConfigError(f"{_FLAG} {file}: not a text file", hint="save it as UTF-8") from None
     if not text.strip():
         raise ConfigError(f"{_FLAG} {file}: the file is empty", hint="run accelerate config")

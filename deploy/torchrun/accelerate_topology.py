@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from gradsum.deploy.launch.addresses import LOOPBACK
 from gradsum.deploy.launch.worker_environment import DEFAULT_MASTER_PORT
+from gradsum.deploy.torchrun.agent import create_parser
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.proto.transport.ports import can_listen
@@ -42,7 +43,7 @@ def choose_topology(config: Any, words: Sequence[str]) -> Topology:
         ConfigError: If the two do not describe a job that torchrun can start.
     """
     torchrun = import_module("torch.distributed.run")
-    given = _read_options(torchrun.get_args_parser(), words)
+    given = _read_options(words)
     _require_no_host_list(config, given)
     options: dict[str, object] = {}
     if "nnodes" not in given:
@@ -63,12 +64,10 @@ def choose_topology(config: Any, words: Sequence[str]) -> Topology:
     return Topology(machines, workers, added)
 
 
-def _read_options(parser: argparse.ArgumentParser, words: Sequence[str]) -> dict[str, object]:
+def _read_options(words: Sequence[str]) -> dict[str, object]:
     """Return the options that the user has given, as words or as torchrun's variables."""
-    parser.prog = "gradsum run"
-    parser.usage = "gradsum run [options] train.py [arguments]"
     inherited = {name: os.environ.get(f"PET_{name.upper()}") for name in _OPTIONS}
-    args = vars(parser.parse_args(words, argparse.Namespace(**inherited)))
+    args = vars(create_parser().parse_args(words, argparse.Namespace(**inherited)))
     given = {name: args[name] for name in _OPTIONS if args[name] not in (None, "")}
     if args["standalone"]:
         return {"standalone": True, "nnodes": 1} | given

@@ -87,6 +87,17 @@ def test_each_machine_gets_the_users_words_without_the_values_of_variables():
     assert (job.targets, job.python) == ((Target("module", "pkg.x"),), sys.executable)
 
 
+def test_a_file_of_accelerate_may_differ_and_gives_the_ranks(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    job = describe("run", "--hosts", "a,b:2", "--accelerate-config", "a.yaml", "train.py")
+    assert job.uses_slots and not job.counts_gpus
+    digests = [compute_digest(job.targets[1])]
+    for rank in 0, 1:
+        (tmp_path / "a.yaml").write_text(f"machine_rank: {rank}")
+        digests.append(compute_digest(job.targets[1]))
+    assert not digests[0] and digests[1] == digests[2] != ""
+
+
 def test_an_elastic_job_fails_over_among_its_first_hosts():
     job = describe("launch", "--hosts", "a,b", "--", "python", "-u", "train.py", "--", "x")
     place = "--failover 10.0.0.1:7700,[fd00::2]:12345 --nnodes 2 --node-rank 0 --nproc-per-node 8"

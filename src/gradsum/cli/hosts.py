@@ -41,17 +41,22 @@ def describe_job(args: argparse.Namespace, settings: Settings) -> Job:
         words = (*own, "--", *args.words)
         ranks, targets = _read_launch(args, settings)
     _require_slots(hosts, ranks)
-    files = [settings.file, getattr(args, "accelerate_config", None)]
+    if settings.file:
+        targets.append(Target("file", settings.file))
+    accelerate = args.accelerate_config if args.command == "run" else None
+    if accelerate:  # each machine's copy may have its own machine_rank
+        targets.append(Target("file", accelerate, may_differ=True))
     return Job(
         command=args.command,
         words=words,
         hosts=tuple(hosts),
         server_hosts=tuple(servers),
-        targets=(*targets, *(Target("file", str(file)) for file in files if file)),
+        targets=tuple(targets),
         python=_choose_python(args.python),
         variables=choose_forwarded(os.environ, args.env),
         settings=settings,
-        has_ranks=ranks is not None,
+        uses_slots=ranks is None,
+        counts_gpus=ranks is None and not accelerate,
         is_verbose=args.verbose,
     )
 
