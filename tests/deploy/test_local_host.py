@@ -70,8 +70,11 @@ def test_a_launcher_that_has_its_own_signal_gets_no_second_one(processes):
     require_orderly_end(processes)
 
 
-def test_a_killed_launcher_leaves_no_worker(processes):
-    controller = processes.gradsum("run", "--hosts", "localhost:1", "train.py")
+@pytest.mark.parametrize("command", ["run", "launch"])
+def test_a_killed_launcher_leaves_no_process_of_its_script(processes, command):
+    background = "import subprocess; subprocess.Popen(['sleep', '600'], start_new_session=True)"
+    (processes.folder / "train.py").write_text(background + SCRIPT)
+    controller = processes.gradsum(command, "--hosts", "localhost:1", "train.py")
     until((processes.folder / "started").exists, LIMIT, lambda: controller.tail)
     (runner,) = psutil.Process(controller.pid).children()
     runner.children()[0].kill()
