@@ -6,6 +6,7 @@ import hashlib
 import importlib.util
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
@@ -22,6 +23,8 @@ from gradsum.proto.transport.ports import can_listen, find_lasting_port
 
 _COUNT_GPUS: Final = "import torch; print(torch.accelerator.device_count())"
 
+_claims: Final[list[socket.socket]] = []  # open until this process exits
+
 
 def inspect_machine(request: Inspect) -> Facts:
     """Return the facts of this machine. It imports neither torch nor the user's code."""
@@ -35,9 +38,13 @@ def inspect_machine(request: Inspect) -> Facts:
             Keys(Path(request.keys), "worker" if request.folder else "server")
         except ConfigError as error:
             problems.append(f"{error.message}; copy the keys there, or omit --keys")
-    ports = map(_choose_port, (DEFAULT_MASTER_PORT, DEFAULT_PORT))
+    store_port = 0
+    coordinator_port = 0
+    if request.folder:
+        store_port = choose_port(DEFAULT_MASTER_PORT)
+        coordinator_port = choose_port(DEFAULT_PORT)
     digests = tuple(map(compute_digest, request.targets))
-    return Facts(_find_address(), next(ports), next(ports), digests, tuple(problems))
+    return Facts(_find_address(), store_port, coordinator_port, digests, tuple(problems))
 
 
 def _find_address() -> str:
@@ -50,9 +57,27 @@ def _find_address() -> str:
     return os.environ.get("GRADSUM_BIND") or leave_loopback(arrived)
 
 
-def _choose_port(usual: int) -> int:
+def choose_port(usual: int) -> int:
     """Return the usual port if it is free, since a firewall is most likely to admit that."""
-    return usual if can_listen("", usual) else find_lasting_port()
+    if can_listen("", usual) and _claim(usual):
+        return usual
+    return find_lasting_port()
+
+
+def _claim(port: int) -> bool:
+    """Keep other jobs' runners from choosing a port, and return False if one has chosen it.
+
+    The launcher binds it only after it has imported torch. Like a port, an abstract name holds for
+    all users of a network namespace, and ends with its process.
+    """
+    claim = socket.socket(socket.AF_UNIX)
+    try:
+        claim.bind(f"\0gradsum-port-{port}")
+    except OSError:
+        claim.close()
+        return False
+    _claims.append(claim)
+    return True
 
 
 def compute_digest(target: Target) -> str:
