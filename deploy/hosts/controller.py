@@ -55,6 +55,11 @@ class Controller:
     def _machines(self) -> list[Machine]:
         return self._trainers + self._servers
 
+    @property
+    def _has_leader(self) -> bool:
+        """Whether any one machine's success is that of the job."""
+        return self._job.is_elastic and not any(each.is_leaderless for each in self._trainers)
+
     def run(self) -> int:
         """Return the job's exit code. Raise ConfigError if a machine cannot start."""
         open_files.raise_soft_limit()
@@ -245,7 +250,7 @@ class Controller:
             return True
         if self._signals:
             return False
-        if not self._job.is_elastic:
+        if not self._has_leader:
             return not any(machine.code for machine in others)
         # If the others had ended before the silence, it may be this machine's network that is down.
         return not any(each.connection.heard > silent.connection.heard for each in others)
@@ -274,9 +279,7 @@ class Controller:
     def _report_outcome(self) -> int:
         codes = {machine.host.name: machine.code or 0 for machine in self._trainers}
         number = self._signals[0] if self._signals else 0
-        code, failure = outcome.decide(
-            codes, self._failures, number, is_elastic=self._job.is_elastic
-        )
+        code, failure = outcome.decide(codes, self._failures, number, is_elastic=self._has_leader)
         if failure is not None:
             if failure.lines:
                 self._note(f"{failure.host} has failed first, after these lines:")

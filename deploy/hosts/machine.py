@@ -13,6 +13,7 @@ from gradsum.deploy.hosts.messages import (
     Facts,
     Failed,
     Gpus,
+    Leaderless,
     Meeting,
     Met,
     Output,
@@ -50,6 +51,7 @@ class Machine:
         self.failure: Failure | None = None
         self.is_started = False
         self.is_lost = False
+        self.is_leaderless = False
         self.shows_bars = False
         self.shown_streams: tuple[int, ...] = (1, 2)
         self._console = console
@@ -97,6 +99,8 @@ class Machine:
                 self.coordinator = coordinator
             case Failed(text, is_cause):
                 self._fail(text, is_cause=is_cause)
+            case Leaderless():
+                self.is_leaderless = True
             case Exited(code):
                 self._end(code, f"gradsum has exited with code {code}")
                 self.connection.close("has ended")

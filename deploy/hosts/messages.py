@@ -116,6 +116,10 @@ class Failed(NamedTuple):
     is_cause: bool
 
 
+class Leaderless(NamedTuple):
+    """A launcher's report that its command has joined no elastic job, so its success is its own."""
+
+
 class Exited(NamedTuple):
     """The launcher's exit code, as a shell gives it. None of its processes is left."""
 
@@ -129,7 +133,7 @@ class Beat(NamedTuple):
 _CODEC: Final = Codec(
     (
         *(Inspect, Facts, CountGpus, Gpus, Start, Terminate, Output),
-        *(Meeting, Met, Signaled, Failed, Exited, Beat),
+        *(Meeting, Met, Signaled, Failed, Leaderless, Exited, Beat),
     )
 )
 

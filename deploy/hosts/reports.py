@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple
 
-from gradsum.deploy.hosts.messages import Failed, Meeting, Met, Signaled, encode
+from gradsum.deploy.hosts.messages import Failed, Leaderless, Meeting, Met, Signaled, encode
 
 VARIABLE: Final = "_GRADSUM_REPORTS"
 """The descriptor of the runner's pipe, and 1 on the job's first host or else 0."""
@@ -24,7 +24,7 @@ class Reports(NamedTuple):
         """Whether ``--hosts`` has started this launcher."""
         return self.descriptor is not None
 
-    def send(self, report: Meeting | Met | Signaled | Failed) -> None:
+    def send(self, report: Meeting | Met | Signaled | Failed | Leaderless) -> None:
         """Send a report, if there is a runner. A signal handler may call this."""
         if self.descriptor is not None:
             with suppress(OSError):  # the runner has been killed
