@@ -6,6 +6,7 @@ import ipaddress
 import json
 import math
 import os
+import re
 import shlex
 import socket
 import subprocess
@@ -46,7 +47,13 @@ def build_command(host: Host, python: str, timeout: float) -> list[str]:
     if host.port:
         options.append(f"Port={host.port}")
     flags = [f"-o{option}" for option in options]
-    return ["ssh", "-T", *flags, "--", host.destination, f"exec {shlex.join(loader)}"]
+    line = " ".join(map(_quote, loader))
+    return ["ssh", "-T", *flags, "--", host.destination, f"exec {line}"]
+
+
+def _quote(word: str) -> str:
+    """Quote a word for any login shell. Within quotes, csh reads "!" and fish a backslash."""
+    return re.sub(r"[!\\]", r"'\\\g<0>'", shlex.quote(word))
 
 
 class Connection:

@@ -1,10 +1,31 @@
 """``--hosts`` beside other jobs, behind other shells, and with a reader that pauses."""
 
+import shutil
+import subprocess
+
+import pytest
+
+from gradsum.deploy.hosts.connection import build_command
+from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.inspection import choose_port
+from gradsum.deploy.hosts.messages import LOADER
 from gradsum.proto.transport.ports import find_lasting_port
+from tests.support.processes import LIMIT
 
 
 def test_two_jobs_never_choose_the_same_port_before_either_has_bound_it():
     usual = find_lasting_port()
     assert choose_port(usual) == usual
     assert choose_port(usual) != usual
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash", "tcsh", "fish"])
+def test_every_login_shell_starts_the_same_interpreter(tmp_path, shell):
+    if not shutil.which(shell):
+        pytest.skip(f"needs {shell}")
+    python = tmp_path / "it's \"$a\" !b \\\\c"
+    python.write_text('#!/bin/sh\nprintf %s "$3"\n')
+    python.chmod(0o755)
+    line = build_command(Host("gpu1"), str(python), 1.0)[-1]
+    done = subprocess.run([shell, "-c", line], capture_output=True, text=True, timeout=LIMIT)
+    assert done.stdout == LOADER, done.stderr
