@@ -50,6 +50,7 @@ class Controller:
         self._forwarded = 0  # of those signals
         self._silent: set[Machine] = set()  # whose silence has been mentioned
         self._beat_due = 0.0
+        self._polled = 0.0  # when the last turn began to read the connections
 
     @property
     def _machines(self) -> list[Machine]:
@@ -195,6 +196,7 @@ class Controller:
             for pipe in machine.connection.pipes:
                 pipes.register(pipe, select.POLLIN)
         pipes.poll(1000 * _TICK)
+        self._polled = time.monotonic()
         for machine in self._machines:
             machine.poll()
         if time.monotonic() >= self._beat_due:
@@ -231,7 +233,8 @@ class Controller:
 
     def _watch_silence(self) -> None:
         """Give up a silent machine only after a long outage, or once the job needs it no more."""
-        now, settings = time.monotonic(), self._settings
+        now = self._polled  # since then, this process may have waited for the reader of its output
+        settings = self._settings
         running = [machine for machine in self._machines if machine.is_running]
         silent = {machine for machine in running if now - machine.connection.heard > settings.lease}
         for machine in silent - self._silent:

@@ -2,6 +2,8 @@
 
 import shutil
 import subprocess
+import time
+from contextlib import closing
 
 import pytest
 
@@ -10,7 +12,15 @@ from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.inspection import choose_port
 from gradsum.deploy.hosts.messages import LOADER
 from gradsum.proto.transport.ports import find_lasting_port
-from tests.support.processes import LIMIT
+from tests.support.polling import until
+from tests.support.processes import LIMIT, Processes
+
+PRINTER = """
+import pathlib, time
+print("a line\\n" * 50_000, flush=True)
+pathlib.Path("printed").touch()
+time.sleep(600)
+"""
 
 
 def test_two_jobs_never_choose_the_same_port_before_either_has_bound_it():
@@ -29,3 +39,20 @@ def test_every_login_shell_starts_the_same_interpreter(tmp_path, shell):
     line = build_command(Host("gpu1"), str(python), 1.0)[-1]
     done = subprocess.run([shell, "-c", line], capture_output=True, text=True, timeout=LIMIT)
     assert done.stdout == LOADER, done.stderr
+
+
+@pytest.mark.long
+def test_a_reader_that_pauses_is_no_silent_machine(tmp_path):
+    """The output fills its pipe, as under ``| less``."""
+    lease = 6
+    (tmp_path / "train.py").write_text(PRINTER)
+    variables = {"GRADSUM_LEASE": str(lease), "GRADSUM_CONNECT_TIMEOUT": str(LIMIT)}
+    with closing(Processes(tmp_path, TEST_FORKS="0", **variables)) as processes:
+        controller = processes.gradsum("launch", "--hosts", "localhost:1", "train.py")
+        until((tmp_path / "printed").exists, LIMIT, "the script prints")
+        time.sleep(lease + 1)  # the pause itself
+        controller.terminate()
+        code, out, err = controller.finish()
+    assert code == 143, err
+    assert out.count("a line") == 50_000
+    assert "localhost has been silent" not in err
