@@ -126,5 +126,6 @@ class Machine:
         if self.failure is None:
             lines = () if self.is_lost else tuple(self._tail)
             is_cause = is_cause and not self._is_terminated
-            self.failure = Failure(self.host.name, text, is_cause, lines)
+            one_line = "; ".join(line.strip() for line in text.splitlines())  # as with a hint
+            self.failure = Failure(self.host.name, one_line, is_cause, lines)
             self._on_failure(self.failure)

@@ -4,13 +4,15 @@ import shutil
 import subprocess
 import time
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from gradsum.deploy.hosts.connection import build_command
 from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.inspection import choose_port
-from gradsum.deploy.hosts.messages import LOADER
+from gradsum.deploy.hosts.machine import Machine
+from gradsum.deploy.hosts.messages import LOADER, Failed
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
@@ -56,3 +58,11 @@ def test_a_reader_that_pauses_is_no_silent_machine(tmp_path):
     assert code == 143, err
     assert out.count("a line") == 50_000
     assert "localhost has been silent" not in err
+
+
+def test_a_failure_with_a_hint_stays_on_the_line_of_its_host():
+    report = Failed("rank 1 failed: no directory\n  hint: create it", is_cause=True)
+    connection = SimpleNamespace(problem="", poll=lambda: [report])
+    failures = []
+    Machine(Host("gpu1"), connection, None, failures.append).poll()
+    assert failures[0].text == "rank 1 failed: no directory; hint: create it"
