@@ -8,7 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from gradsum.cli import entry_point
 from gradsum.deploy.hosts.connection import build_command
+from gradsum.deploy.hosts.controller import Controller
 from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.inspection import choose_port
 from gradsum.deploy.hosts.machine import Machine
@@ -66,3 +68,17 @@ def test_a_failure_with_a_hint_stays_on_the_line_of_its_host():
     failures = []
     Machine(Host("gpu1"), connection, None, failures.append).poll()
     assert failures[0].text == "rank 1 failed: no directory; hint: create it"
+
+
+def make_controller(monkeypatch, *words):
+    made = []
+    monkeypatch.setattr(Controller, "run", lambda self: made.append(self))
+    entry_point.main(list(words))
+    return made[0]
+
+
+def test_a_setting_in_env_also_holds_for_the_command_itself(monkeypatch):
+    """Otherwise it would replace these keys, and give a machine up after the default time."""
+    added = ["--env=GRADSUM_KEYS=/keys", "--env=GRADSUM_STALL_TIMEOUT=7200"]
+    settings = make_controller(monkeypatch, "run", "--hosts=a", *added, "train.py")._settings
+    assert (settings.keys, settings.stall_timeout) == ("/keys", 7200)
