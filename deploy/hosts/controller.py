@@ -32,6 +32,7 @@ CHECK_TIMEOUT: Final = 12.0
 """Seconds for all machines to answer, unless the user has set ``connect_timeout``."""
 
 _TICK: Final = 0.1  # seconds
+_UNREACHABLE: Final = 3  # the exit code of a launcher that has reached no coordinator
 _PARTING_SIGNALS: Final = 3  # after which the controller no longer waits for the machines
 
 
@@ -256,7 +257,9 @@ class Controller:
         if not self._has_leader:
             return not any(machine.code for machine in others)
         # If the others had ended before the silence, it may be this machine's network that is down.
-        return not any(each.connection.heard > silent.connection.heard for each in others)
+        # One that was lost, or has reached no coordinator, does not know whether the job goes on.
+        informed = [each for each in others if not each.is_lost and each.code != _UNREACHABLE]
+        return not any(each.connection.heard > silent.connection.heard for each in informed)
 
     def _follow_launchers(self) -> None:
         """Start the servers of a fixed job, and end the launchers that would wait in vain."""

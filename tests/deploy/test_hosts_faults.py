@@ -82,3 +82,21 @@ def test_a_setting_in_env_also_holds_for_the_command_itself(monkeypatch):
     added = ["--env=GRADSUM_KEYS=/keys", "--env=GRADSUM_STALL_TIMEOUT=7200"]
     settings = make_controller(monkeypatch, "run", "--hosts=a", *added, "train.py")._settings
     assert (settings.keys, settings.stall_timeout) == ("/keys", 7200)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_lost", "is_needed"),
+    [(0, False, False), (1, False, False), (3, False, True), (4, True, True)],
+    ids=["finished", "failed", "cut off", "lost"],
+)
+def test_only_a_machine_that_knows_the_jobs_end_gives_up_the_silent_ones(
+    monkeypatch, code, is_lost, is_needed
+):
+    controller = make_controller(monkeypatch, "launch", "--hosts=a,b", "train.py")
+    ended = Machine(Host("a"), SimpleNamespace(heard=300.0), None, None)
+    ended.code = code
+    ended.is_lost = is_lost
+    silent = Machine(Host("b"), SimpleNamespace(heard=0.0), None, None)
+    controller._trainers = [ended, silent]
+    controller._silent = {silent}
+    assert controller._may_be_needed(silent) == is_needed
