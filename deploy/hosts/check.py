@@ -31,8 +31,12 @@ def compare_targets(
         digests = {name: found[index] for name, found in answers.items()}
         copies = {"this machine": compute_digest(target)} | digests
         source = next((name for name, digest in copies.items() if digest), "")
+        if target.is_optional and not source:
+            continue
         for name, digest in digests.items():
-            if not digest:
+            if not digest and target.is_optional:
+                yield name, f"has no {target.name!r}, unlike {source}; copy it, or remove it there"
+            elif not digest:
                 yield name, f"has no {target.kind} {target.name!r}; copy or install it there"
             elif digest != copies[source]:
                 yield name, f"has another {target.name!r} than {source}; copy it again"

@@ -39,6 +39,7 @@ class Target(NamedTuple):
     kind: str
     name: str
     may_differ: bool = False  # between machines
+    is_optional: bool = False  # all machines may lack it
 
 
 class Inspect(NamedTuple):

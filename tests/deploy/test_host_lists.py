@@ -84,17 +84,17 @@ def test_each_machine_gets_the_users_words_without_the_values_of_variables():
     expected = f"run {place} --verify --max-restarts=3 -m pkg.x --env y"
     assert job.build_commands(NODES)[1] == tuple(expected.split())
     assert (job.variables["A"], job.variables["B"]) == ("secret", "secret")
-    assert (job.targets, job.python) == ((Target("module", "pkg.x"),), sys.executable)
+    assert (job.targets[0], job.python) == (Target("module", "pkg.x"), sys.executable)
 
 
 def test_a_file_of_accelerate_may_differ_and_gives_the_ranks(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     job = describe("run", "--hosts", "a,b:2", "--accelerate-config", "a.yaml", "train.py")
     assert job.uses_slots and not job.counts_gpus
-    digests = [compute_digest(job.targets[1])]
+    digests = [compute_digest(job.targets[-1])]
     for rank in 0, 1:
         (tmp_path / "a.yaml").write_text(f"machine_rank: {rank}")
-        digests.append(compute_digest(job.targets[1]))
+        digests.append(compute_digest(job.targets[-1]))
     assert not digests[0] and digests[1] == digests[2] != ""
 
 
@@ -104,7 +104,7 @@ def test_an_elastic_job_fails_over_among_its_first_hosts():
     assert job.build_commands(NODES)[0] == tuple(
         f"launch {place} -- python -u train.py -- x".split()
     )
-    assert job.targets == (Target("script", "train.py"),)
+    assert job.targets[0] == Target("script", "train.py")
     assert job.build_commands(NODES * 32)[63][2].count(",") == 15
     with pytest.raises(ConfigError, match="a has 8 and b has 4"):
         job.build_commands([NODES[0], NODES[1]._replace(ranks=4)])

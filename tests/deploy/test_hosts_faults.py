@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from gradsum.cli import entry_point
+from gradsum.deploy.hosts.check import compare_targets
 from gradsum.deploy.hosts.connection import build_command
 from gradsum.deploy.hosts.controller import Controller
 from gradsum.deploy.hosts.host_lists import Host
@@ -37,7 +38,7 @@ def test_two_jobs_never_choose_the_same_port_before_either_has_bound_it():
 def test_every_login_shell_starts_the_same_interpreter(tmp_path, shell):
     if not shutil.which(shell):
         pytest.skip(f"needs {shell}")
-    python = tmp_path / "it's \"$a\" !b \\\\c"
+    python = tmp_path / 'it\'s "$a" !b \\\\c'
     python.write_text('#!/bin/sh\nprintf %s "$3"\n')
     python.chmod(0o755)
     line = build_command(Host("gpu1"), str(python), 1.0)[-1]
@@ -100,3 +101,19 @@ def test_only_a_machine_that_knows_the_jobs_end_gives_up_the_silent_ones(
     controller._trainers = [ended, silent]
     controller._silent = {silent}
     assert controller._may_be_needed(silent) == is_needed
+
+
+@pytest.mark.parametrize(
+    ("digests", "refused"),
+    [(["", ""], []), (["1", "1"], []), (["", "1"], ["a"]), (["1", "2"], ["b"])],
+)
+def test_settings_that_only_other_machines_have_are_compared(
+    monkeypatch, tmp_path, digests, refused
+):
+    monkeypatch.chdir(tmp_path)
+    targets = make_controller(monkeypatch, "run", "--hosts=a,b", "train.py")._job.targets
+    machines = [
+        SimpleNamespace(host=Host(name), facts=SimpleNamespace(digests=("script", digest)))
+        for name, digest in zip("ab", digests, strict=True)
+    ]
+    assert [name for name, _ in compare_targets(machines, targets)] == refused

@@ -15,6 +15,7 @@ from gradsum.deploy.hosts.messages import Target
 from gradsum.deploy.hosts.variables import OF_ONE_MACHINE, choose_forwarded
 from gradsum.deploy.launch.command import find_script
 from gradsum.errors import ConfigError
+from gradsum.settings.configfile import CONFIG_FILE
 from gradsum.settings.service_settings import refuse_flags
 from gradsum.settings.stray_words import read_flag
 from gradsum.settings.table import Settings
@@ -43,6 +44,8 @@ def describe_job(args: argparse.Namespace, settings: Settings) -> Job:
     _require_slots(hosts, ranks)
     if settings.file:
         targets.append(Target("file", settings.file))
+    else:  # a machine would read its own
+        targets.append(Target("file", CONFIG_FILE, is_optional=True))
     accelerate = args.accelerate_config if args.command == "run" else None
     if accelerate:  # each machine's copy may have its own machine_rank
         targets.append(Target("file", accelerate, may_differ=True))
