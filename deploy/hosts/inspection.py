@@ -18,6 +18,7 @@ from gradsum.deploy.launch.addresses import LOOPBACK, leave_loopback
 from gradsum.deploy.launch.worker_environment import DEFAULT_MASTER_PORT
 from gradsum.errors import ConfigError
 from gradsum.proto.address import DEFAULT_PORT
+from gradsum.proto.transport.interfaces import list_interfaces
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.ports import can_listen, find_lasting_port
 
@@ -54,7 +55,16 @@ def _find_address() -> str:
     """
     connection = os.environ.get("SSH_CONNECTION", "").split()
     arrived = connection[2] if len(connection) == 4 else LOOPBACK
-    return os.environ.get("GRADSUM_BIND") or leave_loopback(arrived)
+    return os.environ.get("GRADSUM_BIND") or leave_loopback(_leave_link(arrived))
+
+
+def _leave_link(address: str) -> str:
+    """Replace a link-local address, as from mDNS, whose zone has no meaning on other machines."""
+    _, has_zone, zone = address.partition("%")
+    if not has_zone:
+        return address
+    others = (each.address for each in list_interfaces("") if each.name == zone)
+    return next(others, LOOPBACK)
 
 
 def choose_port(usual: int) -> int:

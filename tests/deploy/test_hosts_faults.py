@@ -9,13 +9,15 @@ from types import SimpleNamespace
 import pytest
 
 from gradsum.cli import entry_point
+from gradsum.deploy.hosts import inspection
 from gradsum.deploy.hosts.check import compare_targets
 from gradsum.deploy.hosts.connection import build_command
 from gradsum.deploy.hosts.controller import Controller
 from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.inspection import choose_port
 from gradsum.deploy.hosts.machine import Machine
-from gradsum.deploy.hosts.messages import LOADER, Failed
+from gradsum.deploy.hosts.messages import LOADER, Failed, Inspect
+from gradsum.proto.transport.interfaces import Interface
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
@@ -117,3 +119,10 @@ def test_settings_that_only_other_machines_have_are_compared(
         for name, digest in zip("ab", digests, strict=True)
     ]
     assert [name for name, _ in compare_targets(machines, targets)] == refused
+
+
+def test_a_link_local_address_of_ssh_yields_to_another_of_its_interface(monkeypatch):
+    interfaces = [Interface("eth0", "10.0.0.2"), Interface("eth1", "10.1.0.2")]
+    monkeypatch.setattr(inspection, "list_interfaces", lambda family: interfaces)
+    monkeypatch.setenv("SSH_CONNECTION", "fe80::1%eth1 40000 fe80::2%eth1 22")
+    assert inspection.inspect_machine(Inspect("", (), "", 1.0)).address == "10.1.0.2"
