@@ -171,6 +171,7 @@ class Controller:
         commands = self._job.build_commands(nodes)
         if not (self._settings.keys or self._settings.insecure):
             self._keys = job_keys.create()
+            job_keys.require_no_separate_coordinator(self._keys, self._settings)
         self._trainers[0].shows_bars = True
         for machine, words in zip(self._trainers, commands, strict=True):
             machine.start(Start(words, self._keys, is_first=machine is self._trainers[0]))

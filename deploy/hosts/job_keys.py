@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from gradsum.deploy.launch.separate_service import ask_if_launched
 from gradsum.deploy.launch.temp_directory import scratch
+from gradsum.errors import ConfigError
 from gradsum.proto.transport.keys import generate
+from gradsum.settings.table import Settings
 
 PREFIX: Final = "gradsum-keys-"
 
@@ -18,6 +22,22 @@ def create() -> dict[str, bytes]:
     with scratch(PREFIX) as folder:
         paths = generate(folder)
         return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+
+
+def require_no_separate_coordinator(files: Mapping[str, bytes], settings: Settings) -> None:
+    """Raise ConfigError if ``coordinator`` names one that already runs, and so has other keys."""
+    from gradsum.proto.transport.client import KeysRefused
+
+    if not settings.coordinator:
+        return
+    with install(files) as folder:
+        try:
+            ask_if_launched(replace(settings, keys=str(folder)), settings.coordinator)
+        except KeysRefused:
+            raise ConfigError(
+                f"the coordinator at {settings.coordinator} would refuse keys made for this job",
+                hint="pass its keys with --keys DIR, which must exist on every machine",
+            ) from None
 
 
 def select_for_server(files: Mapping[str, bytes]) -> dict[str, bytes]:

@@ -18,6 +18,7 @@ from gradsum.deploy.hosts.inspection import choose_port
 from gradsum.deploy.hosts.machine import Machine
 from gradsum.deploy.hosts.messages import LOADER, Failed, Inspect
 from gradsum.proto.transport.interfaces import Interface
+from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
@@ -126,3 +127,18 @@ def test_a_link_local_address_of_ssh_yields_to_another_of_its_interface(monkeypa
     monkeypatch.setattr(inspection, "list_interfaces", lambda family: interfaces)
     monkeypatch.setenv("SSH_CONNECTION", "fe80::1%eth1 40000 fe80::2%eth1 22")
     assert inspection.inspect_machine(Inspect("", (), "", 1.0)).address == "10.1.0.2"
+
+
+def test_a_separate_coordinator_needs_the_users_keys_before_any_machine_starts(tmp_path):
+    (tmp_path / "train.py").touch()
+    generate(tmp_path / "keys")
+    address = f"127.0.0.1:{find_lasting_port()}"
+    with closing(Processes(tmp_path, GRADSUM_CONNECT_TIMEOUT=str(LIMIT))) as processes:
+        processes.logs_to_files = True
+        service = processes.gradsum("coordinator", "--keys", "keys", "--bind", address)
+        until(lambda: "ready" in service.out, LIMIT, lambda: service.tail)
+        words = ["--hosts", "localhost:1", "--coordinator", address, "train.py"]
+        controller = processes.gradsum("run", *words)
+        assert controller.wait() == 2, controller.tail
+        service.stop()
+    assert "pass its keys with --keys DIR" in controller.err
