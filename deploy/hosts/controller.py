@@ -60,7 +60,10 @@ class Controller:
     @property
     def _has_leader(self) -> bool:
         """Whether any one machine's success is that of the job."""
-        return self._job.is_elastic and not any(each.is_leaderless for each in self._trainers)
+        if not self._job.is_elastic:
+            return False
+        finished = [machine for machine in self._trainers if machine.code == 0]
+        return not finished or not all(machine.is_leaderless for machine in finished)
 
     def run(self) -> int:
         """Return the job's exit code. Raise ConfigError if a machine cannot start."""

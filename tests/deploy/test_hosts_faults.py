@@ -142,3 +142,11 @@ def test_a_separate_coordinator_needs_the_users_keys_before_any_machine_starts(t
         assert controller.wait() == 2, controller.tail
         service.stop()
     assert "pass its keys with --keys DIR" in controller.err
+
+
+def test_one_machine_that_has_seen_the_leader_finish_is_enough(monkeypatch):
+    controller = make_controller(monkeypatch, "launch", "--hosts=a,b", "train.py")
+    controller._trainers = [SimpleNamespace(code=0, is_leaderless=True)]
+    assert not controller._has_leader
+    controller._trainers.append(SimpleNamespace(code=0, is_leaderless=False))
+    assert controller._has_leader
