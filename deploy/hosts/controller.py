@@ -32,6 +32,7 @@ CHECK_TIMEOUT: Final = 12.0
 """Seconds for all machines to answer, unless the user has set ``connect_timeout``."""
 
 _TICK: Final = 0.1  # seconds
+_UNREACHABLE: Final = 3  # the exit code of a launcher that has reached no coordinator
 _PARTING_SIGNALS: Final = 3  # after which the controller no longer waits for the machines
 
 
@@ -50,10 +51,19 @@ class Controller:
         self._forwarded = 0  # of those signals
         self._silent: set[Machine] = set()  # whose silence has been mentioned
         self._beat_due = 0.0
+        self._polled = 0.0  # when the last turn began to read the connections
 
     @property
     def _machines(self) -> list[Machine]:
         return self._trainers + self._servers
+
+    @property
+    def _has_leader(self) -> bool:
+        """Whether any one machine's success is that of the job."""
+        if not self._job.is_elastic:
+            return False
+        finished = [machine for machine in self._trainers if machine.code == 0]
+        return not finished or not all(machine.is_leaderless for machine in finished)
 
     def run(self) -> int:
         """Return the job's exit code. Raise ConfigError if a machine cannot start."""
@@ -164,6 +174,7 @@ class Controller:
         commands = self._job.build_commands(nodes)
         if not (self._settings.keys or self._settings.insecure):
             self._keys = job_keys.create()
+            job_keys.require_no_separate_coordinator(self._keys, self._settings)
         self._trainers[0].shows_bars = True
         for machine, words in zip(self._trainers, commands, strict=True):
             machine.start(Start(words, self._keys, is_first=machine is self._trainers[0]))
@@ -190,6 +201,7 @@ class Controller:
             for pipe in machine.connection.pipes:
                 pipes.register(pipe, select.POLLIN)
         pipes.poll(1000 * _TICK)
+        self._polled = time.monotonic()
         for machine in self._machines:
             machine.poll()
         if time.monotonic() >= self._beat_due:
@@ -226,7 +238,8 @@ class Controller:
 
     def _watch_silence(self) -> None:
         """Give up a silent machine only after a long outage, or once the job needs it no more."""
-        now, settings = time.monotonic(), self._settings
+        now = self._polled  # since then, this process may have waited for the reader of its output
+        settings = self._settings
         running = [machine for machine in self._machines if machine.is_running]
         silent = {machine for machine in running if now - machine.connection.heard > settings.lease}
         for machine in silent - self._silent:
@@ -245,10 +258,12 @@ class Controller:
             return True
         if self._signals:
             return False
-        if not self._job.is_elastic:
+        if not self._has_leader:
             return not any(machine.code for machine in others)
         # If the others had ended before the silence, it may be this machine's network that is down.
-        return not any(each.connection.heard > silent.connection.heard for each in others)
+        # One that was lost, or has reached no coordinator, does not know whether the job goes on.
+        informed = [each for each in others if not each.is_lost and each.code != _UNREACHABLE]
+        return not any(each.connection.heard > silent.connection.heard for each in informed)
 
     def _follow_launchers(self) -> None:
         """Start the servers of a fixed job, and end the launchers that would wait in vain."""
@@ -274,9 +289,7 @@ class Controller:
     def _report_outcome(self) -> int:
         codes = {machine.host.name: machine.code or 0 for machine in self._trainers}
         number = self._signals[0] if self._signals else 0
-        code, failure = outcome.decide(
-            codes, self._failures, number, is_elastic=self._job.is_elastic
-        )
+        code, failure = outcome.decide(codes, self._failures, number, is_elastic=self._has_leader)
         if failure is not None:
             if failure.lines:
                 self._note(f"{failure.host} has failed first, after these lines:")

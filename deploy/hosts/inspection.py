@@ -6,6 +6,7 @@ import hashlib
 import importlib.util
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
@@ -17,10 +18,13 @@ from gradsum.deploy.launch.addresses import LOOPBACK, leave_loopback
 from gradsum.deploy.launch.worker_environment import DEFAULT_MASTER_PORT
 from gradsum.errors import ConfigError
 from gradsum.proto.address import DEFAULT_PORT
+from gradsum.proto.transport.interfaces import list_interfaces
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.ports import can_listen, find_lasting_port
 
 _COUNT_GPUS: Final = "import torch; print(torch.accelerator.device_count())"
+
+_claims: Final[list[socket.socket]] = []  # open until this process exits
 
 
 def inspect_machine(request: Inspect) -> Facts:
@@ -35,9 +39,13 @@ def inspect_machine(request: Inspect) -> Facts:
             Keys(Path(request.keys), "worker" if request.folder else "server")
         except ConfigError as error:
             problems.append(f"{error.message}; copy the keys there, or omit --keys")
-    ports = map(_choose_port, (DEFAULT_MASTER_PORT, DEFAULT_PORT))
+    store_port = 0
+    coordinator_port = 0
+    if request.folder:
+        store_port = choose_port(DEFAULT_MASTER_PORT)
+        coordinator_port = choose_port(DEFAULT_PORT)
     digests = tuple(map(compute_digest, request.targets))
-    return Facts(_find_address(), next(ports), next(ports), digests, tuple(problems))
+    return Facts(_find_address(), store_port, coordinator_port, digests, tuple(problems))
 
 
 def _find_address() -> str:
@@ -47,12 +55,39 @@ def _find_address() -> str:
     """
     connection = os.environ.get("SSH_CONNECTION", "").split()
     arrived = connection[2] if len(connection) == 4 else LOOPBACK
-    return os.environ.get("GRADSUM_BIND") or leave_loopback(arrived)
+    return os.environ.get("GRADSUM_BIND") or leave_loopback(_leave_link(arrived))
 
 
-def _choose_port(usual: int) -> int:
+def _leave_link(address: str) -> str:
+    """Replace a link-local address, as from mDNS, whose zone has no meaning on other machines."""
+    _, has_zone, zone = address.partition("%")
+    if not has_zone:
+        return address
+    others = (each.address for each in list_interfaces("") if each.name == zone)
+    return next(others, LOOPBACK)
+
+
+def choose_port(usual: int) -> int:
     """Return the usual port if it is free, since a firewall is most likely to admit that."""
-    return usual if can_listen("", usual) else find_lasting_port()
+    if can_listen("", usual) and _claim(usual):
+        return usual
+    return find_lasting_port()
+
+
+def _claim(port: int) -> bool:
+    """Keep other jobs' runners from choosing a port, and return False if one has chosen it.
+
+    The launcher binds it only after it has imported torch. Like a port, an abstract name holds for
+    all users of a network namespace, and ends with its process.
+    """
+    claim = socket.socket(socket.AF_UNIX)
+    try:
+        claim.bind(f"\0gradsum-port-{port}")
+    except OSError:
+        claim.close()
+        return False
+    _claims.append(claim)
+    return True
 
 
 def compute_digest(target: Target) -> str:

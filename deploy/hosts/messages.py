@@ -39,6 +39,7 @@ class Target(NamedTuple):
     kind: str
     name: str
     may_differ: bool = False  # between machines
+    is_optional: bool = False  # all machines may lack it
 
 
 class Inspect(NamedTuple):
@@ -116,6 +117,10 @@ class Failed(NamedTuple):
     is_cause: bool
 
 
+class Leaderless(NamedTuple):
+    """A launcher's report that its command has joined no elastic job, so its success is its own."""
+
+
 class Exited(NamedTuple):
     """The launcher's exit code, as a shell gives it. None of its processes is left."""
 
@@ -129,7 +134,7 @@ class Beat(NamedTuple):
 _CODEC: Final = Codec(
     (
         *(Inspect, Facts, CountGpus, Gpus, Start, Terminate, Output),
-        *(Meeting, Met, Signaled, Failed, Exited, Beat),
+        *(Meeting, Met, Signaled, Failed, Leaderless, Exited, Beat),
     )
 )
 
