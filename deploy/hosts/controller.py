@@ -138,7 +138,8 @@ class Controller:
             self._take_turn()
 
     def _count_gpus(self) -> None:
-        if not self._job.counts_gpus:
+        """Count them for an elastic job. ``gradsum run`` imports torch, and counts its own."""
+        if not (self._job.is_elastic and self._job.uses_slots):
             return
         timeout = self._settings.start_timeout
         asked = [machine for machine in self._trainers if not machine.host.slots]

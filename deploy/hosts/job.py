@@ -15,7 +15,7 @@ from gradsum.settings.table import Settings
 
 
 class Node(NamedTuple):
-    """A training machine that has answered. ``ranks`` is 0 if the user's own options give them."""
+    """A training machine that has answered. ``ranks`` is 0 if its launcher finds them itself."""
 
     name: str
     address: str
@@ -32,7 +32,6 @@ class Job:
         command: "run" or "launch".
         words: The user's words after it, without the options of ``--hosts``.
         uses_slots: Whether slots give a machine's ranks, since those words do not.
-        counts_gpus: Whether its GPUs do so if it has no slots, and not a file of Accelerate.
     """
 
     command: str
@@ -44,7 +43,6 @@ class Job:
     variables: Mapping[str, str]
     settings: Settings
     uses_slots: bool
-    counts_gpus: bool
     is_verbose: bool
 
     @property

@@ -86,6 +86,8 @@ def run(
     words: Sequence[str], settings: Settings, variables: Mapping[str, str], verbose: bool
 ) -> int:
     """Run torchrun with the arguments ``words``, and add ``variables`` for all its processes."""
+    if get_reports().has_runner:  # the host's slots and the user's options follow, and replace it
+        words = [f"--nproc-per-node={max(agent.count_gpus(), 1)}", *words]
     workers = agent.count_workers(words)
     inherited = os.environ.keys() - worker_environment.clean(os.environ).keys() - {"GRADSUM_JOB"}
     os.environ.update(variables)

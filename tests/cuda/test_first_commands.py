@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from gradsum.proto.transport.ports import find_lasting_port
 from tests.support import ROOT
 from tests.support.launch import run
 
@@ -67,3 +68,20 @@ def test_the_script_of_make_gpu_passes(variables, tmp_path):
     assert found["tests"]["failed"] == []
     assert found["tests"]["skipped"] == ["test_a_table_on_a_device_keeps_its_gradient_sparse"]
     assert [each["ddp_backend"] for each in found["benchmarks"].values()] == ["nccl", "nccl"]
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks"),
+    [
+        ("run --hosts localhost", 2),
+        pytest.param("run --hosts localhost:1", 1, marks=pytest.mark.long),
+        pytest.param("launch --hosts localhost", 2, marks=pytest.mark.long),
+    ],
+)
+def test_a_host_without_slots_runs_a_rank_for_each_gpu(variables, words, ranks):
+    command = f"-m gradsum {words} --master-port {find_lasting_port()} --no-python".split()
+    script = ["printenv", "LOCAL_WORLD_SIZE"]
+    variables |= {"GRADSUM_CONNECT_TIMEOUT": "200", "TEST_FORKS": "0"}
+    done = run([sys.executable, *command, *script], DOCTOR_SECONDS, **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert [line.split()[-1] for line in done.stdout.splitlines()] == [str(ranks)] * ranks

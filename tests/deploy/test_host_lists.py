@@ -90,7 +90,7 @@ def test_each_machine_gets_the_users_words_without_the_values_of_variables():
 def test_a_file_of_accelerate_may_differ_and_gives_the_ranks(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     job = describe("run", "--hosts", "a,b:2", "--accelerate-config", "a.yaml", "train.py")
-    assert job.uses_slots and not job.counts_gpus
+    assert "--nproc-per-node" not in job.build_commands([NODES[0]._replace(ranks=0)])[0]
     digests = [compute_digest(job.targets[-1])]
     for rank in 0, 1:
         (tmp_path / "a.yaml").write_text(f"machine_rank: {rank}")

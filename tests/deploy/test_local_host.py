@@ -1,4 +1,4 @@
-"""``--hosts`` with this machine alone, which needs neither ssh nor root."""
+"""``--hosts`` with this machine alone, which needs no ssh."""
 
 import os
 import signal
@@ -8,8 +8,12 @@ from contextlib import closing
 import psutil
 import pytest
 
+from benchmarks.harness.errors import Unavailable
+from benchmarks.harness.namespaces import Namespace
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
+
+pytestmark = pytest.mark.netns
 
 # It takes its time after a signal, and a second one would kill it.
 SCRIPT = """
@@ -26,12 +30,33 @@ pathlib.Path("saved").touch()
 """
 
 
+class IsolatedProcesses(Processes):
+    """Runs commands in a network of their own, where no other test takes the usual ports."""
+
+    namespace: Namespace
+
+    def gradsum(self, *words):
+        command = [sys.executable, "-m", "gradsum", *words]
+        return self.spawn(self.namespace.command(command, self.folder), name="controller")
+
+
 @pytest.fixture
-def processes(tmp_path):
+def namespace():
+    try:
+        namespace = Namespace("localhost", sysfs=False)
+    except Unavailable as why:
+        pytest.skip(str(why))
+    with namespace:
+        yield namespace
+
+
+@pytest.fixture
+def processes(tmp_path, namespace):
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "tmp").mkdir()
     variables = {"TMPDIR": str(tmp_path / "tmp"), "GRADSUM_CONNECT_TIMEOUT": str(LIMIT)}
-    with closing(Processes(tmp_path, TEST_FORKS="0", **variables)) as processes:
+    with closing(IsolatedProcesses(tmp_path, TEST_FORKS="0", **variables)) as processes:
+        processes.namespace = namespace
         processes.logs_to_files = True
         yield processes
 

@@ -59,7 +59,6 @@ def describe_job(args: argparse.Namespace, settings: Settings) -> Job:
         variables=choose_forwarded(os.environ, args.env),
         settings=settings,
         uses_slots=ranks is None,
-        counts_gpus=ranks is None and not accelerate,
         is_verbose=args.verbose,
     )
 
