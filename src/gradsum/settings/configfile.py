@@ -34,6 +34,7 @@ _COMMAND_OPTIONS: Final[Mapping[str, str]] = {
         "launch": "standalone nproc_per_node max_restarts preload join nnodes node_rank "
         "master_addr master_port module no_python grace verbose relay_shards serve "
         "leave_exit_code finished_file saved_file unsaved_exit_code failover wait_for_leader",
+        "run": "hosts hostfile server_hosts env python accelerate_config",
         "server": "shards shard relay jobs",
         "table-server": "memory",
         "coordinator": "workers servers share journal once port_file "
