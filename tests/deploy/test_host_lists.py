@@ -74,7 +74,7 @@ def describe(*words):
     head, tail = entry_point._split(list(words))
     args = parse(head, tail)
     args.words = args.words or tail
-    return describe_job(args, load(vars(args), {}))
+    return describe_job(head, args, load(vars(args), {}))
 
 
 def test_each_machine_gets_the_users_words_without_the_values_of_variables():

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from gradsum.cli.arguments import list_own_words
 from gradsum.deploy.hosts import host_lists
 from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.job import Job
@@ -25,8 +26,8 @@ _SET_FOR_RUN: Final = ("nnodes", "node_rank", "standalone", "rdzv_endpoint", "lo
 _SET_FOR_LAUNCH: Final = ("nnodes", "node_rank", "standalone", "serve", "failover", "join")
 
 
-def describe_job(args: argparse.Namespace, settings: Settings) -> Job:
-    """Return the job of a parsed command line. Raise ConfigError if it cannot run on hosts."""
+def describe_job(typed: Sequence[str], args: argparse.Namespace, settings: Settings) -> Job:
+    """Return the job of a command line and its ``args``. Raise ConfigError if it cannot run."""
     if args.hosts is None:
         hosts = host_lists.read_file(args.hostfile)
     else:
@@ -34,7 +35,7 @@ def describe_job(args: argparse.Namespace, settings: Settings) -> Job:
     servers = _parse_servers(args.server_hosts)
     host_lists.require_distinct([*hosts, *servers])
     refuse_flags(settings, OF_ONE_MACHINE, "all machines of --hosts", "each machine as a variable")
-    own = tuple(_remove_own_flags(args.given))
+    own = tuple(_remove_own_flags(list_own_words(typed)))
     if args.command == "run":
         words = (*own, *args.words)
         ranks, targets = _read_torchrun(args.words)
