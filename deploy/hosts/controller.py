@@ -33,7 +33,7 @@ CHECK_TIMEOUT: Final = 12.0
 
 _TICK: Final = 0.1  # seconds
 _UNREACHABLE: Final = 3  # the exit code of a launcher that has reached no coordinator
-_PARTING_SIGNALS: Final = 3  # after which the controller no longer waits for the machines
+_MAX_SIGNALS: Final = 3  # after which the controller no longer waits for the machines
 
 
 class Controller:
@@ -234,7 +234,7 @@ class Controller:
             ending = signal.SIGTERM if number == signal.SIGHUP else number
             for machine in self._trainers:
                 machine.terminate(ending, is_repeated=self._forwarded > 1)
-                if self._forwarded >= _PARTING_SIGNALS:
+                if self._forwarded >= _MAX_SIGNALS:
                     machine.connection.close("was left")
 
     def _watch_silence(self) -> None:
@@ -290,7 +290,7 @@ class Controller:
     def _report_outcome(self) -> int:
         codes = {machine.host.name: machine.code or 0 for machine in self._trainers}
         number = self._signals[0] if self._signals else 0
-        code, failure = outcome.decide(codes, self._failures, number, is_elastic=self._has_leader)
+        code, failure = outcome.decide(codes, self._failures, number, has_leader=self._has_leader)
         if failure is not None:
             if failure.lines:
                 self._note(f"{failure.host} has failed first, after these lines:")

@@ -31,7 +31,7 @@ class Outcome(NamedTuple):
 
 
 def decide(
-    codes: dict[str, int], failures: Sequence[Failure], signal: int, *, is_elastic: bool
+    codes: dict[str, int], failures: Sequence[Failure], signal: int, *, has_leader: bool
 ) -> Outcome:
     """Return the outcome of a job whose launchers have all ended.
 
@@ -39,14 +39,14 @@ def decide(
         codes: The exit code of each training machine.
         failures: In the order in which they have arrived.
         signal: The first one that the user has sent, or 0.
-        is_elastic: Whether the job outlives machines. Its launchers then wait for the leader, so
-            any one's success is that of the job.
+        has_leader: Whether the launchers wait for the leader of an elastic job. Any one's success
+            is then that of the job.
     """
-    if not any(codes.values()) or (is_elastic and 0 in codes.values()):
+    if not any(codes.values()) or (has_leader and 0 in codes.values()):
         return Outcome(0)
     failures = [failure for failure in failures if codes[failure.host]]
     first = next((failure for failure in failures if failure.is_cause), None)
-    if signal and (first is None or is_elastic):
+    if signal and (first is None or has_leader):
         outcome = Outcome(128 + signal)
     else:
         first = first or failures[0]

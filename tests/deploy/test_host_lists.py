@@ -166,7 +166,7 @@ CAUSE, CONSEQUENCE = Failure("b", "", is_cause=True), Failure("a", "", is_cause=
 
 
 @pytest.mark.parametrize(
-    ("codes", "failures", "signal", "is_elastic", "expected"),
+    ("codes", "failures", "signal", "has_leader", "expected"),
     [
         ((0, 0), [], 2, False, (0, None)),
         ((1, 7), [CONSEQUENCE, CAUSE], 0, False, (7, CAUSE)),
@@ -179,6 +179,6 @@ CAUSE, CONSEQUENCE = Failure("b", "", is_cause=True), Failure("a", "", is_cause=
         ((143, 4), [CAUSE, CONSEQUENCE], 15, True, (143, None)),
     ],
 )
-def test_the_exit_code_is_the_jobs(codes, failures, signal, is_elastic, expected):
+def test_the_exit_code_is_the_jobs(codes, failures, signal, has_leader, expected):
     by_host = dict(zip("ab", codes, strict=True))
-    assert outcome.decide(by_host, failures, signal, is_elastic=is_elastic) == expected
+    assert outcome.decide(by_host, failures, signal, has_leader=has_leader) == expected
