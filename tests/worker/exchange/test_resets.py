@@ -128,6 +128,7 @@ def test_a_repeated_message_has_the_same_sealed_bytes(run, monkeypatch):
         box = peers.mailbox
         peers.session.barrier()
         with box._displace_reader():  # so that rank 2 reads nothing before the reset
+            peers.session.barrier()  # rank 2's reader could otherwise still take the first copy
             if peers.rank == 1:
                 marked.append(box._outboxes[FOREGROUND]._dialer.poller)
                 peers.send(2, "x", None, [bytes(100_000)])
