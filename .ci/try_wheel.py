@@ -21,7 +21,7 @@ LIMIT = 1200.0  # seconds for a command; the build shares a busy machine with my
 FILES = (
     "py.typed",
     "examples/digits.npz",
-    "scheduler/monitoring/page.html",
+    "scheduler/coordinator/status/page.html",
     "deploy/files/skypilot/task.yaml",
     "deploy/files/slurm/gradsum.sbatch",
     "deploy/files/grafana/dashboard.json",

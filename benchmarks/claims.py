@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from benchmarks.row import Claim, Comparison
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 
 
 def _time_link(jobs: Comparison, nbytes: float) -> float:

@@ -17,7 +17,7 @@ from benchmarks.predictions import (
     simulate_step,
 )
 from benchmarks.row import Comparison, Figure, Measure
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 
 LEAST_GAIN: Final = 1.02  # a share of a smaller predicted speedup would be noise
 UNTIMED: Final = 0.03  # the noise of bytes, losses and other figures that are not times

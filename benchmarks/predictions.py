@@ -12,8 +12,8 @@ from typing import Final
 
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing
-from gradsum.scheduler.estimator.link_bytes import Encoding
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.link_bytes import Encoding
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 from tests.scheduler.simulator.cluster import Cluster
 from tests.scheduler.simulator.costs import ProcessCosts, read_costs
 from tests.scheduler.simulator.fluid_model import fifo, optimum

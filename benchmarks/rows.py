@@ -14,7 +14,7 @@ from benchmarks.harness.spec import FrontEnd, Network, Spec, Tcp
 from benchmarks.measures import SPEEDUP, TIME, reduce_samples
 from benchmarks.row import Claim, Measure, Row
 from benchmarks.scale.rows import list_scale_rows
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 
 KIB: Final = 1 << 10
 MB: Final = 1_000_000

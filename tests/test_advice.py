@@ -18,7 +18,8 @@ from tests.support import ROOT
 FOREIGN = re.compile(
     r"--(override-backend|journal|workers|jobs|relay|standalone)|gradsum (launch|coordinator)"
 )
-MET_UNDER_RUN = """scheduler/changes/lost_relays.py worker/data_parallel/backend/stalls.py
+MET_UNDER_RUN = """scheduler/coordinator/changes/lost_relays.py
+    worker/data_parallel/backend/stalls.py
     worker/data_parallel/node_group.py worker/embeddings/creation.py worker/features/conflicts.py
     scheduler/coordinator/resync.py worker/steps/bypass.py
     src/gradsum/huggingface/trainer.py""".split()

@@ -33,10 +33,10 @@ from gradsum.proto.shm import memfd
 from gradsum.proto.transport import keys, liveness, sockets
 from gradsum.scheduler.coordinator import daemon, monitoring
 from gradsum.scheduler.coordinator.job_meter import SAMPLE_INTERVAL
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.admission import decode
-from gradsum.scheduler.members.events import Received
-from gradsum.scheduler.members.job_settings import config_of
+from gradsum.scheduler.coordinator.journal.file import JournalFile
+from gradsum.scheduler.coordinator.members.admission import decode
+from gradsum.scheduler.coordinator.members.events import Received
+from gradsum.scheduler.coordinator.members.job_settings import config_of
 from gradsum.settings.table import Settings
 from gradsum.system import open_files
 from gradsum.system.parent_death import end_with_parent

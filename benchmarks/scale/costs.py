@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from benchmarks.scale.machines import CORE_SECONDS, Machine
 from gradsum.deploy.launch.service import count_servers
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, payload_threads
 

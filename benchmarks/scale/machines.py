@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from gradsum.scheduler.estimator import rates
+from gradsum.deploy.plan.estimator import rates
 
 
 class Measured(float):

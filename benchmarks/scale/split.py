@@ -9,7 +9,7 @@ from typing import Final
 from benchmarks.scale import costs
 from benchmarks.scale.costs import BLOCK_BYTES, BLOCKS, SCALE, Cost
 from benchmarks.scale.machines import CORE_SECONDS, Machine
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 
 KINDS: Final = {"pipeline": "a pipeline", "experts": "experts"}
 

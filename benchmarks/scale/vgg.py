@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from benchmarks.scale import costs
 from benchmarks.scale.costs import Cost
 from benchmarks.scale.machines import CORE_SECONDS, Assumed, Machine, Reported
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 from gradsum.system.payload_threads import share_cores
 
 MACHINE_COUNT: Final = 4

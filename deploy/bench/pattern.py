@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from gradsum.scheduler.estimator.link_bytes import Encoding
+from gradsum.deploy.plan.estimator.link_bytes import Encoding
 
 MAX_RANKS: Final[Mapping[str, int]] = MappingProxyType({"fp32": 250, "fp16": 30, "bf16": 10})
 """Type of the sums -> the most ranks whose rounding errors stay well below one rank's numbers."""

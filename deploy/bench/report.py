@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from gradsum.scheduler.estimator.link_bytes import PRECISIONS
+from gradsum.deploy.plan.estimator.link_bytes import PRECISIONS
 
 TITLES: Final = {"gloo": "Gloo", "ddp": "DDP's buckets over Gloo"}
 _HEAD: Final = ("", "median", "p99", "goodput", "of link", "idle CPU", "own CPU", "faults")

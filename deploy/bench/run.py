@@ -21,9 +21,9 @@ from gradsum.deploy.bench.probe import probe
 from gradsum.deploy.bench.report import BenchConfig, report, table
 from gradsum.deploy.launch.logged_run import run_logged
 from gradsum.deploy.launch.temp_directory import scratch
+from gradsum.deploy.plan.estimator.link_bytes import PRECISIONS
 from gradsum.deploy.progress import Progress
 from gradsum.errors import UsageError
-from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 
 _MAX_MB: Final = 1_000_000
 _AGAINST: Final = {"gloo": ("--gloo",), "ddp": ("--ddp",), "both": ("--gloo", "--ddp")}

@@ -38,7 +38,7 @@ from gradsum.deploy.bench.contenders import FORMS, WIRES, Contender, GlooBuckets
 from gradsum.deploy.bench.pattern import find_conflict, get_itemsize
 from gradsum.deploy.bench.payload import Mismatch, Payload, shapes
 from gradsum.deploy.bench.report import BenchConfig, report, table
-from gradsum.scheduler.estimator.link_bytes import PRECISIONS
+from gradsum.deploy.plan.estimator.link_bytes import PRECISIONS
 from gradsum.worker.data_parallel.backend.override import suspend_override
 from gradsum.worker.public import api
 from gradsum.worker.session.global_session import default

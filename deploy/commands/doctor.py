@@ -41,7 +41,7 @@ from gradsum.proto.transport.ports import free_port, reachable
 from gradsum.proto.transport.slow_paths import find_slow_path, uses_native_aegis
 from gradsum.proto.transport.sockets import resolve
 from gradsum.ranges import format_bytes, format_ranges
-from gradsum.scheduler.monitoring.tcp_ceilings import Ceiling
+from gradsum.scheduler.links.tcp_ceilings import Ceiling
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files, tcp_limits
 from gradsum.worker.network.flows import choose_connections, count_nccl_sockets

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from gradsum.scheduler.monitoring.bottleneck import format_rate
-from gradsum.scheduler.monitoring.job_status import Job
+from gradsum.scheduler.coordinator.status.bottleneck import format_rate
+from gradsum.scheduler.coordinator.status.job_status import Job
 
 SLOW_MACHINES: Final = 3  # that get a line of their own
 

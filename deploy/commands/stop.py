@@ -13,7 +13,7 @@ from gradsum.deploy.commands.status import query_coordinator
 from gradsum.deploy.terminal_text import printable
 from gradsum.proto.control import StatusReply, StopJob, Stopped
 from gradsum.proto.transport.keys import keys_of
-from gradsum.scheduler.members.stop_notes import AT_ONCE, FOLLOW
+from gradsum.scheduler.coordinator.members.stop_notes import AT_ONCE, FOLLOW
 from gradsum.settings.table import Settings
 
 _REMINDER: Final = 30.0  # seconds after which a wait is mentioned again

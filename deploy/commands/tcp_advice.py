@@ -12,8 +12,8 @@ import psutil
 
 from gradsum.proto.address import Address
 from gradsum.ranges import format_bytes
-from gradsum.scheduler.monitoring.bottleneck import format_rate, format_trip
-from gradsum.scheduler.monitoring.tcp_ceilings import (
+from gradsum.scheduler.coordinator.status.bottleneck import format_rate, format_trip
+from gradsum.scheduler.links.tcp_ceilings import (
     RECEIVE_SHARE,
     SEND_SHARE,
     Ceiling,

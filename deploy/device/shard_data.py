@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gradsum.scheduler.monitoring.network_traffic import SHARDS_PLAIN
+from gradsum.scheduler.coordinator.status.network_traffic import SHARDS_PLAIN
 from gradsum.worker.session.global_session import default
 
 all_gather: Final = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)

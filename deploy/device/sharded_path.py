@@ -22,7 +22,7 @@ from gradsum.deploy.device.gpu_path import PathTrial, replace_attribute
 from gradsum.deploy.device.shard_data import ShardData, count_carried, draw_rows
 from gradsum.errors import GradsumError
 from gradsum.ranges import format_bytes
-from gradsum.scheduler.monitoring.network_traffic import SHARDS_SENT
+from gradsum.scheduler.coordinator.status.network_traffic import SHARDS_SENT
 from gradsum.worker.compat.streams import delay_stream
 from gradsum.worker.data_parallel.backend import creation, sharded_calls
 from gradsum.worker.data_parallel.sharded.levels import TwoLevels

@@ -11,7 +11,7 @@ from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.ranges import format_bytes
-from gradsum.scheduler.monitoring.job_status import Job, describe_hang, read_status
+from gradsum.scheduler.coordinator.status.job_status import Job, describe_hang, read_status
 from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.summary_notes import Topic, Verdict, read_notes, read_verdict, read_verification
 

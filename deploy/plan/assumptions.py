@@ -6,6 +6,12 @@ import argparse
 from collections.abc import Iterator
 from typing import Final
 
+from gradsum.deploy.plan.estimator.collective_times import (
+    REPLICATED,
+    SERVED,
+    takes_one_hop,
+)
+from gradsum.deploy.plan.estimator.link_bytes import PRECISIONS
 from gradsum.deploy.plan.inputs import (
     Inputs,
 )
@@ -15,12 +21,6 @@ from gradsum.deploy.plan.wording import (
     format_gb,
     format_seconds,
 )
-from gradsum.scheduler.estimator.collective_times import (
-    REPLICATED,
-    SERVED,
-    takes_one_hop,
-)
-from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 
 _INTERCONNECTS: Final = {"pcie": "PCIe", "nvlink": "NVLink", "measured": "as given"}
 _FAST_GBPS: Final = 25.0  # above which NCCL is reported not to fill a link

@@ -8,6 +8,18 @@ from typing import Final
 
 from gradsum.deploy.plan.assumptions import list_assumptions
 from gradsum.deploy.plan.doubts import list_missing_measurements, question_times
+from gradsum.deploy.plan.estimator.collective_times import (
+    SERVED,
+    divide_gradients,
+    find_cached_share,
+)
+from gradsum.deploy.plan.estimator.step_times import (
+    Step,
+    estimate_gradsum,
+    estimate_nccl,
+    list_zero2_steps,
+)
+from gradsum.deploy.plan.estimator.topology import LinkLoad
 from gradsum.deploy.plan.inputs import (
     MAX_PCIE_RATE,
     Inputs,
@@ -18,18 +30,6 @@ from gradsum.deploy.plan.servers import MIN_GAIN, ServerAdvice, advise_servers
 from gradsum.deploy.plan.wording import (
     format_exact_size,
 )
-from gradsum.scheduler.estimator.collective_times import (
-    SERVED,
-    divide_gradients,
-    find_cached_share,
-)
-from gradsum.scheduler.estimator.step_times import (
-    Step,
-    estimate_gradsum,
-    estimate_nccl,
-    list_zero2_steps,
-)
-from gradsum.scheduler.estimator.topology import LinkLoad
 
 MIN_SPEEDUP: Final = 1.1
 """The least speedup for which the plan recommends gradsum. A smaller one is within its error."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from gradsum.deploy.plan.estimator.collective_times import REPLICATED, SERVED
 from gradsum.deploy.plan.network import has_servers
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.collective_times import REPLICATED, SERVED
 
 _SERVER_FLAGS: Final = ("--servers", "--spare-gbps", "--plot")
 _NETWORK_FLAGS: Final = (*_SERVER_FLAGS, "--nccl-step-ms", "--nccl-gbps")

@@ -7,9 +7,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from gradsum.deploy.plan.estimator.step_times import (
+    estimate_gradsum,
+    estimate_nccl,
+    list_zero2_steps,
+)
 from gradsum.deploy.plan.inputs import Inputs
 from gradsum.deploy.plan.network import has_servers
-from gradsum.scheduler.estimator.step_times import estimate_gradsum, estimate_nccl, list_zero2_steps
 
 MEASUREMENTS: Final = {
     "--step-ms": "time a step on one machine, and pass --step-ms",

@@ -9,12 +9,12 @@ from typing import Final
 
 from gradsum.deploy.launch.service import count_servers
 from gradsum.deploy.plan import options as defaults
+from gradsum.deploy.plan.estimator.collective_times import Machines, Threads, Training
+from gradsum.deploy.plan.estimator.link_bytes import Encoding
+from gradsum.deploy.plan.estimator.step_times import find_compute, time_one_machine
 from gradsum.deploy.plan.models import Model, read_model
 from gradsum.deploy.plan.network import read_network
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.collective_times import Machines, Threads, Training
-from gradsum.scheduler.estimator.link_bytes import Encoding
-from gradsum.scheduler.estimator.step_times import find_compute, time_one_machine
 from gradsum.system.payload_threads import share_cores
 
 GIB: Final = 1 << 30

@@ -6,9 +6,9 @@ import argparse
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from gradsum.deploy.plan.estimator.topology import Network, Site
 from gradsum.deploy.plan.options import DEFAULT_GBPS
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.topology import Network, Site
 
 _MIN_GBPS: Final = 0.001
 _MAX_GBPS: Final = 10_000.0

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any, Final
 
 from gradsum.deploy.plan import quantities
+from gradsum.deploy.plan.estimator.collective_times import STRATEGIES
+from gradsum.deploy.plan.estimator.link_bytes import COMPRESSIONS, PRECISIONS
 from gradsum.deploy.plan.models import MODELS
-from gradsum.scheduler.estimator.collective_times import STRATEGIES
-from gradsum.scheduler.estimator.link_bytes import COMPRESSIONS, PRECISIONS
 from gradsum.system.paths import typed
 
 # The default machines resemble two of AWS's g5.12xlarge.

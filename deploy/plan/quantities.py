@@ -8,8 +8,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from gradsum.scheduler.estimator.collective_times import STRATEGIES
-from gradsum.scheduler.estimator.link_bytes import PRECISIONS
+from gradsum.deploy.plan.estimator.collective_times import STRATEGIES
+from gradsum.deploy.plan.estimator.link_bytes import PRECISIONS
 from gradsum.settings.values import size, split_list
 
 MIN_PARAMETERS: Final = 10**5

@@ -8,6 +8,10 @@ from itertools import groupby
 
 from gradsum.deploy.plan.advice import advise
 from gradsum.deploy.plan.comparison import Comparison, Links, Variant
+from gradsum.deploy.plan.estimator.collective_times import (
+    STRATEGIES,
+)
+from gradsum.deploy.plan.estimator.topology import LinkLoad
 from gradsum.deploy.plan.inputs import (
     CACHE_FRACTION,
     GIB,
@@ -26,10 +30,6 @@ from gradsum.deploy.plan.wording import (
     pluralize,
     wrap,
 )
-from gradsum.scheduler.estimator.collective_times import (
-    STRATEGIES,
-)
-from gradsum.scheduler.estimator.topology import LinkLoad
 
 
 def describe(found: Comparison) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from gradsum.deploy.plan.comparison import Comparison
+from gradsum.deploy.plan.estimator.collective_times import takes_one_hop
 from gradsum.deploy.plan.inputs import (
     Inputs,
 )
@@ -18,7 +19,6 @@ from gradsum.deploy.plan.wording import (
     pluralize,
     wrap,
 )
-from gradsum.scheduler.estimator.collective_times import takes_one_hop
 
 
 def describe_servers(found: Comparison, servers: ServerAdvice) -> Iterator[str]:

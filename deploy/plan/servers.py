@@ -8,10 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from gradsum.deploy.plan.inputs import Inputs
-from gradsum.deploy.plan.network import Offer
-from gradsum.deploy.plan.quantities import MAX_MACHINES
-from gradsum.scheduler.estimator.collective_times import (
+from gradsum.deploy.plan.estimator.collective_times import (
     Busy,
     Machines,
     SpareMachine,
@@ -20,8 +17,11 @@ from gradsum.scheduler.estimator.collective_times import (
     time_spare,
     time_sum,
 )
-from gradsum.scheduler.estimator.step_times import Step, bound_crossing, estimate_gradsum
-from gradsum.scheduler.estimator.topology import time_link
+from gradsum.deploy.plan.estimator.step_times import Step, bound_crossing, estimate_gradsum
+from gradsum.deploy.plan.estimator.topology import time_link
+from gradsum.deploy.plan.inputs import Inputs
+from gradsum.deploy.plan.network import Offer
+from gradsum.deploy.plan.quantities import MAX_MACHINES
 from gradsum.system.payload_threads import share_cores
 
 TOLERANCE: Final = 1.02

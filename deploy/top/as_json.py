@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gradsum.deploy.top.member_status import read_state
-from gradsum.scheduler.monitoring.job_status import (
+from gradsum.scheduler.coordinator.status.job_status import (
     JobRow,
     JobStatus,
     MemberStatus,

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.terminal_text import printable
 from gradsum.ranges import named
-from gradsum.scheduler.monitoring.job_status import (
+from gradsum.scheduler.coordinator.status.job_status import (
     JobRow,
     JobStatus,
     MemberStatus,

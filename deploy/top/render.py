@@ -12,7 +12,7 @@ from gradsum.deploy.commands.shares import describe_slow_link, describe_slow_mac
 from gradsum.deploy.commands.status import describe_waits, summarize_pool
 from gradsum.deploy.terminal_text import Line, Span, columns, format_count, pad, printable
 from gradsum.deploy.top.member_status import daemons, jobs, notes, pool, table_servers
-from gradsum.scheduler.monitoring.job_status import (
+from gradsum.scheduler.coordinator.status.job_status import (
     GONE,
     JobRow,
     JobStatus,

@@ -24,7 +24,7 @@ from gradsum.deploy.top.screen import Screen, size
 from gradsum.errors import GradsumError, Unreachable, UsageError
 from gradsum.proto.transport.keys import keys_of
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
-from gradsum.scheduler.monitoring.job_status import JobStatus, read_status
+from gradsum.scheduler.coordinator.status.job_status import JobStatus, read_status
 from gradsum.settings.table import Settings
 
 LATE: Final = 2.0

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from gradsum.scheduler.members.member import SERVER, Member, MemberState
-from gradsum.scheduler.monitoring.bottleneck import Bottleneck, ShardUsage, Usage, classify
-from gradsum.scheduler.monitoring.network_traffic import (
+from gradsum.scheduler.coordinator.members.member import SERVER, Member, MemberState
+from gradsum.scheduler.coordinator.status.bottleneck import Bottleneck, ShardUsage, Usage, classify
+from gradsum.scheduler.coordinator.status.network_traffic import (
     HOPS_BUSY,
     HOPS_SENDING,
     HOPS_SENT,
@@ -17,10 +17,14 @@ from gradsum.scheduler.monitoring.network_traffic import (
     SHARDS_SENT,
     SHARDS_WAITED,
 )
-from gradsum.scheduler.monitoring.progress import BYPASSED, FORWARDED
-from gradsum.scheduler.monitoring.slow_link import SlowLink, describe_equal_links, find_slow_link
-from gradsum.scheduler.monitoring.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
-from gradsum.scheduler.transfer.link_report import LinkReport
+from gradsum.scheduler.coordinator.status.progress import BYPASSED, FORWARDED
+from gradsum.scheduler.coordinator.status.slow_link import (
+    SlowLink,
+    describe_equal_links,
+    find_slow_link,
+)
+from gradsum.scheduler.links.link_report import LinkReport
+from gradsum.scheduler.links.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
 from gradsum.scheduler.transfer.savings import read_ratio
 
 WINDOW: Final = 10.0  # seconds that are measured; longer where MIN_STEPS take longer

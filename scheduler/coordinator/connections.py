@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from gradsum.proto.control import Heartbeat, Hello
-from gradsum.scheduler.members.events import Disconnected, Event, Received
+from gradsum.scheduler.coordinator.members.events import Disconnected, Event, Received
 
 MAX_MISSED: Final = 3  # heartbeats or Hellos for each other connection, while the main one has none
 

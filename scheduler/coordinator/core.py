@@ -38,7 +38,7 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import FetchPlan, PlanAck, Replan
-from gradsum.scheduler.changes.layout_check import LayoutCheck
+from gradsum.scheduler.coordinator.changes.layout_check import LayoutCheck
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous, LauncherDirectory
 from gradsum.scheduler.coordinator.failure_detector import FailureDetector
@@ -47,12 +47,9 @@ from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
 from gradsum.scheduler.coordinator.journal_diff import JournalDiff, journal_error
 from gradsum.scheduler.coordinator.loans import Loans
-from gradsum.scheduler.coordinator.orderly_stop import build_signal_error, has_unsaved_steps
-from gradsum.scheduler.coordinator.resync import Resync
-from gradsum.scheduler.coordinator.status import DETAILED, describe
-from gradsum.scheduler.members.admission import refuse_protocol
-from gradsum.scheduler.members.durable_state import DurableState, Named
-from gradsum.scheduler.members.events import (
+from gradsum.scheduler.coordinator.members.admission import refuse_protocol
+from gradsum.scheduler.coordinator.members.durable_state import DurableState, Named
+from gradsum.scheduler.coordinator.members.events import (
     Action,
     Closing,
     ConnectionsRefused,
@@ -66,19 +63,27 @@ from gradsum.scheduler.members.events import (
     Tick,
     WriteRecord,
 )
-from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import WORKER, Member, MemberState
-from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
-from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.own_settings import OwnSettings
-from gradsum.scheduler.members.owned_daemons import OwnedDaemons
-from gradsum.scheduler.members.preemption import CLOSING
-from gradsum.scheduler.members.rendezvous import Rendezvous
-from gradsum.scheduler.members.server_shards import ServerShards
-from gradsum.scheduler.members.silent_job import ReclaimedWorkers
-from gradsum.scheduler.members.spare_servers import explain_eviction
-from gradsum.scheduler.members.stop_notes import AT_ONCE, FOLLOW, STOP_ORDER, decode_order
+from gradsum.scheduler.coordinator.members.gather import failed
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import WORKER, Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import SMALL_JOB_WORKERS, Membership
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.own_settings import OwnSettings
+from gradsum.scheduler.coordinator.members.owned_daemons import OwnedDaemons
+from gradsum.scheduler.coordinator.members.preemption import CLOSING
+from gradsum.scheduler.coordinator.members.rendezvous import Rendezvous
+from gradsum.scheduler.coordinator.members.server_shards import ServerShards
+from gradsum.scheduler.coordinator.members.silent_job import ReclaimedWorkers
+from gradsum.scheduler.coordinator.members.spare_servers import explain_eviction
+from gradsum.scheduler.coordinator.members.stop_notes import (
+    AT_ONCE,
+    FOLLOW,
+    STOP_ORDER,
+    decode_order,
+)
+from gradsum.scheduler.coordinator.orderly_stop import build_signal_error, has_unsaved_steps
+from gradsum.scheduler.coordinator.resync import Resync
+from gradsum.scheduler.coordinator.snapshots import DETAILED, describe
 
 DUMP_INTERVAL: Final = 5.0
 """Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""

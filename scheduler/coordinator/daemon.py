@@ -81,6 +81,13 @@ from gradsum.scheduler.coordinator.jobs.hosted_job import (
 from gradsum.scheduler.coordinator.jobs.rate_limits import ConnectionLimits
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
+from gradsum.scheduler.coordinator.journal.default import (
+    DefaultJournals,
+    find_folder,
+    warn_no_journal,
+)
+from gradsum.scheduler.coordinator.journal.file import JournalFile, JournalFiles
+from gradsum.scheduler.coordinator.journal.health import JournalHealth
 from gradsum.scheduler.coordinator.journaled_core import (
     JournaledCore,
     read_coordinator_id,
@@ -88,14 +95,8 @@ from gradsum.scheduler.coordinator.journaled_core import (
 )
 from gradsum.scheduler.coordinator.key_rules import check_key
 from gradsum.scheduler.coordinator.meetings import Meetings
-from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
-from gradsum.scheduler.coordinator.own_status import OwnStatus
-from gradsum.scheduler.coordinator.service_commands import describe_commands, format_command
-from gradsum.scheduler.journal.default import DefaultJournals, find_folder, warn_no_journal
-from gradsum.scheduler.journal.file import JournalFile, JournalFiles
-from gradsum.scheduler.journal.health import JournalHealth
-from gradsum.scheduler.members.admission import decode
-from gradsum.scheduler.members.events import (
+from gradsum.scheduler.coordinator.members.admission import decode
+from gradsum.scheduler.coordinator.members.events import (
     Action,
     Closing,
     ConnectionsRefused,
@@ -109,9 +110,12 @@ from gradsum.scheduler.members.events import (
     Stop,
     Tick,
 )
-from gradsum.scheduler.members.job_settings import Config, config_of
-from gradsum.scheduler.members.member import ROLES
-from gradsum.scheduler.members.silent_job import RECLAIM_AFTER
+from gradsum.scheduler.coordinator.members.job_settings import Config, config_of
+from gradsum.scheduler.coordinator.members.member import ROLES
+from gradsum.scheduler.coordinator.members.silent_job import RECLAIM_AFTER
+from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
+from gradsum.scheduler.coordinator.own_status import OwnStatus
+from gradsum.scheduler.coordinator.service_commands import describe_commands, format_command
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.settings.table import Settings

@@ -16,7 +16,7 @@ from typing import Final
 
 from gradsum.proto.control import OUTCOMES, Ending, EndingReply, EndingReport, Hello
 from gradsum.proto.key_ids import may_join
-from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
+from gradsum.scheduler.coordinator.members.member import PARTICIPATING, Member, MemberState
 
 MAX_LAUNCHERS: Final = 4096
 LIFETIME: Final = 3600.0  # seconds for which a silent launcher may return for its outcome

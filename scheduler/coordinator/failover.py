@@ -27,12 +27,12 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.limits import MAX_LISTED
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import PARTICIPATING, WORKER, Member
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.minimum import list_whole_nodes
-from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import PARTICIPATING, WORKER, Member
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.minimum import list_whole_nodes
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.rendezvous import Rendezvous
 from gradsum.system.run_notes import NO_PROGRESS
 
 MAX_LAUNCHERS: Final = 4096  # that are alive at once

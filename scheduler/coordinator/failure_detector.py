@@ -22,33 +22,33 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
-from gradsum.scheduler.members.closed_machines import (
+from gradsum.scheduler.coordinator.members.closed_machines import (
     ClosedServer,
     ClosedServerWatch,
     find_closed_servers,
     find_untried,
     has_no_open_server,
 )
-from gradsum.scheduler.members.cut_off import CutOffWatch
-from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.hangs import Hang, find_hang
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.leases import Leases
-from gradsum.scheduler.members.left_out_servers import LeftOutServers
-from gradsum.scheduler.members.member import Member
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.nodes import find_hung_workers, find_stuck_newcomers
-from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import (
+from gradsum.scheduler.coordinator.members.cut_off import CutOffWatch
+from gradsum.scheduler.coordinator.members.gather import failed
+from gradsum.scheduler.coordinator.members.hangs import Hang, find_hang
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.leases import Leases
+from gradsum.scheduler.coordinator.members.left_out_servers import LeftOutServers
+from gradsum.scheduler.coordinator.members.member import Member
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.nodes import find_hung_workers, find_stuck_newcomers
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.reachability import (
     OPEN_PORTS,
     Partition,
     find_partitions,
     format_hosts,
 )
-from gradsum.scheduler.members.silent_job import SilentJob
-from gradsum.scheduler.members.sites import REACH_HINT, find_site_partitions
-from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
-from gradsum.scheduler.members.waits import extend_timeout
+from gradsum.scheduler.coordinator.members.silent_job import SilentJob
+from gradsum.scheduler.coordinator.members.sites import REACH_HINT, find_site_partitions
+from gradsum.scheduler.coordinator.members.spare_servers import SpareServers, explain_eviction
+from gradsum.scheduler.coordinator.members.waits import extend_timeout
 
 OUTAGE_FACTOR: Final = 4  # times the usual time to reconnect, after all connections have closed
 TIMER_SLACK: Final = 0.05  # seconds by which a check of an idle coordinator may be late

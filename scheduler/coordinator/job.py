@@ -27,24 +27,31 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.limits import MAX_WAIT_NAME
 from gradsum.proto.plans import IMMEDIATE, AtFence, Consumed, FenceAck, PlanMessage, Replan
-from gradsum.scheduler.changes.hook_reports import HookReports
-from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
-from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
-from gradsum.scheduler.changes.share_controller import ShareController
-from gradsum.scheduler.changes.slowest_link import SlowestLink
+from gradsum.scheduler.coordinator.changes.hook_reports import HookReports
+from gradsum.scheduler.coordinator.changes.reconfiguration import Reconfiguration, admission_error
+from gradsum.scheduler.coordinator.changes.registry import (
+    Registry,
+    Rejected,
+    pages,
+    relay_room,
+    room,
+)
+from gradsum.scheduler.coordinator.changes.share_controller import ShareController
+from gradsum.scheduler.coordinator.changes.slowest_link import SlowestLink
 from gradsum.scheduler.coordinator.drift import DriftDetector
+from gradsum.scheduler.coordinator.members import reopening
+from gradsum.scheduler.coordinator.members.durable_state import DurableState, Named
+from gradsum.scheduler.coordinator.members.gather import Gathers, Joins, failed
+from gradsum.scheduler.coordinator.members.hang_watch import HangWatch
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import PARTICIPATING, Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.preemption import StrandedSaves
+from gradsum.scheduler.coordinator.members.reply_cache import ReplyCache
+from gradsum.scheduler.coordinator.members.stop_notes import SAVE_STATUS
 from gradsum.scheduler.coordinator.receipts import Receipts
-from gradsum.scheduler.members import reopening, survey_query
-from gradsum.scheduler.members.durable_state import DurableState, Named
-from gradsum.scheduler.members.gather import Gathers, Joins, failed
-from gradsum.scheduler.members.hang_watch import HangWatch
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.preemption import StrandedSaves
-from gradsum.scheduler.members.reply_cache import ReplyCache
-from gradsum.scheduler.members.stop_notes import SAVE_STATUS
+from gradsum.scheduler.links import survey_query
 from gradsum.scheduler.plan.running_values import FINDING, NOTICE, RECEIPT
 
 

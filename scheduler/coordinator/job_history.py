@@ -10,12 +10,12 @@ from typing import Any, Final, NamedTuple
 from gradsum.proto.job_description import JobDescription
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
 from gradsum.scheduler.coordinator.job_meter import JobMeter
-from gradsum.scheduler.members.events import JobOutcome
-from gradsum.scheduler.members.member import PARTICIPATING, Member
-from gradsum.scheduler.monitoring.bottleneck import Bottleneck
-from gradsum.scheduler.monitoring.counters import is_amount
-from gradsum.scheduler.monitoring.job_status import Job
-from gradsum.scheduler.monitoring.progress import RUNNING_FOR
+from gradsum.scheduler.coordinator.members.events import JobOutcome
+from gradsum.scheduler.coordinator.members.member import PARTICIPATING, Member
+from gradsum.scheduler.coordinator.status.bottleneck import Bottleneck
+from gradsum.scheduler.coordinator.status.counters import is_amount
+from gradsum.scheduler.coordinator.status.job_status import Job
+from gradsum.scheduler.coordinator.status.progress import RUNNING_FOR
 
 OUTCOMES: Final = ("done", "failed", "stopped")
 MAX_EVENTS: Final = 200  # latest events that are kept, for the service and for each running job

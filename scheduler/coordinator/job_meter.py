@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 from gradsum.proto.codec import pack
 from gradsum.proto.limits import MAX_CONTROL
-from gradsum.scheduler.coordinator.status import DETAILED
-from gradsum.scheduler.members.member import Member, MemberState
-from gradsum.scheduler.monitoring.job_status import JobStatus, Rates
-from gradsum.scheduler.monitoring.rates import RateWindow, add_rates
+from gradsum.scheduler.coordinator.members.member import Member, MemberState
+from gradsum.scheduler.coordinator.snapshots import DETAILED
+from gradsum.scheduler.coordinator.status.job_status import JobStatus, Rates
+from gradsum.scheduler.coordinator.status.rates import RateWindow, add_rates
 
 SAMPLE_INTERVAL: Final = 1.0  # seconds
 MAX_POINTS: Final = 300

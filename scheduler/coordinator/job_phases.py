@@ -17,23 +17,27 @@ from gradsum.errors import ConfigError, PeerLost
 from gradsum.proto.control import Dump, Failed, JobEnd, Left, Restarting, Stopped
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.changes.rollout import Rollout, first_plan, fit_first_slices
-from gradsum.scheduler.changes.share_controller import START, ShareController
+from gradsum.scheduler.coordinator.changes.rollout import Rollout, first_plan, fit_first_slices
+from gradsum.scheduler.coordinator.changes.share_controller import START, ShareController
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous
 from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.members.durable_state import DurableState
+from gradsum.scheduler.coordinator.members.events import JobOutcome, JobOver
+from gradsum.scheduler.coordinator.members.gather import failed
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.machine_loss import MachineLoss
+from gradsum.scheduler.coordinator.members.member import PARTICIPATING, Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.reachability import EXPIRED
+from gradsum.scheduler.coordinator.members.rendezvous import Rendezvous
+from gradsum.scheduler.coordinator.members.sites import (
+    NAMES_HINT,
+    find_name_conflict,
+    list_site_members,
+)
+from gradsum.scheduler.coordinator.members.stop_notes import StopOrder
 from gradsum.scheduler.coordinator.orderly_stop import OrderlyStop, has_unsaved_steps
-from gradsum.scheduler.members.durable_state import DurableState
-from gradsum.scheduler.members.events import JobOutcome, JobOver
-from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.machine_loss import MachineLoss
-from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import EXPIRED
-from gradsum.scheduler.members.rendezvous import Rendezvous
-from gradsum.scheduler.members.sites import NAMES_HINT, find_name_conflict, list_site_members
-from gradsum.scheduler.members.stop_notes import StopOrder
 
 INTERRUPTED: Final = "its last workers were interrupted or preempted"
 RESTARTED: Final = "its launcher restarts the workers, since a machine has arrived"

@@ -18,7 +18,7 @@ from gradsum.proto.control import JobEnd
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
-from gradsum.scheduler.members.durable_state import (
+from gradsum.scheduler.coordinator.members.durable_state import (
     Answer,
     DurableState,
     Equal,
@@ -27,8 +27,8 @@ from gradsum.scheduler.members.durable_state import (
     Seat,
     Taught,
 )
-from gradsum.scheduler.members.member import WORKER, Member, MemberState
-from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.coordinator.members.member import WORKER, Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership
 from gradsum.scheduler.plan.table import parse_spec
 
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from gradsum.errors import ConfigError
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.durable_state import DurableState, Service
-from gradsum.scheduler.members.events import Action, Event, JournalStatus, WriteRecord
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.journal.file import JournalFile
+from gradsum.scheduler.coordinator.members.durable_state import DurableState, Service
+from gradsum.scheduler.coordinator.members.events import Action, Event, JournalStatus, WriteRecord
+from gradsum.scheduler.coordinator.members.job_settings import Config
 
 
 def require_same_size(durable: DurableState, config: Config) -> None:

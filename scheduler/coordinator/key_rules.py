@@ -5,8 +5,8 @@ from __future__ import annotations
 from gradsum.errors import ProtocolError
 from gradsum.proto.control import Hello, LauncherReport, Refusal
 from gradsum.proto.key_ids import may_join, read_role
-from gradsum.scheduler.members.admission import refuse_key, require_role
-from gradsum.scheduler.members.member import WORKER
+from gradsum.scheduler.coordinator.members.admission import refuse_key, require_role
+from gradsum.scheduler.coordinator.members.member import WORKER
 
 
 def check_key(message: object, key: str, *, several: bool, owner: str) -> Refusal | None:

@@ -17,15 +17,15 @@ from typing import Final
 
 from gradsum.errors import PeerLost
 from gradsum.proto.control import SETTLED, JobEnd, Register
-from gradsum.scheduler.changes.next_plan import frozen_reason
-from gradsum.scheduler.changes.registry import room
+from gradsum.scheduler.coordinator.changes.next_plan import frozen_reason
+from gradsum.scheduler.coordinator.changes.registry import room
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership, group_shards
+from gradsum.scheduler.coordinator.members.outbox import Outbox
 from gradsum.scheduler.coordinator.resync import Resync
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import Member, MemberState
-from gradsum.scheduler.members.membership import Membership, group_shards
-from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import parse_spec
 

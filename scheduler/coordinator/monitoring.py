@@ -23,8 +23,10 @@ from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_status import summary
+from gradsum.scheduler.coordinator.journal.health import JournalHealth
+from gradsum.scheduler.coordinator.members.events import JobOutcome
 from gradsum.scheduler.coordinator.server_pool import ServerProcess, describe_pool
-from gradsum.scheduler.coordinator.status import (
+from gradsum.scheduler.coordinator.snapshots import (
     DETAILED,
     TensorList,
     find_hang,
@@ -32,12 +34,10 @@ from gradsum.scheduler.coordinator.status import (
     identify,
     list_stalls,
 )
+from gradsum.scheduler.coordinator.status import answers
+from gradsum.scheduler.coordinator.status.job_status import Job, JobRow, JobStatus, describe_hang
+from gradsum.scheduler.coordinator.status.rates import RateWindow
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.journal.health import JournalHealth
-from gradsum.scheduler.members.events import JobOutcome
-from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.job_status import Job, JobRow, JobStatus, describe_hang
-from gradsum.scheduler.monitoring.rates import RateWindow
 
 MAX_DETAILED_MEMBERS: Final = 1000  # maximum members for which all counters are included
 TABLE_COUNTERS: Final = ("rows_fetched", "rows_updated", "bytes_received", "bytes_sent")

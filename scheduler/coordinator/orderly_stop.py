@@ -15,15 +15,15 @@ from typing import Any, Final
 
 from gradsum.errors import GradsumError, PeerLost, Refused, Unreachable
 from gradsum.proto.control import Failed, StatusReply, Waiting
-from gradsum.scheduler.changes.fence import Change
-from gradsum.scheduler.changes.next_plan import frozen_reason
+from gradsum.scheduler.coordinator.changes.fence import Change
+from gradsum.scheduler.coordinator.changes.next_plan import frozen_reason
 from gradsum.scheduler.coordinator.job import RunningJob
-from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.stop_notes import (
+from gradsum.scheduler.coordinator.members.gather import failed
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import PARTICIPATING, Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.stop_notes import (
     SAVE_STATUS,
     STOP_ORDER,
     STOPPED,

@@ -11,7 +11,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from gradsum.proto import control, plans
-from gradsum.scheduler.members.events import Action, Disconnected, Event, Log, Received, Send
+from gradsum.scheduler.coordinator.members.events import (
+    Action,
+    Disconnected,
+    Event,
+    Log,
+    Received,
+    Send,
+)
 from gradsum.tracing.flight import Seen
 
 if TYPE_CHECKING:

@@ -15,13 +15,13 @@ from typing import Any
 from gradsum.errors import ProtocolError
 from gradsum.proto.control import Abort, Heartbeat, HeartbeatReply, Leave, Left, Refusal
 from gradsum.proto.plans import AtFence, Consumed, FenceAck, FetchPlan, Go, PlanMessage
-from gradsum.scheduler.changes.registry import pages
+from gradsum.scheduler.coordinator.changes.registry import pages
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
-from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.member import Member, MemberState
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.coordinator.members.gather import failed
+from gradsum.scheduler.coordinator.members.member import Member, MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.outbox import Outbox
 
 
 class Resync:

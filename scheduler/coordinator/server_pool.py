@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from gradsum.proto.control import Hello
 from gradsum.proto.releases import read_member_release
 from gradsum.scheduler.coordinator.jobs.waiting_room import HELLO_TIMEOUT, WaitingProcess
-from gradsum.scheduler.members.member import Member
+from gradsum.scheduler.coordinator.members.member import Member
 
 STATES: Final = ("serving", "idle", "draining", "silent")
 MAX_LISTED: Final = 256  # servers that are listed, since a status reply has at most 1 MiB

@@ -22,8 +22,8 @@ from gradsum.proto.control import (
     TableServers,
 )
 from gradsum.proto.releases import UNKNOWN, read_table_server_release
-from gradsum.scheduler.members.admission import refuse_protocol
-from gradsum.scheduler.members.events import (
+from gradsum.scheduler.coordinator.members.admission import refuse_protocol
+from gradsum.scheduler.coordinator.members.events import (
     Action,
     Disconnected,
     Event,

@@ -32,6 +32,9 @@ DENSE: Final = 8
 """A compressed slice may expand to at most this many times the slice size in float32, since its sum
 can be much larger than a push. For the same reason, such slices are balanced within each unit."""
 
+MAX_SLICES: Final = 1 << 20
+"""Maximum slices per job. Setting up state for more would take longer than a lease."""
+
 MAX_LISTED: Final = 1024
 """The slices of a layout that are assigned one by one, apart from the short last one of a unit."""
 

@@ -10,7 +10,7 @@ from typing import Final
 from gradsum.errors import ProtocolError
 from gradsum.proto import data
 from gradsum.proto.data import Frame, Header
-from gradsum.scheduler.transfer.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT
+from gradsum.scheduler.links.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT
 
 BUSY_INTERVAL: Final = 0.02  # seconds between two readings of the busy time
 

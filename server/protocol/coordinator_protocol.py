@@ -22,7 +22,7 @@ from gradsum.errors import Refused
 from gradsum.proto import control, plans
 from gradsum.proto.member_protocol import MISSED_HEARTBEATS, WORKER_SILENCE, MemberProtocol
 from gradsum.repeated_warning import Reminder
-from gradsum.scheduler.members.reachability import LEFT_OUT, UNREACHED
+from gradsum.scheduler.coordinator.members.reachability import LEFT_OUT, UNREACHED
 from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec

@@ -12,8 +12,8 @@ from gradsum.deploy.top.render import Viewport, render
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.control import Heartbeat
 from gradsum.scheduler.coordinator.job_meter import JobMeter
-from gradsum.scheduler.members.member import Member, MemberState
-from gradsum.scheduler.monitoring.job_status import JobStatus, read_status
+from gradsum.scheduler.coordinator.members.member import Member, MemberState
+from gradsum.scheduler.coordinator.status.job_status import JobStatus, read_status
 from tests.scheduler.driver import hello
 
 MIB = 1 << 20

@@ -25,13 +25,13 @@ from gradsum.proto.control import (
 from gradsum.proto.hang_reports import PLACE
 from gradsum.proto.job_description import JobDescription
 from gradsum.proto.limits import MAX_CONTROL
+from gradsum.scheduler.coordinator.members.events import JobOver, Log
+from gradsum.scheduler.coordinator.members.stop_notes import AT_ONCE
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView
+from gradsum.scheduler.coordinator.status.job_status import read_status
+from gradsum.scheduler.coordinator.status.network_traffic import BYTE_COUNTERS, SHARD_COUNTERS
+from gradsum.scheduler.coordinator.status.progress import RUNNING_FOR
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.members.events import JobOver, Log
-from gradsum.scheduler.members.stop_notes import AT_ONCE
-from gradsum.scheduler.monitoring.job_status import read_status
-from gradsum.scheduler.monitoring.network_traffic import BYTE_COUNTERS, SHARD_COUNTERS
-from gradsum.scheduler.monitoring.progress import RUNNING_FOR
 from gradsum.system.progress_file import ProgressFile, Totals
 from tests.scheduler.driver import CoreDriver, hello
 from tests.scheduler.metrics import scrape

@@ -11,11 +11,11 @@ from gradsum.deploy.commands.status import describe
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.terminal_text import join_printable
 from gradsum.scheduler.coordinator.job_history import JobHistory
-from gradsum.scheduler.members.events import JobOutcome
-from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.bottleneck import Bottleneck
-from gradsum.scheduler.monitoring.job_status import read_status
-from gradsum.scheduler.monitoring.slow_link import find_slow_link
+from gradsum.scheduler.coordinator.members.events import JobOutcome
+from gradsum.scheduler.coordinator.status import answers
+from gradsum.scheduler.coordinator.status.bottleneck import Bottleneck
+from gradsum.scheduler.coordinator.status.job_status import read_status
+from gradsum.scheduler.coordinator.status.slow_link import find_slow_link
 from gradsum.system.progress_file import ProgressFile, Totals
 from tests.deploy.statuses import Meter, text
 from tests.scheduler.driver import CoreDriver

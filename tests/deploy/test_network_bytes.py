@@ -10,9 +10,9 @@ import pytest
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.scheduler.coordinator.job_history import JobHistory
-from gradsum.scheduler.members.events import JobOver
-from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.network_traffic import read_tcp_bytes
+from gradsum.scheduler.coordinator.members.events import JobOver
+from gradsum.scheduler.coordinator.status import answers
+from gradsum.scheduler.coordinator.status.network_traffic import read_tcp_bytes
 from gradsum.system.progress_file import ProgressFile, Totals
 from tests.deploy.statuses import MIB, Meter, member, status, text
 from tests.scheduler.driver import CoreDriver
@@ -83,7 +83,7 @@ def test_status_and_metrics_leave_out_shared_memory(detailed):
 
 
 def test_a_job_of_many_members_has_only_totals(monkeypatch):
-    monkeypatch.setattr("gradsum.scheduler.coordinator.status.MAX_WITH_PLAIN", 2)
+    monkeypatch.setattr("gradsum.scheduler.coordinator.snapshots.MAX_WITH_PLAIN", 2)
     driver = CoreDriver()
     driver.start()
     driver.send(b"w0", Heartbeat(driver.tokens[b"w0"], 0, 1, 0, b"", 0.0, worker()))

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from gradsum.cli import arguments
-from gradsum.scheduler.estimator.collective_times import SERVED, STRATEGIES
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.collective_times import SERVED, STRATEGIES
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 from tests.deploy.plans import build_parsers_once as build_parsers_once
 from tests.deploy.plans import plan, print_plan, read_refusal
 from tests.scheduler.simulator.cluster import Cluster

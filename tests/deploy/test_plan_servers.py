@@ -12,9 +12,9 @@ import pytest
 from benchmarks.scale import vgg
 from gradsum.cli import arguments
 from gradsum.cli import entry_point as cli
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 from gradsum.deploy.plan.servers import build_spare
 from gradsum.proto.shard_limits import count_shards
-from gradsum.scheduler.estimator.rates import GOODPUT
 from gradsum.scheduler.plan.placement import weights
 from gradsum.system import machine_limits
 from tests.deploy.plans import build_parsers_once as build_parsers_once

@@ -14,9 +14,9 @@ import pytest
 
 from gradsum.cli import arguments
 from gradsum.config import load
-from gradsum.scheduler.estimator import collective_times
-from gradsum.scheduler.estimator.collective_times import STRATEGIES
-from gradsum.scheduler.estimator.step_times import list_zero2_steps
+from gradsum.deploy.plan.estimator import collective_times
+from gradsum.deploy.plan.estimator.collective_times import STRATEGIES
+from gradsum.deploy.plan.estimator.step_times import list_zero2_steps
 from tests.deploy.plans import build_parsers_once as build_parsers_once
 from tests.deploy.plans import plan, print_plan, read_refusal
 
@@ -368,7 +368,7 @@ def run_with_imports(words):
 
 def test_it_imports_nothing_slow():
     imported = {line.rpartition("|")[2].strip() for line in run_with_imports(FSDP).splitlines()}
-    assert "gradsum.scheduler.estimator.step_times" in imported
+    assert "gradsum.deploy.plan.estimator.step_times" in imported
     assert not imported & {"torch", "numpy", "matplotlib", "tests", "benchmarks"}
 
 

@@ -18,13 +18,13 @@ from gradsum.deploy.commands.status import describe
 from gradsum.proto.control import Heartbeat
 from gradsum.proto.releases import RELEASE_COUNTER, read_member_release
 from gradsum.proto.transport.liveness import new_name
-from gradsum.scheduler.coordinator import status
+from gradsum.scheduler.coordinator import snapshots as status
 from gradsum.scheduler.coordinator.jobs.hosted_job import claim_journal
+from gradsum.scheduler.coordinator.journal import file
+from gradsum.scheduler.coordinator.journal.health import JournalHealth
+from gradsum.scheduler.coordinator.members.events import Received
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, ServiceView
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.journal import file
-from gradsum.scheduler.journal.health import JournalHealth
-from gradsum.scheduler.members.events import Received
 from tests.scheduler.driver import hello
 from tests.scheduler.metrics import DASHBOARD, scrape
 from tests.scheduler.service_driver import ServiceDriver

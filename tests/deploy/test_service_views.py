@@ -14,10 +14,10 @@ from gradsum.deploy.top import run
 from gradsum.deploy.top.render import Viewport, render
 from gradsum.proto.control import Abort, Leave, StopJob
 from gradsum.proto.plans import PlanAck, PlanMessage
+from gradsum.scheduler.coordinator.members.events import Action, Event, JobOver, Log
+from gradsum.scheduler.coordinator.members.member import ROLES
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.members.events import Action, Event, JobOver, Log
-from gradsum.scheduler.members.member import ROLES
 from tests.scheduler.driver import CoreDriver, hello, relay
 from tests.scheduler.metrics import scrape
 from tests.scheduler.service_driver import ServiceDriver

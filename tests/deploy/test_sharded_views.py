@@ -11,8 +11,8 @@ from gradsum.deploy.commands.status import describe
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
-from gradsum.scheduler.members.events import JobOver
-from gradsum.scheduler.monitoring import answers
+from gradsum.scheduler.coordinator.members.events import JobOver
+from gradsum.scheduler.coordinator.status import answers
 from gradsum.system.progress_file import ProgressFile, Totals
 from tests.deploy.statuses import MIB, Meter, text
 from tests.scheduler.driver import CoreDriver

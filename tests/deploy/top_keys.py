@@ -1,9 +1,9 @@
 """The keys that ``gradsum top --json`` prints for a job that has one of everything."""
 
 from gradsum.deploy.top.as_json import format_json
-from gradsum.scheduler.monitoring.bottleneck import Bottleneck
-from gradsum.scheduler.monitoring.network_traffic import BYTE_COUNTERS, SHARD_COUNTERS
-from gradsum.scheduler.monitoring.slow_link import SlowLink
+from gradsum.scheduler.coordinator.status.bottleneck import Bottleneck
+from gradsum.scheduler.coordinator.status.network_traffic import BYTE_COUNTERS, SHARD_COUNTERS
+from gradsum.scheduler.coordinator.status.slow_link import SlowLink
 from tests.deploy.statuses import Meter, member, status
 from tests.scheduler.link_reports import one_slow
 

@@ -19,7 +19,7 @@ import zmq
 from gradsum.proto import control, peer
 from gradsum.proto.control import CONTROL
 from gradsum.proto.limits import PROTOCOL, UPGRADE
-from gradsum.scheduler.members import admission
+from gradsum.scheduler.coordinator.members import admission
 from tests.e2e.junk import (
     GREETING,
     PLAIN,

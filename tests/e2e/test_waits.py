@@ -10,7 +10,7 @@ import numpy as np
 
 from gradsum.deploy.commands.status import ask
 from gradsum.deploy.top.as_json import format_json
-from gradsum.scheduler.monitoring.job_status import read_status
+from gradsum.scheduler.coordinator.status.job_status import read_status
 from tests.e2e.plain_worker import expected, members, mine, outcomes
 from tests.support.daemons import running
 from tests.support.polling import until

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 
 from gradsum.deploy.launch.service import fetch_status
-from gradsum.scheduler.monitoring.metrics import families
+from gradsum.scheduler.coordinator.status.metrics import families
 from gradsum.worker.exchange import Exchange
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.traffic import traffic

@@ -13,10 +13,10 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from gradsum.proto.expert_counts import EXPERTS
-from gradsum.scheduler.monitoring.bottleneck import KINDS
-from gradsum.scheduler.monitoring.exposition import render
-from gradsum.scheduler.monitoring.metrics import families
-from gradsum.scheduler.monitoring.network_traffic import SHARD_COUNTERS, ShardTotals
+from gradsum.scheduler.coordinator.status.bottleneck import KINDS
+from gradsum.scheduler.coordinator.status.exposition import render
+from gradsum.scheduler.coordinator.status.metrics import families
+from gradsum.scheduler.coordinator.status.network_traffic import SHARD_COUNTERS, ShardTotals
 from tests.deploy.top_keys import read_top_keys
 from tests.support import PROCESS_LIMIT, ROOT
 from tests.support.daemons import START, Daemons

@@ -19,9 +19,9 @@ from gradsum.proto.condensing import EVERYTHING, condense
 from gradsum.proto.control import CONTROL, Hello, Refusal
 from gradsum.proto.handshake import create_endpoints
 from gradsum.proto.limits import PROTOCOL, UPGRADE
+from gradsum.scheduler.coordinator.members import admission
+from gradsum.scheduler.coordinator.members.events import Received, Send
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.members import admission
-from gradsum.scheduler.members.events import Received, Send
 from gradsum.scheduler.plan.table import parse_spec
 from tests.proto.channels import PLACE, make_channels, make_permit
 

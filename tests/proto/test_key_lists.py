@@ -11,7 +11,7 @@ from gradsum.proto.control import CONTROL, Firings, WindowReport
 from gradsum.proto.key_lists import MAX_KEYS
 from gradsum.proto.limits import MAX_CONTROL, MAX_INT
 from gradsum.proto.plans import AtFence, Consume, Go
-from gradsum.scheduler.changes.next_plan import MAX_FENCED
+from gradsum.scheduler.coordinator.changes.next_plan import MAX_FENCED
 from tests.sim.build import plan
 
 

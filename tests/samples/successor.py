@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.journal.file import JournalFile
 from gradsum.scheduler.coordinator.journaled_core import (
     JournaledCore,
     read_coordinator_id,
     require_same_size,
 )
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.events import Action, Event
+from gradsum.scheduler.coordinator.members.events import Action, Event
 from tests.scheduler.driver import CoreDriver
 
 

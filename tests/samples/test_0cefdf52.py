@@ -11,7 +11,7 @@ import torch
 from gradsum.deploy.launch.founder_record import FounderRecord
 from gradsum.proto.control import Gather, Gathered
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.journal import encoding
+from gradsum.scheduler.coordinator.journal import encoding
 from gradsum.system.run_notes import Identity
 from gradsum.worker.checkpoint.autosave_files import list_saves
 from tests.promises.models import flatten, make_mlp, make_sgd, train

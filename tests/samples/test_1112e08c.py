@@ -9,7 +9,7 @@ import torch
 
 from gradsum.proto.control import Gather, Gathered
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.journal import encoding
+from gradsum.scheduler.coordinator.journal import encoding
 from gradsum.worker.checkpoint.autosave_files import list_saves
 from tests.promises.models import flatten
 from tests.samples.successor import Successor

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.journal import encoding
+from gradsum.scheduler.coordinator.journal import encoding
 from tests.promises.models import flatten, make_mlp, make_sgd, train
 from tests.samples.successor import Successor
 from tests.samples.v0_5_0.make import DATA, train_loop

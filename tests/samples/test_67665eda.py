@@ -15,7 +15,7 @@ from gradsum.errors import UsageError
 from gradsum.proto.control import Gather, Gathered, Heartbeat, MemberReport
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.journal import encoding
+from gradsum.scheduler.coordinator.journal import encoding
 from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
 from tests.promises.models import flatten, make_blocks, make_mlp, train
 from tests.promises.results import list_differences, run_programs

@@ -12,10 +12,10 @@ from gradsum.proto.control import Heartbeat, HeartbeatReply, Refusal
 from gradsum.scheduler.coordinator import daemon
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
-from gradsum.scheduler.journal.default import DefaultJournals
-from gradsum.scheduler.journal.encoding import HEAD
-from gradsum.scheduler.journal.file import JournalFile, peek
-from gradsum.scheduler.members.events import Received, Send
+from gradsum.scheduler.coordinator.journal.default import DefaultJournals
+from gradsum.scheduler.coordinator.journal.encoding import HEAD
+from gradsum.scheduler.coordinator.journal.file import JournalFile, peek
+from gradsum.scheduler.coordinator.members.events import Received, Send
 from gradsum.settings.table import Settings
 
 SAMPLES = Path(__file__).parent

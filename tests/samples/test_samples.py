@@ -21,8 +21,8 @@ from gradsum.proto.plans import Go, PlanMessage
 from gradsum.proto.transport.keys import ROLES, Keys
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory, claim_journal
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.journal.file import JournalFile
+from gradsum.scheduler.coordinator.members.job_settings import Config
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tuner import Setting
 from tests.samples.successor import Successor

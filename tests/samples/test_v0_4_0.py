@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.proto.control import Gather, Gathered
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.journal import encoding
+from gradsum.scheduler.coordinator.journal import encoding
 from tests.promises.models import flatten, make_mlp, make_sgd, train
 from tests.promises.results import list_differences, run_programs
 from tests.samples.successor import Successor

@@ -3,8 +3,8 @@
 import shutil
 from pathlib import Path
 
-from gradsum.scheduler.journal import encoding
-from gradsum.scheduler.members.durable_state import Receipt
+from gradsum.scheduler.coordinator.journal import encoding
+from gradsum.scheduler.coordinator.members.durable_state import Receipt
 from tests.samples.successor import Successor
 
 FOLDER = Path(__file__).with_name("v0_9_0")

@@ -24,7 +24,7 @@ from gradsum.proto.plans import (
     PlanMessage,
 )
 from gradsum.scheduler.coordinator.core import ADVANCE_DELAY, CoordinatorCore
-from gradsum.scheduler.members.events import (
+from gradsum.scheduler.coordinator.members.events import (
     Action,
     Disconnected,
     Event,
@@ -35,8 +35,8 @@ from gradsum.scheduler.members.events import (
     Send,
     Tick,
 )
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.membership import SMALL_JOB_WORKERS
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 

@@ -7,9 +7,9 @@ from gradsum.proto.control import (
 )
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.journal.encoding import HEAD, frame, read
-from gradsum.scheduler.members.durable_state import DurableState
-from gradsum.scheduler.members.events import Action, Event, WriteRecord
+from gradsum.scheduler.coordinator.journal.encoding import HEAD, frame, read
+from gradsum.scheduler.coordinator.members.durable_state import DurableState
+from gradsum.scheduler.coordinator.members.events import Action, Event, WriteRecord
 
 from .driver import CoreDriver
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import combinations
 from typing import Any
 
-from gradsum.scheduler.transfer.link_report import LinkReport, MachineShare, PairRate
+from gradsum.scheduler.links.link_report import LinkReport, MachineShare, PairRate
 
 MBIT = 1e6 / 8
 USUAL = 800 * MBIT

@@ -9,7 +9,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from gradsum.scheduler.monitoring import answers
+from gradsum.scheduler.coordinator.status import answers
 
 DASHBOARD = Path(__file__).parents[2] / "deploy" / "files" / "grafana" / "dashboard.json"
 

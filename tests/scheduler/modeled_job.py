@@ -4,8 +4,8 @@ import random
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
-from gradsum.scheduler.changes.slice_controller import SliceController
-from gradsum.scheduler.transfer.slice_size import START
+from gradsum.scheduler.tuning.slice_controller import SliceController
+from gradsum.scheduler.tuning.slice_size import START
 
 GBIT = 1e9 / 8
 BEAT = 0.5

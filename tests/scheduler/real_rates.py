@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from functools import cache
 from types import SimpleNamespace
 
-from gradsum.scheduler.changes.slice_controller import SliceController
-from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
-from gradsum.scheduler.estimator.rates import GOODPUT
+from gradsum.deploy.plan.estimator.link_bytes import Encoding, Ratios
+from gradsum.deploy.plan.estimator.rates import GOODPUT
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.scheduler.transfer.slice_size import choose_first_size
+from gradsum.scheduler.tuning.slice_controller import SliceController
+from gradsum.scheduler.tuning.slice_size import choose_first_size
 from tests.scheduler.simulator.cluster import Cluster
 from tests.scheduler.simulator.costs import Cost, ProcessCosts, Processors, read_costs
 from tests.scheduler.simulator.profiles import Layer, Profile

@@ -11,7 +11,7 @@ from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.job_settings import Config
 
 from .driver import CoreDriver, hello
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from gradsum.proto.control import TableServerReport
 from gradsum.proto.limits import PROTOCOL
+from gradsum.scheduler.coordinator.members.events import Received
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.members.events import Received
 
 MIB = 1 << 20
 

@@ -20,9 +20,9 @@ from gradsum.proto.control import (
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Log
-from gradsum.scheduler.members.member import MemberState
-from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.coordinator.members.events import Log
+from gradsum.scheduler.coordinator.members.member import MemberState
+from gradsum.scheduler.coordinator.members.membership import Membership
 
 from .driver import CoreDriver, hello
 

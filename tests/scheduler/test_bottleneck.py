@@ -11,8 +11,8 @@ import pytest
 
 from gradsum.proto.control import Heartbeat
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
-from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.bottleneck import KINDS, Usage, classify
+from gradsum.scheduler.coordinator.status import answers
+from gradsum.scheduler.coordinator.status.bottleneck import KINDS, Usage, classify
 from gradsum.system.busy_time import BusyTime, read_thread_busy_time
 from gradsum.worker.protocol.handle import WaitTimer
 

@@ -16,7 +16,7 @@ from gradsum.proto.control import (
     Welcome,
 )
 from gradsum.scheduler.coordinator.connections import MAX_MISSED, Connections
-from gradsum.scheduler.members.events import Received
+from gradsum.scheduler.coordinator.members.events import Received
 
 from .driver import CoreDriver, hello
 from .service_driver import ServiceDriver

@@ -17,7 +17,7 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import FetchPlan, PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Action, Event, Received, Send
+from gradsum.scheduler.coordinator.members.events import Action, Event, Received, Send
 
 from .driver import hello
 from .journal_driver import JournalDriver

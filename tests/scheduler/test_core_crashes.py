@@ -40,7 +40,7 @@ from gradsum.proto.plans import (
     PlanMessage,
 )
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Received, Send, Tick
+from gradsum.scheduler.coordinator.members.events import Received, Send, Tick
 
 from .driver import hello, spec
 from .journal_driver import JournalDriver

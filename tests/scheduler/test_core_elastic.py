@@ -28,7 +28,7 @@ from gradsum.proto.plans import (
     Replan,
 )
 from gradsum.scheduler.coordinator.jobs.service_status import summary
-from gradsum.scheduler.members.events import Received
+from gradsum.scheduler.coordinator.members.events import Received
 
 from .driver import CoreDriver, hello, spec
 

@@ -35,7 +35,7 @@ from gradsum.proto.control import (
 from gradsum.proto.limits import MAX_CONTROL
 from gradsum.proto.plans import AtFence, FenceAck, FetchPlan, PlanAck, PlanMessage, Replan
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Disconnected, Received, Send, Stop, Tick
+from gradsum.scheduler.coordinator.members.events import Disconnected, Received, Send, Stop, Tick
 from tests.proto.strategies import record
 
 from .driver import CoreDriver, digest, hello, spec

@@ -38,8 +38,8 @@ from gradsum.proto.plans import (
     Replan,
 )
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import JournalStatus
-from gradsum.scheduler.transfer.slice_size import START
+from gradsum.scheduler.coordinator.members.events import JournalStatus
+from gradsum.scheduler.tuning.slice_size import START
 from tests.scheduler.journal_driver import running
 
 from .driver import digest, hello, spec

@@ -6,7 +6,7 @@ from typing import Any
 
 from gradsum.proto.control import Heartbeat, StatusQuery, StatusReply
 from gradsum.proto.plans import AtFence, Fence, FenceAck, Go, PlanMessage
-from gradsum.scheduler.members.events import SaveTuning
+from gradsum.scheduler.coordinator.members.events import SaveTuning
 from gradsum.scheduler.tuning.tune_record import TuneRecord, fingerprint
 from gradsum.scheduler.tuning.tuner import Setting
 

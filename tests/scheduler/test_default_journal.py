@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from gradsum.proto.control import Leave
+from gradsum.scheduler.coordinator.journal.default import MAX_AGE, DefaultJournals, find_folder
+from gradsum.scheduler.coordinator.journal.encoding import HEAD
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
-from gradsum.scheduler.journal.default import MAX_AGE, DefaultJournals, find_folder
-from gradsum.scheduler.journal.encoding import HEAD
 
 from .driver import CoreDriver, spec
 from .service_driver import ServiceDriver

@@ -20,8 +20,8 @@ from gradsum.proto.control import (
 from gradsum.proto.limits import PROTOCOL
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Received, Send
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.events import Received, Send
+from gradsum.scheduler.coordinator.members.job_settings import Config
 
 LEASE = 4.0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gradsum.proto.plans import AtFence, Consume, Consumed, Fence, FenceAck
-from gradsum.scheduler.changes.fence import Change, Fences
+from gradsum.scheduler.coordinator.changes.fence import Change, Fences
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from gradsum.proto.control import CONTROL, Failed, Gather, Gathered
 from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER
-from gradsum.scheduler.members.gather import Gathers, Joins
+from gradsum.scheduler.coordinator.members.gather import Gathers, Joins
 
 NOBODY: set[int] = set()
 

@@ -16,7 +16,7 @@ from gradsum.proto.control import (
     StopJob,
 )
 from gradsum.proto.hang_reports import ASK_PLACE, CALL_WAIT, PLACE, read_notice
-from gradsum.scheduler.members.events import JobOver, Log, Stop
+from gradsum.scheduler.coordinator.members.events import JobOver, Log, Stop
 from tests.scheduler.driver import CoreDriver
 
 LOAD = (("load_batch", "ddp.py", 4),)

@@ -4,8 +4,9 @@ import math
 
 import pytest
 
-from gradsum.scheduler.changes import share_controller, survey
-from gradsum.scheduler.members.job_settings import config_of
+from gradsum.scheduler.coordinator.changes import share_controller
+from gradsum.scheduler.coordinator.members.job_settings import config_of
+from gradsum.scheduler.links import survey
 from gradsum.scheduler.plan.placement import balance, weights
 from gradsum.settings.table import Settings
 

@@ -6,7 +6,7 @@ import pytest
 
 from gradsum.errors import MismatchError
 from gradsum.proto.control import Firings, WindowReport
-from gradsum.scheduler.changes.hook_reports import HookReports, worth_packing
+from gradsum.scheduler.coordinator.changes.hook_reports import HookReports, worth_packing
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 

@@ -18,8 +18,8 @@ from gradsum.proto.plans import (
     PlanMessage,
     Replan,
 )
-from gradsum.scheduler.changes.reconfiguration import ANSWER_TIMEOUT
-from gradsum.scheduler.changes.stopped_steps import FIRST_STEP_SECONDS
+from gradsum.scheduler.coordinator.changes.reconfiguration import ANSWER_TIMEOUT
+from gradsum.scheduler.coordinator.changes.stopped_steps import FIRST_STEP_SECONDS
 from gradsum.scheduler.plan.policy import Policy
 
 from .driver import hello, spec

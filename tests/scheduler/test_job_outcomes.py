@@ -12,9 +12,9 @@ from gradsum.proto.control import (
     Restarting,
     Stopped,
 )
-from gradsum.scheduler.members.admission import require_role
-from gradsum.scheduler.members.events import JobOver, Stop
-from gradsum.scheduler.members.preemption import DONE
+from gradsum.scheduler.coordinator.members.admission import require_role
+from gradsum.scheduler.coordinator.members.events import JobOver, Stop
+from gradsum.scheduler.coordinator.members.preemption import DONE
 from tests.scheduler.driver import CoreDriver, hello
 from tests.scheduler.service_driver import ServiceDriver
 

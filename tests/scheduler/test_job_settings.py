@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.members.job_settings import HEARTBEATS_PER_SECOND, Config
+from gradsum.scheduler.coordinator.members.job_settings import HEARTBEATS_PER_SECOND, Config
 
 
 def times(**given: float) -> tuple[float, float, float]:

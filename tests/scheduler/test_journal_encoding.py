@@ -9,8 +9,8 @@ import pytest
 from gradsum.errors import ConfigError
 from gradsum.proto.control import Gather, Joined, WindowReport
 from gradsum.proto.plans import Fence
-from gradsum.scheduler.journal.encoding import HEAD, MARK, frame, read
-from gradsum.scheduler.members.durable_state import DurableState, Highest, Service
+from gradsum.scheduler.coordinator.journal.encoding import HEAD, MARK, frame, read
+from gradsum.scheduler.coordinator.members.durable_state import DurableState, Highest, Service
 
 from .driver import spec
 from .journal_driver import JournalDriver, running

@@ -15,14 +15,14 @@ from gradsum.proto.control import Failed, Leave, Register, StatusQuery, StatusRe
 from gradsum.proto.plans import Go
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.journal import file
+from gradsum.scheduler.coordinator.journal.file import JournalFile
 from gradsum.scheduler.coordinator.journaled_core import (
     JournaledCore,
     read_coordinator_id,
     require_same_size,
 )
-from gradsum.scheduler.journal import file
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.events import Action, Event
+from gradsum.scheduler.coordinator.members.events import Action, Event
 
 from .driver import CoreDriver, hello, spec
 

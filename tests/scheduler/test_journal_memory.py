@@ -7,9 +7,9 @@ import pytest
 
 from gradsum.errors import ConfigError
 from gradsum.proto.shm import memfd
-from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.journal.memory import MemoryLog
-from gradsum.scheduler.members.durable_state import Service
+from gradsum.scheduler.coordinator.journal.file import JournalFile
+from gradsum.scheduler.coordinator.journal.memory import MemoryLog
+from gradsum.scheduler.coordinator.members.durable_state import Service
 
 
 @pytest.fixture

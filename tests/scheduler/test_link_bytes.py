@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
+from gradsum.deploy.plan.estimator.link_bytes import PRECISIONS, Encoding, Ratios
 from gradsum.proto import condensing, dtypes
-from gradsum.scheduler.estimator.link_bytes import PRECISIONS, Encoding, Ratios
 from tests.scheduler.simulator.cluster import Cluster
 from tests.scheduler.simulator.costs import ProcessCosts, Processors
 from tests.scheduler.simulator.fluid_model import service_cost

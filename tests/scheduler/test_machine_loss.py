@@ -20,8 +20,8 @@ from gradsum.proto.plans import (
 )
 from gradsum.scheduler.coordinator import daemon
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Send, Tick
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.events import Send, Tick
+from gradsum.scheduler.coordinator.members.job_settings import Config
 from gradsum.settings.table import Settings
 
 from .driver import CoreDriver, digest, hello, relay

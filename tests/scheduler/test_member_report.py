@@ -8,7 +8,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.control import CONTROL, Heartbeat, LongestWait, MemberReport
 from gradsum.proto.limits import MAX_TIMEOUT
 from gradsum.proto.plans import Fence
-from gradsum.scheduler.members.admission import decode
+from gradsum.scheduler.coordinator.members.admission import decode
 
 from .driver import CoreDriver
 

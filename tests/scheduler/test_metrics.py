@@ -12,11 +12,11 @@ from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.proto.expert_counts import MAX_EXPERTS, MAX_LAYERS, ExpertReporter
 from gradsum.proto.releases import RELEASE_COUNTER
+from gradsum.scheduler.coordinator.members.member import MAX_INFO, ROLES
 from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
+from gradsum.scheduler.coordinator.status import answers, metrics
+from gradsum.scheduler.coordinator.status.exposition import Family, Sample, render
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
-from gradsum.scheduler.members.member import MAX_INFO, ROLES
-from gradsum.scheduler.monitoring import answers, metrics
-from gradsum.scheduler.monitoring.exposition import Family, Sample, render
 from gradsum.worker.data_parallel.local_sgd.schedule import StalenessHistogram
 from tests.scheduler.metrics import DASHBOARD, queries, scrape
 

@@ -13,7 +13,7 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Fence, PlanMessage
-from gradsum.scheduler.members.job_settings import config_of
+from gradsum.scheduler.coordinator.members.job_settings import config_of
 from gradsum.settings.table import Settings
 from tests.scheduler.driver import CoreDriver, hello
 

@@ -16,8 +16,8 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Fence
-from gradsum.scheduler.members.events import JobOver, Stop
-from gradsum.scheduler.members.stop_notes import (
+from gradsum.scheduler.coordinator.members.events import JobOver, Stop
+from gradsum.scheduler.coordinator.members.stop_notes import (
     AT_ONCE,
     FOLLOW,
     SAVE_STATUS,

@@ -16,7 +16,7 @@ from gradsum.proto.job_description import (
     read_description,
 )
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.members.admission import MAX_TEXT
+from gradsum.scheduler.coordinator.members.admission import MAX_TEXT
 from gradsum.worker.session.job_description import describe_job, require_applied
 
 from .driver import CoreDriver, hello

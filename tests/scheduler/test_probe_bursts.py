@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from gradsum.scheduler.changes.survey import ATTEMPTS, SIMILAR, Survey
-from gradsum.scheduler.transfer.probe_meter import ProbeMeter
+from gradsum.scheduler.links.probe_meter import ProbeMeter
+from gradsum.scheduler.links.survey import ATTEMPTS, SIMILAR, Survey
 
 
 def probe_link(rate, seed):

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.scheduler.changes.rollout import fit_first_slices
-from gradsum.scheduler.changes.slice_controller import SliceController
-from gradsum.scheduler.transfer.slice_size import START
+from gradsum.scheduler.coordinator.changes.rollout import fit_first_slices
+from gradsum.scheduler.tuning.slice_controller import SliceController
+from gradsum.scheduler.tuning.slice_size import START
 
 from .unequal_job import MB, UnequalJob
 

@@ -6,10 +6,10 @@ import pytest
 
 from gradsum.config import load
 from gradsum.errors import ConfigError
-from gradsum.scheduler.members.job_settings import config_of
+from gradsum.scheduler.coordinator.members.job_settings import config_of
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.scheduler.transfer.slice_size import START
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
+from gradsum.scheduler.tuning.slice_size import START
 
 MEASURED = 500_000
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from gradsum.proto.control import Dump, Gather, Heartbeat, StatusQuery
 from gradsum.scheduler.coordinator import recorder
 from gradsum.scheduler.coordinator.core import DUMP_INTERVAL
-from gradsum.scheduler.members.events import Action, Event
+from gradsum.scheduler.coordinator.members.events import Action, Event
 from gradsum.tracing.recorder import FlightRecorder
 
 from .driver import CoreDriver

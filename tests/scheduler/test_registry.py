@@ -10,7 +10,14 @@ from gradsum.errors import MismatchError, NotBuilt, ProtocolError, UsageError
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import MAX_CONTROL
-from gradsum.scheduler.changes.registry import Accepted, Registry, Rejected, pages, relay_room, room
+from gradsum.scheduler.coordinator.changes.registry import (
+    Accepted,
+    Registry,
+    Rejected,
+    pages,
+    relay_room,
+    room,
+)
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 

@@ -7,8 +7,8 @@ import pytest
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Gather, Gathered, Joined
 from gradsum.proto.plans import Go, PlanMessage
-from gradsum.scheduler.members.gather import Joins
-from gradsum.scheduler.members.reopening import REOPEN, Reopening, describe, merge
+from gradsum.scheduler.coordinator.members.gather import Joins
+from gradsum.scheduler.coordinator.members.reopening import REOPEN, Reopening, describe, merge
 
 from .driver import spec
 from .journal_driver import JournalDriver

@@ -4,7 +4,7 @@ import pytest
 
 from gradsum.proto.control import Abort, Enter, Heartbeat, Leave, MemberReport, Refusal
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.member import DONE
+from gradsum.scheduler.coordinator.members.member import DONE
 from tests.scheduler.driver import hello
 from tests.scheduler.journal_driver import JournalDriver
 

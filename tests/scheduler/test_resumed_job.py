@@ -5,8 +5,8 @@ import pytest
 from gradsum.proto.control import Failed, Heartbeat, JobEnd, Left, MemberReport, Refusal, Welcome
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.journal.file import JournalFile
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
-from gradsum.scheduler.journal.file import JournalFile
 
 from .driver import hello
 from .silent_service import ALL, SERVER, Service, services

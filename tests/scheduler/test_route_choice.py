@@ -27,9 +27,9 @@ from gradsum.proto.plans import (
     PlanAck,
     PlanMessage,
 )
-from gradsum.scheduler.changes import next_plan
-from gradsum.scheduler.changes.relay_demand import RelayDemand
-from gradsum.scheduler.changes.route_choice import DIRECT_TIMEOUT
+from gradsum.scheduler.coordinator.changes import next_plan
+from gradsum.scheduler.coordinator.changes.relay_demand import RelayDemand
+from gradsum.scheduler.coordinator.changes.route_choice import DIRECT_TIMEOUT
 from gradsum.scheduler.plan.policy import Policy, make_shard_route
 from gradsum.scheduler.plan.table import TensorSpec
 

@@ -18,11 +18,11 @@ from gradsum.proto.control import (
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.members.admission import require_role
+from gradsum.scheduler.coordinator.members.job_settings import config_of
+from gradsum.scheduler.coordinator.members.owned_daemons import WAITS_FOR_OWNER
 from gradsum.scheduler.coordinator.monitoring import ServiceView
 from gradsum.scheduler.coordinator.own_status import OwnStatus
-from gradsum.scheduler.members.admission import require_role
-from gradsum.scheduler.members.job_settings import config_of
-from gradsum.scheduler.members.owned_daemons import WAITS_FOR_OWNER
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.settings.table import Settings
 

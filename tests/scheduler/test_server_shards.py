@@ -3,7 +3,7 @@
 from gradsum.proto.control import Heartbeat, JobEnd, Leave, Waiting, Welcome
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.server_shards import GATHER_TIME
+from gradsum.scheduler.coordinator.members.server_shards import GATHER_TIME
 
 from .driver import CoreDriver, digest, hello
 from .service_driver import ServiceDriver

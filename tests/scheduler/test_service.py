@@ -31,8 +31,8 @@ from gradsum.proto.plans import PlanMessage, Replan
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.rate_limits import BURST, RATE, ConnectionLimits
-from gradsum.scheduler.members.admission import require_role
-from gradsum.scheduler.members.events import Stop
+from gradsum.scheduler.coordinator.members.admission import require_role
+from gradsum.scheduler.coordinator.members.events import Stop
 
 from .driver import CoreDriver, hello, spec
 from .service_driver import ServiceDriver, pulse

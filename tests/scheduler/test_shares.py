@@ -7,13 +7,13 @@ from itertools import islice
 import pytest
 
 from gradsum.proto.control import MemberReport, Probe, Probed
-from gradsum.scheduler.changes.share_controller import START, ShareController
-from gradsum.scheduler.changes.survey import Survey
-from gradsum.scheduler.members.events import Send
-from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.coordinator.changes.share_controller import START, ShareController
+from gradsum.scheduler.coordinator.members.events import Send
+from gradsum.scheduler.coordinator.members.membership import Membership
+from gradsum.scheduler.coordinator.members.outbox import Outbox
+from gradsum.scheduler.links.probe_meter import MAX_SECONDS, PROBE_TIMEOUT, ProbeMeter
+from gradsum.scheduler.links.survey import Survey
 from gradsum.scheduler.plan.placement import balance, slowest, weights
-from gradsum.scheduler.transfer.probe_meter import MAX_SECONDS, PROBE_TIMEOUT, ProbeMeter
 
 from .driver import CoreDriver, hello
 from .journal_driver import JournalDriver

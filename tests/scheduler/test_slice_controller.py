@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.scheduler.changes.slice_controller import MEMORY, SliceController
-from gradsum.scheduler.transfer.slice_size import START
+from gradsum.scheduler.tuning.slice_controller import MEMORY, SliceController
+from gradsum.scheduler.tuning.slice_size import START
 
 MB = 1e6
 KIB = 1 << 10

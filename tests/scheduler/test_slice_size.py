@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.scheduler.transfer.slice_size import (
+from gradsum.scheduler.tuning.slice_size import (
     LARGEST,
     SMALLEST,
     compute_slice_size,

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.scheduler.changes.slice_controller import MEMORY, RETRY
-from gradsum.scheduler.changes.slice_meter import PERIOD, SliceMeter
-from gradsum.scheduler.transfer.slice_size import LARGEST
+from gradsum.scheduler.tuning.slice_controller import MEMORY, RETRY
+from gradsum.scheduler.tuning.slice_meter import PERIOD, SliceMeter
+from gradsum.scheduler.tuning.slice_size import LARGEST
 
 from .modeled_job import GBIT, ModeledJob
 

@@ -10,12 +10,12 @@ import pytest
 
 from gradsum.proto.control import Heartbeat
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
-from gradsum.scheduler.members.member import MemberState
-from gradsum.scheduler.monitoring.bottleneck import format_rate
-from gradsum.scheduler.monitoring.host_names import format_hosts
-from gradsum.scheduler.monitoring.machine_groups import find_groups
-from gradsum.scheduler.monitoring.slow_link import find_slow_link
-from gradsum.scheduler.transfer.link_report import LinkReport, PairRate
+from gradsum.scheduler.coordinator.members.member import MemberState
+from gradsum.scheduler.coordinator.status.bottleneck import format_rate
+from gradsum.scheduler.coordinator.status.host_names import format_hosts
+from gradsum.scheduler.coordinator.status.slow_link import find_slow_link
+from gradsum.scheduler.links.link_report import LinkReport, PairRate
+from gradsum.scheduler.links.machine_groups import find_groups
 
 from .driver import CoreDriver
 from .link_reports import MBIT, equal, is_across, machine, one_slow, report, two_sites

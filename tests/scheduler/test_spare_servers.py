@@ -14,7 +14,7 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import AtFence, Fence, FenceAck, PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.events import Send
+from gradsum.scheduler.coordinator.members.events import Send
 from gradsum.server.protocol.coordinator_protocol import ServerProtocol
 
 from .driver import CoreDriver, hello, spec

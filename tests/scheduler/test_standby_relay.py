@@ -2,8 +2,8 @@
 
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import PROTOCOL
-from gradsum.scheduler.members.admission import decide_admission
-from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.coordinator.members.admission import decide_admission
+from gradsum.scheduler.coordinator.members.membership import Membership
 
 
 def test_it_registers_for_the_next_job_and_not_after_the_last():

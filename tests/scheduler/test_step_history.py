@@ -10,9 +10,9 @@ import pytest
 
 from gradsum.proto.control import Register
 from gradsum.scheduler.coordinator.job_meter import MAX_POINTS, JobMeter, Point
-from gradsum.scheduler.coordinator.status import TensorList
-from gradsum.scheduler.members.member import Member
-from gradsum.scheduler.monitoring import answers
+from gradsum.scheduler.coordinator.members.member import Member
+from gradsum.scheduler.coordinator.snapshots import TensorList
+from gradsum.scheduler.coordinator.status import answers
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 
 from .driver import CoreDriver, hello, spec

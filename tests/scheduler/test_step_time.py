@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gradsum.scheduler.changes.step_time import StepTimes
+from gradsum.scheduler.tuning.step_time import StepTimes
 from gradsum.scheduler.tuning.tuner import StepsMeasured
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.control import Failed, Gather, Gathered, Probe
-from gradsum.scheduler.members.survey_query import (
+from gradsum.scheduler.links.survey_query import (
     NO_LINKS,
     NO_RATE,
     QUESTION,

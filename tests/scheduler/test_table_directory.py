@@ -17,14 +17,14 @@ from gradsum.proto.control import (
     TableServers,
 )
 from gradsum.proto.limits import MAX_CONTROL, MAX_INT
+from gradsum.scheduler.coordinator.members.admission import require_role
+from gradsum.scheduler.coordinator.members.events import Disconnected, Log, Received, Send, Tick
 from gradsum.scheduler.coordinator.table_directory import (
     COUNTERS,
     MAX_TABLES,
     MAX_TEXT,
     TableDirectory,
 )
-from gradsum.scheduler.members.admission import require_role
-from gradsum.scheduler.members.events import Disconnected, Log, Received, Send, Tick
 from gradsum.settings.table import MAX_TABLE_SERVERS
 
 from .driver import CoreDriver

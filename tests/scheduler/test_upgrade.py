@@ -3,7 +3,7 @@
 from gradsum.proto.control import Leave, Refusal, Waiting, Welcome
 from gradsum.proto.limits import UPGRADE
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.journal.encoding import frame
+from gradsum.scheduler.coordinator.journal.encoding import frame
 
 from .driver import hello
 from .journal_driver import JournalDriver

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gradsum.proto.control import MemberReport
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.members.reachability import find_partitions, is_isolated
+from gradsum.scheduler.coordinator.members.reachability import find_partitions, is_isolated
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy, make_shard_route
 from gradsum.scheduler.plan.pools import order_servers, weigh_part

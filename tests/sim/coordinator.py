@@ -11,8 +11,12 @@ from functools import partial
 
 from gradsum.proto.control import MemberReport
 from gradsum.proto.plans import PlanMessage, ServerInfo
-from gradsum.scheduler.changes.next_plan import orphaned, rebalance_servers, without_servers
-from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.coordinator.changes.next_plan import (
+    orphaned,
+    rebalance_servers,
+    without_servers,
+)
+from gradsum.scheduler.coordinator.members.membership import Membership
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from gradsum.errors import GradsumError, PeerLost
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.job_settings import Config
 from gradsum.worker.session.session import Session
 from tests.scheduler.driver import spec
 from tests.sim import threads

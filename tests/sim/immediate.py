@@ -11,7 +11,7 @@ from collections import Counter
 from functools import partial
 
 from gradsum.proto.plans import IMMEDIATE, AtFence, Consume, Fence, FenceAck, ServerInfo
-from gradsum.scheduler.changes.fence import Change, Fences
+from gradsum.scheduler.coordinator.changes.fence import Change, Fences
 from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol import fence as worker_fence
 from tests.sim.cluster import Cluster

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.coordinator.members.membership import Membership
 from gradsum.scheduler.transfer.links import Links
 from gradsum.worker.protocol.used_servers import UsedServers
 from tests.sim.mutants import Mutant, Patch, skip

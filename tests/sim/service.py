@@ -14,9 +14,9 @@ from unittest.mock import patch
 
 from gradsum.proto.control import CONTROL, Abort, Probed
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.journal.encoding import HEAD, frame, read
-from gradsum.scheduler.members import events
-from gradsum.scheduler.members.durable_state import DurableState
+from gradsum.scheduler.coordinator.journal.encoding import HEAD, frame, read
+from gradsum.scheduler.coordinator.members import events
+from gradsum.scheduler.coordinator.members.durable_state import DurableState
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.server.protocol.coordinator_protocol import ServerProtocol
 from gradsum.server.protocol.engine import Engine

@@ -14,7 +14,7 @@ from gradsum.proto.releases import PULSE_BYTES, RELEASE
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
-from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.job_settings import Config
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.session.session import Session
 from tests.scheduler.driver import spec

@@ -14,8 +14,8 @@ from gradsum.deploy.launch.reporter import OwnCoordinator, Reporter
 from gradsum.errors import GradsumError
 from gradsum.proto.control import JobStage, LauncherReport, LauncherState
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import MemberState
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import MemberState
 from tests.sim.spot_disks import Run, Training, save
 
 LEASE, START_TIMEOUT = 10, 40

@@ -5,8 +5,8 @@ import pytest
 from gradsum.errors import Unreachable
 from gradsum.scheduler.coordinator.failure_detector import FailureDetector
 from gradsum.scheduler.coordinator.job_phases import JobPhases
-from gradsum.scheduler.members.cut_off import CutOffWatch
-from gradsum.scheduler.members.minimum import Shortage
+from gradsum.scheduler.coordinator.members.cut_off import CutOffWatch
+from gradsum.scheduler.coordinator.members.minimum import Shortage
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from tests.sim.cluster import Hang
 from tests.sim.elastic import run_elastic

@@ -5,8 +5,8 @@ import pytest
 from gradsum.errors import Evicted
 from gradsum.proto.control import Left
 from gradsum.scheduler.coordinator import departures, failure_detector
-from gradsum.scheduler.members.closed_machines import ClosedServerWatch
-from gradsum.scheduler.members.left_out_servers import LeftOutServers
+from gradsum.scheduler.coordinator.members.closed_machines import ClosedServerWatch
+from gradsum.scheduler.coordinator.members.left_out_servers import LeftOutServers
 from tests.sim.elastic import run_elastic
 
 

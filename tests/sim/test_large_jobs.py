@@ -15,7 +15,7 @@ from gradsum.proto.control import CONTROL, Failed, Register, Registered, TableMe
 from gradsum.proto.deflation import deflate
 from gradsum.proto.limits import MAX_CONTROL
 from gradsum.scheduler.coordinator import core
-from gradsum.scheduler.members.admission import decode
+from gradsum.scheduler.coordinator.members.admission import decode
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from tests.scheduler.driver import CoreDriver

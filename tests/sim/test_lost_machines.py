@@ -2,9 +2,9 @@
 
 import pytest
 
-from gradsum.scheduler.changes.rollout import Rollout
+from gradsum.scheduler.coordinator.changes.rollout import Rollout
 from gradsum.scheduler.coordinator.journal_diff import JournalDiff
-from gradsum.scheduler.members.machine_loss import MachineLoss
+from gradsum.scheduler.coordinator.members.machine_loss import MachineLoss
 from tests.sim.cluster import Hang
 from tests.sim.elastic import run_elastic
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields
 import pytest
 
 from gradsum.proto.codec import pack
-from gradsum.scheduler.members import reopening
+from gradsum.scheduler.coordinator.members import reopening
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.server.protocol.shard_state import ShardState

@@ -6,8 +6,8 @@ from gradsum.errors import GradsumError
 from gradsum.proto.control import Hello
 from gradsum.scheduler.coordinator.jobs import service_core
 from gradsum.scheduler.coordinator.loans import Loans
-from gradsum.scheduler.members.owned_daemons import OwnedDaemons
-from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.coordinator.members.owned_daemons import OwnedDaemons
+from gradsum.scheduler.coordinator.members.rendezvous import Rendezvous
 from tests.sim.cluster import Hang
 from tests.sim.shared import Job, run_shared
 

@@ -4,9 +4,9 @@ import pytest
 
 from gradsum.errors import GradsumError, Refused
 from gradsum.scheduler.coordinator.jobs import service_core
-from gradsum.scheduler.members import silent_job
-from gradsum.scheduler.members.cut_off import CutOffWatch
-from gradsum.scheduler.members.silent_job import ReclaimedWorkers, SilentJob
+from gradsum.scheduler.coordinator.members import silent_job
+from gradsum.scheduler.coordinator.members.cut_off import CutOffWatch
+from gradsum.scheduler.coordinator.members.silent_job import ReclaimedWorkers, SilentJob
 from tests.sim.cluster import Hang
 from tests.sim.shared import run_shared
 

@@ -17,8 +17,8 @@ from gradsum.proto import data, peer
 from gradsum.proto.control import Probe
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.handshake import Terms
-from gradsum.scheduler.changes import share_controller
-from gradsum.scheduler.transfer.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT, ProbeMeter
+from gradsum.scheduler.coordinator.changes import share_controller
+from gradsum.scheduler.links.probe_meter import LARGEST_FRAME, PROBE_TIMEOUT, ProbeMeter
 from gradsum.server.network.echo import Echo
 from gradsum.worker.network import server_connections
 from gradsum.worker.network.prober import Prober

@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 from typing import Final, NamedTuple
 
-from gradsum.scheduler.members import survey_query
-from gradsum.scheduler.members.survey_query import FAST, NO_LINKS, SurveyRate
+from gradsum.scheduler.links import survey_query
+from gradsum.scheduler.links.survey_query import FAST, NO_LINKS, SurveyRate
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.direct_route import require_relays
 from gradsum.worker.features.conflicts import LOSSY, VERIFY, Use, refuse

@@ -25,7 +25,7 @@ from torch.nn import Parameter
 from torch.optim.lr_scheduler import LRScheduler
 
 from gradsum.errors import GradsumError, MismatchError, PeerLost, UsageError
-from gradsum.scheduler.members.preemption import STRANDED, WRITER_TAG
+from gradsum.scheduler.coordinator.members.preemption import STRANDED, WRITER_TAG
 from gradsum.system.buckets import try_unlink
 from gradsum.worker.calls.agreement import Ranks, format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from gradsum.errors import Evicted, MismatchError, UsageError
 from gradsum.proto.shm import memfd
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.nodes import describe_unlike_node
+from gradsum.scheduler.coordinator.members.nodes import describe_unlike_node
 from gradsum.settings import node_files
 from gradsum.settings.table import Settings
 from gradsum.system.private_directory import has_room, restore

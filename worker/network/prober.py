@@ -18,7 +18,7 @@ from gradsum.proto.handshake import read_terms
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.dialer import Dialer
-from gradsum.scheduler.transfer.probe_meter import BUSY, CONNECT_TIMEOUT, LARGEST_FRAME, ProbeMeter
+from gradsum.scheduler.links.probe_meter import BUSY, CONNECT_TIMEOUT, LARGEST_FRAME, ProbeMeter
 from gradsum.settings.table import Settings
 from gradsum.system.busy_time import read_thread_busy_time
 from gradsum.worker.network.connection import Connection

@@ -17,7 +17,7 @@ from gradsum.errors import GradsumError
 from gradsum.proto.control import Dump, LongestWait
 from gradsum.proto.hang_reports import WAITS_FOR
 from gradsum.repeated_warning import Reminder
-from gradsum.scheduler.monitoring.network_traffic import HOPS_SENT
+from gradsum.scheduler.coordinator.status.network_traffic import HOPS_SENT
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_io import ServerIO

@@ -22,7 +22,7 @@ from typing import Final
 from gradsum import errors
 from gradsum.errors import ConfigError, Evicted, GradsumError, PeerLost, StallTimeout, Unreachable
 from gradsum.long_text import shorten
-from gradsum.scheduler.members.stop_notes import STOPPED
+from gradsum.scheduler.coordinator.members.stop_notes import STOPPED
 from gradsum.settings import exit_record
 from gradsum.settings.exit_record import JOB_LOSSES, NODE_ERROR, ExitRecord, Reason, RecordWriter
 from gradsum.settings.node_files import FAILOVER_VARIABLE

@@ -10,7 +10,7 @@ import multiprocessing
 from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError, Refused, UsageError
-from gradsum.scheduler.members.admission import IN_ALL, OWN_RANK
+from gradsum.scheduler.coordinator.members.admission import IN_ALL, OWN_RANK
 from gradsum.settings.table import Settings
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from gradsum.errors import StallTimeout
 from gradsum.proto.control import ChooseRoute
-from gradsum.scheduler.changes.relay_demand import RelayDemand, is_lossy
-from gradsum.scheduler.changes.route_choice import DIRECT_TIMEOUT
+from gradsum.scheduler.coordinator.changes.relay_demand import RelayDemand, is_lossy
+from gradsum.scheduler.coordinator.changes.route_choice import DIRECT_TIMEOUT
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.settings.table import Settings
 from gradsum.worker.network.io_thread import IOThread

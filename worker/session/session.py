@@ -27,9 +27,9 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
-from gradsum.scheduler.members import reopening
-from gradsum.scheduler.members.admission import AWAITS_LEASE
-from gradsum.scheduler.members.silent_job import AWAITS_SILENT_JOB
+from gradsum.scheduler.coordinator.members import reopening
+from gradsum.scheduler.coordinator.members.admission import AWAITS_LEASE
+from gradsum.scheduler.coordinator.members.silent_job import AWAITS_SILENT_JOB
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import Table, TensorSpec, require_own_spec

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import torch
 
 from gradsum.proto.rounding import Measure, compute_tolerance
-from gradsum.scheduler.monitoring.progress import TRAINED
+from gradsum.scheduler.coordinator.status.progress import TRAINED
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors import accelerators
 from gradsum.worker.tensors.checksums import count_sections, select_section

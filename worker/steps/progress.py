@@ -21,8 +21,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from _gradsum_autoload import NODE_VARIABLE
 from gradsum.errors import UsageError
-from gradsum.scheduler.monitoring.network_traffic import HOPS_PLAIN, SHARD_COUNTERS
-from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, FORWARDED, TRAINED
+from gradsum.scheduler.coordinator.status.network_traffic import HOPS_PLAIN, SHARD_COUNTERS
+from gradsum.scheduler.coordinator.status.progress import BY_HAND, BYPASSED, FORWARDED, TRAINED
 from gradsum.system.progress_file import (
     NOTHING,
     ProgressFile,

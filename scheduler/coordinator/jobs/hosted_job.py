@@ -24,16 +24,16 @@ from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError
 from gradsum.proto.control import Dump, Hello
-from gradsum.scheduler.changes.registry import Place
+from gradsum.scheduler.coordinator.changes.registry import Place
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.kept_servers import list_dispensable
+from gradsum.scheduler.coordinator.journal.file import JournalFile, JournalFiles, name_journal
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
-from gradsum.scheduler.journal.file import JournalFile, JournalFiles, name_journal
-from gradsum.scheduler.members.durable_state import DurableState, Service
-from gradsum.scheduler.members.events import Action, Event, Log, Received
-from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import SERVER, WORKER, MemberState
+from gradsum.scheduler.coordinator.members.durable_state import DurableState, Service
+from gradsum.scheduler.coordinator.members.events import Action, Event, Log, Received
+from gradsum.scheduler.coordinator.members.job_settings import Config
+from gradsum.scheduler.coordinator.members.member import SERVER, WORKER, MemberState
 
 Step = Callable[[Event, float], list[Action]]
 

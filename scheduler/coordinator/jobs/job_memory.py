@@ -16,7 +16,7 @@ from typing import Final
 
 from gradsum.proto.control import Hello
 from gradsum.ranges import format_bytes
-from gradsum.scheduler.changes.registry import Place, locate
+from gradsum.scheduler.coordinator.changes.registry import Place, locate
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 
 COPIES: Final = 2

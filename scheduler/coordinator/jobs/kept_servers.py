@@ -6,9 +6,9 @@ need for its tensors, and none once it has a running value, which cannot be resl
 
 from __future__ import annotations
 
-from gradsum.scheduler.changes.registry import room
+from gradsum.scheduler.coordinator.changes.registry import room
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.members.member import Member
+from gradsum.scheduler.coordinator.members.member import Member
 
 
 def list_dispensable(core: CoordinatorCore, surplus: list[list[Member]]) -> list[list[Member]]:

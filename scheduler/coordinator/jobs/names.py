@@ -13,8 +13,8 @@ from typing import Final
 
 from gradsum.proto.control import Hello, Refusal
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
-from gradsum.scheduler.members.admission import is_late_restart
-from gradsum.scheduler.members.member import RELAY, WORKER
+from gradsum.scheduler.coordinator.members.admission import is_late_restart
+from gradsum.scheduler.coordinator.members.member import RELAY, WORKER
 from gradsum.settings.runs import DEFAULT_JOB, make_id
 
 NEEDS_NAME: Final = Refusal(

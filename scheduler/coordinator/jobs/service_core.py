@@ -33,7 +33,7 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Replan
-from gradsum.scheduler.changes.registry import Registry, locate
+from gradsum.scheduler.coordinator.changes.registry import Registry, locate
 from gradsum.scheduler.coordinator.core import SIGNS_OF_LIFE, identify_sender
 from gradsum.scheduler.coordinator.job_phases import JobPhase, is_meant
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
@@ -65,9 +65,8 @@ from gradsum.scheduler.coordinator.jobs.silent_jobs import (
     list_server_holders,
 )
 from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingProcess, WaitingRoom
-from gradsum.scheduler.coordinator.resync import refuse_unknown
-from gradsum.scheduler.members.admission import is_late_restart, refuse_malformed
-from gradsum.scheduler.members.events import (
+from gradsum.scheduler.coordinator.members.admission import is_late_restart, refuse_malformed
+from gradsum.scheduler.coordinator.members.events import (
     Action,
     ConnectionsRefused,
     Disconnected,
@@ -79,10 +78,11 @@ from gradsum.scheduler.members.events import (
     Send,
     Tick,
 )
-from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.member import ROLES, SERVER, WORKER
-from gradsum.scheduler.members.owned_daemons import WAITS_FOR_OWNER
-from gradsum.scheduler.members.silent_job import ReclaimedWorkers
+from gradsum.scheduler.coordinator.members.gather import failed
+from gradsum.scheduler.coordinator.members.member import ROLES, SERVER, WORKER
+from gradsum.scheduler.coordinator.members.owned_daemons import WAITS_FOR_OWNER
+from gradsum.scheduler.coordinator.members.silent_job import ReclaimedWorkers
+from gradsum.scheduler.coordinator.resync import refuse_unknown
 
 PULSE_PREFIX: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
 MAX_FINISHED_JOBS: Final = 64  # finished jobs whose outcome can still be queried

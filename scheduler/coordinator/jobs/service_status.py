@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gradsum.proto.releases import UNKNOWN
-from gradsum.scheduler.monitoring.job_status import GONE, JobRow
+from gradsum.scheduler.coordinator.status.job_status import GONE, JobRow
 
 if TYPE_CHECKING:
     from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob

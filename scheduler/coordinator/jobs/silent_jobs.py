@@ -7,7 +7,7 @@ from typing import Final
 
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
-from gradsum.scheduler.members.silent_job import Silence
+from gradsum.scheduler.coordinator.members.silent_job import Silence
 
 RECLAIM_DELAY: Final = 5.0
 """Seconds for which a job lacks a server before another is ended. An agent may be starting one."""

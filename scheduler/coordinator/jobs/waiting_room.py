@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from gradsum.proto.control import Hello
-from gradsum.scheduler.members.member import SERVER
+from gradsum.scheduler.coordinator.members.member import SERVER
 
 MAX_WAITING: Final = 4096  # maximum processes awaiting admission
 HELLO_TIMEOUT: Final = 4.0  # seconds since its last Hello for which a server counts as alive

@@ -14,7 +14,7 @@ import gradsum.torch
 from gradsum.deploy.commands.status import describe
 from gradsum.errors import ConfigError, GradsumError, MismatchError, UsageError
 from gradsum.proto.codings.names import parse
-from gradsum.scheduler.members.survey_query import SurveyRate
+from gradsum.scheduler.links.survey_query import SurveyRate
 from gradsum.worker.calls import auto_compression
 from gradsum.worker.tensors.saved_state import unpack_entry
 from tests.e2e.scenarios.backend import group

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from gradsum.deploy.plan.estimator.link_bytes import Encoding, Ratios
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
-from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, compute_slice_size, round_slice_size
+from gradsum.scheduler.tuning.slice_size import BUSY, LOCAL, compute_slice_size, round_slice_size
 from tests.scheduler.simulator.closed_form import shares
 from tests.scheduler.simulator.costs import Processors
 from tests.scheduler.simulator.ratios import PLAIN, UNCONDENSED, average_ratios, compute_ratios

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from gradsum.scheduler.estimator.link_bytes import Ratios
+from gradsum.deploy.plan.estimator.link_bytes import Ratios
 from tests.scheduler.simulator.ratios import PLAIN, average_ratios
 
 MEASURED: Final = Path(__file__).with_suffix(".json")

@@ -13,7 +13,7 @@ import heapq
 from dataclasses import dataclass
 from typing import Final
 
-from gradsum.scheduler.estimator.link_bytes import Ratios
+from gradsum.deploy.plan.estimator.link_bytes import Ratios
 from tests.scheduler.simulator.closed_form import shares
 from tests.scheduler.simulator.profiles import Profile
 from tests.scheduler.simulator.ratios import PLAIN

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gradsum.scheduler.estimator.link_bytes import Ratios
+from gradsum.deploy.plan.estimator.link_bytes import Ratios
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Layout, Slice, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from gradsum.scheduler.estimator.link_bytes import Encoding, Ratios
+from gradsum.deploy.plan.estimator.link_bytes import Encoding, Ratios
 
 PLAIN: Final = Ratios()
 """The ratios of payloads that are not condensed."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from gradsum.scheduler.estimator.link_bytes import Ratios
+from gradsum.deploy.plan.estimator.link_bytes import Ratios
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from tests.scheduler.simulator.clock import VirtualClock
 from tests.scheduler.simulator.cluster import ADDS, Cluster

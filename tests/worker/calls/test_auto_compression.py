@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gradsum.scheduler.members.survey_query import NO_LINKS, NO_RATE, SurveyRate
+from gradsum.scheduler.links.survey_query import NO_LINKS, NO_RATE, SurveyRate
 from gradsum.worker.calls import auto_compression
 from gradsum.worker.tensors.compression import Compression
 

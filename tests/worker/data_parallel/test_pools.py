@@ -5,7 +5,7 @@ import torch
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.control import Register
-from gradsum.scheduler.changes.registry import Registry, Rejected
+from gradsum.scheduler.coordinator.changes.registry import Registry, Rejected
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.client import Client

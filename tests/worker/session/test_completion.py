@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gradsum.scheduler.members.preemption import DONE
+from gradsum.scheduler.coordinator.members.preemption import DONE
 from gradsum.settings.table import Settings
 from gradsum.worker.session.drain import Drain
 

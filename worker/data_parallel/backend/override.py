@@ -33,7 +33,7 @@ from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import Moved, StatusQuery, StatusReply
 from gradsum.proto.transport.client import request as ask_coordinator
 from gradsum.proto.transport.keys import keys_of
-from gradsum.scheduler.members.admission import OTHER_SIZE
+from gradsum.scheduler.coordinator.members.admission import OTHER_SIZE
 from gradsum.settings.table import Settings
 from gradsum.system.summary_notes import Topic, add_notes
 from gradsum.worker.calls.client import Client

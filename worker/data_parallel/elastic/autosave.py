@@ -18,7 +18,7 @@ from typing import NoReturn
 
 from gradsum.errors import GradsumError, PeerLost, UsageError
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.stop_notes import SavePhase
+from gradsum.scheduler.coordinator.members.stop_notes import SavePhase
 from gradsum.settings.leader_notes import LeaderNotes, Stage
 from gradsum.worker.calls.agreement import run_on_all
 from gradsum.worker.calls.client import Client

@@ -25,7 +25,7 @@ import torch
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.nodes import HANDOVER
+from gradsum.scheduler.coordinator.members.nodes import HANDOVER
 from gradsum.worker.calls import counterparts
 from gradsum.worker.calls.agreement import describe_error, rebuild_error
 from gradsum.worker.calls.client import Client

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from gradsum.errors import GradsumError, MismatchError, PeerLost, Refused, StallTimeout, Unreachable
-from gradsum.scheduler.members.stop_notes import STOPPED
+from gradsum.scheduler.coordinator.members.stop_notes import STOPPED
 from gradsum.worker.calls.agreement import format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.node_store import NodeStore

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from gradsum.errors import GradsumError
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Gather
-from gradsum.scheduler.members.stop_notes import (
+from gradsum.scheduler.coordinator.members.stop_notes import (
     SAVE_STATUS,
     STOP_ORDER,
     STOPPED,

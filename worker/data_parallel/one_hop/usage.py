@@ -6,7 +6,7 @@ import time
 from collections.abc import Container
 from typing import Any
 
-from gradsum.scheduler.monitoring.network_traffic import (
+from gradsum.scheduler.coordinator.status.network_traffic import (
     HOPS_BUSY,
     HOPS_PLAIN,
     HOPS_SENDING,

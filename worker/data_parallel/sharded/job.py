@@ -13,7 +13,11 @@ import torch
 from gradsum.proto import condensing
 from gradsum.proto.shm.segment import machine
 from gradsum.ranges import format_bytes
-from gradsum.scheduler.monitoring.network_traffic import GATHER_CACHE, SHARDS_PLAIN, SHARDS_SENT
+from gradsum.scheduler.coordinator.status.network_traffic import (
+    GATHER_CACHE,
+    SHARDS_PLAIN,
+    SHARDS_SENT,
+)
 from gradsum.system.machine_limits import memory
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.sharded.cache import Bytes, Entry, Kind, Mirrors, Owner

@@ -10,7 +10,11 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, Literal
 
 from gradsum.proto.transport.descriptors import borrow_socket
-from gradsum.scheduler.monitoring.network_traffic import SHARDS_HOST, SHARDS_SENDING, SHARDS_WAITED
+from gradsum.scheduler.coordinator.status.network_traffic import (
+    SHARDS_HOST,
+    SHARDS_SENDING,
+    SHARDS_WAITED,
+)
 from gradsum.system.process_work import list_sockets, read_sending_seconds
 
 Activity = Literal["script", "device", "exchange", "receive", "yield", "confirm"]

@@ -1,0 +1,1 @@
+"""What is known about the links between machines: probes, their survey, and the report."""
