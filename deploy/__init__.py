@@ -1,1 +1,1 @@
-"""The commands that start and inspect gradsum's processes: launch, status, doctor, bench, plan."""
+"""The ``gradsum`` command, which starts and inspects the processes of a job."""

@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum import config
-from gradsum.deploy.launch import worker_environment
-from gradsum.deploy.launch.planning import make_relay_variables
+from gradsum.deploy.service import worker_environment
+from gradsum.deploy.service.planning import make_relay_variables
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.shm import segment

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from gradsum import advice
-from gradsum.cli.arguments import create_parsers
+from gradsum.deploy.cli.arguments import create_parsers
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.log import TextFormatter
 from gradsum.settings.node_files import FAILOVER_VARIABLE

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import entry_point as cli
-from gradsum.cli.arguments import parse
-from gradsum.cli.entry_point import _child_variables
-from gradsum.cli.exit_codes import MEANINGS
 from gradsum.config import load
+from gradsum.deploy.cli import entry_point as cli
+from gradsum.deploy.cli.arguments import parse
+from gradsum.deploy.cli.entry_point import _child_variables
+from gradsum.deploy.cli.exit_codes import MEANINGS
 from gradsum.errors import (
     ConfigError,
     GradsumError,
@@ -348,7 +348,7 @@ def test_a_missing_script_is_refused_before_anything_heavy_is_imported(tmp_path:
     assert done.returncode == 2
     assert "gradsum: script 'no.py' does not exist" in done.stderr.splitlines()
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert "gradsum.cli.entry_point" in imported
+    assert "gradsum.deploy.cli.entry_point" in imported
     assert not imported & {"torch", "numpy", "zmq", "uvloop"}
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli.arguments import _COMMANDS, parse
 from gradsum.config import load
+from gradsum.deploy.cli.arguments import _COMMANDS, parse
 from gradsum.errors import ConfigError
 from gradsum.settings.configfile import _COMMAND_OPTIONS
 from gradsum.settings.table import options

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from gradsum import config
-from gradsum.cli.arguments import _COMMANDS
-from gradsum.cli.exit_codes import MEANINGS
+from gradsum.deploy.cli.arguments import _COMMANDS
+from gradsum.deploy.cli.exit_codes import MEANINGS
 from gradsum.settings.table import MIB, Option, options
 from tests.deploy.top_keys import read_top_keys
 

@@ -31,7 +31,7 @@ import pytest
 from torch.distributed.run import get_args_parser
 
 from gradsum import config
-from gradsum.cli.arguments import _COMMANDS, parse
+from gradsum.deploy.cli.arguments import _COMMANDS, parse
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings.runs import NAME_VARIABLE
 from gradsum.settings.table import options

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.launch.worker_environment import Layout, layout
+from gradsum.deploy.service.worker_environment import Layout, layout
 from gradsum.errors import ConfigError
 from gradsum.settings import launchers
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli.arguments import parse
-from gradsum.cli.entry_point import _child_variables
 from gradsum.config import load
+from gradsum.deploy.cli.arguments import parse
+from gradsum.deploy.cli.entry_point import _child_variables
 from gradsum.system import paths
 
 

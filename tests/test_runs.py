@@ -4,7 +4,7 @@ import pytest
 
 from gradsum.config import load
 from gradsum.deploy.launch.run import Launch
-from gradsum.deploy.launch.worker_environment import Layout, choose_run_id, clean, worker_variables
+from gradsum.deploy.service.worker_environment import Layout, choose_run_id, clean, worker_variables
 from gradsum.settings.runs import Run
 from gradsum.worker.session.run_id import resolve_run_id
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import entry_point as cli
 from gradsum.config import load
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.errors import ConfigError
 from gradsum.proto.transport.keys import Keys, generate
 from gradsum.scheduler.tuning.tune_file import TuneFile

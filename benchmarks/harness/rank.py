@@ -66,4 +66,4 @@ def _alias_former_modules(tree: Path) -> None:
     if not (tree / "deploy" / "commands").is_dir():
         status = import_module("gradsum.deploy.status")
         vars(status)["fetch_status"] = status.ask_now
-        sys.modules["gradsum.deploy.commands.status"] = status
+        sys.modules["gradsum.deploy.inspect.status"] = status

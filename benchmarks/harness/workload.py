@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.harness.spec import Spec, Traits
-from gradsum.deploy.commands.status import fetch_status
+from gradsum.deploy.inspect.status import fetch_status
 from gradsum.worker.public import api
 from gradsum.worker.session.global_session import default
 

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from benchmarks.scale.machines import CORE_SECONDS, Machine
-from gradsum.deploy.launch.service import count_servers
 from gradsum.deploy.plan.estimator.rates import GOODPUT
+from gradsum.deploy.service.daemons import count_servers
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, payload_threads
 

@@ -25,8 +25,8 @@ from benchmarks.harness.workload import Workload
 from benchmarks.workloads import node_training, step_log
 from benchmarks.workloads.machines import name_machine, start_python
 from benchmarks.workloads.node_training import FINISH, RANKS_PER_NODE
-from gradsum.deploy.launch.preload import PROCESS_NAME
 from gradsum.deploy.plan.estimator.rates import GOODPUT
+from gradsum.deploy.service.preload import PROCESS_NAME
 
 WITHIN: Final = 150.0  # seconds for all nodes to start, or to return after the last kill
 RESTARTS: Final = "--max-restarts=1000"

@@ -16,8 +16,8 @@ import torch
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import floor
 from benchmarks.workloads.sent_bytes import count_link_bytes
-from gradsum.deploy.bench.contenders import WIRES, Contender, Gradients, gloo
-from gradsum.deploy.bench.payload import Payload, shapes
+from gradsum.deploy.inspect.bench.contenders import WIRES, Contender, Gradients, gloo
+from gradsum.deploy.inspect.bench.payload import Payload, shapes
 from gradsum.worker.public import api
 
 BUCKET: Final = 25_000_000  # bytes

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from gradsum.deploy.hosts.inspection import compute_digest
 from gradsum.deploy.hosts.machine import Machine
-from gradsum.deploy.hosts.messages import Target
+from gradsum.deploy.service.host_messages import Target
 from gradsum.errors import ConfigError
 
 

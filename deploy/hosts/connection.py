@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from gradsum import __version__
 from gradsum.deploy.hosts.host_lists import Host
-from gradsum.deploy.hosts.messages import GREETING, LOADER, READ_BYTES, Reader, Writer
-from gradsum.deploy.launch.addresses import is_own
+from gradsum.deploy.service.addresses import is_own
+from gradsum.deploy.service.host_messages import GREETING, LOADER, READ_BYTES, Reader, Writer
 from gradsum.errors import ProtocolError
 
 _SSH_FAILED: Final = 255

@@ -19,10 +19,17 @@ from gradsum.deploy.hosts.connection import Connection, build_command, is_local
 from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.job import Job, Node, list_coordinators
 from gradsum.deploy.hosts.machine import Machine
-from gradsum.deploy.hosts.messages import BEAT_INTERVAL, Beat, CountGpus, Facts, Inspect, Start
 from gradsum.deploy.hosts.variables import adapt_for_servers
-from gradsum.deploy.launch.addresses import LOOPBACK, find_source
-from gradsum.deploy.launch.output import Console
+from gradsum.deploy.service.addresses import LOOPBACK, find_source
+from gradsum.deploy.service.host_messages import (
+    BEAT_INTERVAL,
+    Beat,
+    CountGpus,
+    Facts,
+    Inspect,
+    Start,
+)
+from gradsum.deploy.service.output import Console
 from gradsum.deploy.terminal_text import printable
 from gradsum.errors import ConfigError
 from gradsum.proto.address import is_loopback, parse_addresses

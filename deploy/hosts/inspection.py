@@ -13,9 +13,9 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Final
 
-from gradsum.deploy.hosts.messages import Facts, Gpus, Inspect, Target
-from gradsum.deploy.launch.addresses import LOOPBACK, leave_loopback
-from gradsum.deploy.launch.worker_environment import DEFAULT_MASTER_PORT
+from gradsum.deploy.service.addresses import LOOPBACK, leave_loopback
+from gradsum.deploy.service.host_messages import Facts, Gpus, Inspect, Target
+from gradsum.deploy.service.worker_environment import DEFAULT_MASTER_PORT
 from gradsum.errors import ConfigError
 from gradsum.proto.address import DEFAULT_PORT
 from gradsum.proto.transport.interfaces import list_interfaces

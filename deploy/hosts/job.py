@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gradsum.deploy.hosts.host_lists import Host
-from gradsum.deploy.hosts.messages import Target
+from gradsum.deploy.service.host_messages import Target
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.proto.limits import MAX_LISTED

@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from gradsum.deploy.launch.separate_service import ask_if_launched
-from gradsum.deploy.launch.temp_directory import scratch
+from gradsum.deploy.service.separate_service import ask_if_launched
+from gradsum.deploy.service.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.transport.keys import generate
 from gradsum.settings.table import Settings

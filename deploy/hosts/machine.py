@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from gradsum.deploy.hosts.connection import Connection
 from gradsum.deploy.hosts.host_lists import Host
-from gradsum.deploy.hosts.messages import (
+from gradsum.deploy.hosts.outcome import LOST, Failure
+from gradsum.deploy.service.host_messages import (
     Exited,
     Facts,
     Failed,
@@ -20,8 +21,7 @@ from gradsum.deploy.hosts.messages import (
     Start,
     Terminate,
 )
-from gradsum.deploy.hosts.outcome import LOST, Failure
-from gradsum.deploy.launch.output import Console, Lines
+from gradsum.deploy.service.output import Console, Lines
 
 _TAIL: Final = 25  # lines of stderr that are repeated for the first failure
 

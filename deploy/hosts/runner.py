@@ -20,8 +20,10 @@ from typing import Any, Final
 import psutil
 
 from gradsum import __version__
-from gradsum.deploy.hosts import inspection, job_keys, reports
-from gradsum.deploy.hosts.messages import (
+from gradsum.deploy.hosts import inspection, job_keys
+from gradsum.deploy.service import host_reports as reports
+from gradsum.deploy.service.child_processes import become_reaper, descendants, send
+from gradsum.deploy.service.host_messages import (
     BEAT_INTERVAL,
     GREETING,
     READ_BYTES,
@@ -36,8 +38,7 @@ from gradsum.deploy.hosts.messages import (
     Terminate,
     Writer,
 )
-from gradsum.deploy.launch.child_processes import become_reaper, descendants, send
-from gradsum.deploy.launch.kill_rules import DEFAULT_GRACE
+from gradsum.deploy.service.kill_rules import DEFAULT_GRACE
 from gradsum.system.parent_death import end_with_parent
 
 SIGNAL_DELAY: Final = 0.5

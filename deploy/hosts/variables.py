@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from gradsum.deploy.launch.worker_environment import clean
+from gradsum.deploy.service.worker_environment import clean
 from gradsum.errors import ConfigError
 from gradsum.settings.table import Settings, options
 

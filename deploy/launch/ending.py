@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from gradsum.deploy.launch.child_processes import Child
-from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.final_save import FinalSave
 from gradsum.deploy.launch.leader_wait import LeaderWait, Verdict, Workers, describe_loss
-from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.service.child_processes import Child
+from gradsum.deploy.service.events import ChildMonitor
+from gradsum.deploy.service.node import NodeDirectory
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import Ending, EndingReply, EndingReport, HeartbeatReply
 from gradsum.settings.leader_notes import IF_ELASTIC, WAIT_VARIABLE, Entry, Stage

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import shutil
 
-from gradsum.deploy.launch.child_processes import Child
-from gradsum.deploy.launch.events import ChildMonitor
-from gradsum.deploy.launch.node import NodeDirectory
+from gradsum.deploy.service.child_processes import Child
+from gradsum.deploy.service.events import ChildMonitor
+from gradsum.deploy.service.node import NodeDirectory
 from gradsum.settings.leader_notes import Stage
 
 

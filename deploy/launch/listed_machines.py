@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from gradsum.deploy.launch import addresses, outer_address
+from gradsum.deploy.service import addresses, outer_address
 from gradsum.errors import ConfigError
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, is_unspecified, parse_address
 from gradsum.proto.limits import MAX_LISTED, MAX_LISTED_TEXT

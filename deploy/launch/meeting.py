@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from gradsum.deploy.commands.status import query_coordinator
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.own_job import fetch_by_owner
+from gradsum.deploy.service.own_job import fetch_by_owner
+from gradsum.deploy.service.queries import query_coordinator
 from gradsum.errors import GradsumError, Unreachable
 from gradsum.proto.control import Meet, Met
 from gradsum.proto.transport.keys import keys_of

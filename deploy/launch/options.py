@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gradsum.deploy.launch import worker_environment
-from gradsum.deploy.launch.planning import NO_SITE, wants_relay
-from gradsum.deploy.launch.service import (
+from gradsum.deploy.service import worker_environment
+from gradsum.deploy.service.daemons import (
     DAEMON,
 )
+from gradsum.deploy.service.planning import NO_SITE, wants_relay
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.settings.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE

@@ -15,9 +15,9 @@ from typing import IO, Final
 
 import psutil
 
-from gradsum.deploy.launch import preload
-from gradsum.deploy.launch.child_processes import Process, start_process
 from gradsum.deploy.launch.command import find_script
+from gradsum.deploy.service import preload
+from gradsum.deploy.service.child_processes import Process, start_process
 from gradsum.errors import ConfigError
 
 _PYTHON: Final = re.compile(r"python[\d.]*t?")

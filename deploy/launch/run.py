@@ -5,20 +5,20 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 
-from gradsum.deploy.commands.local_jobs import PREFIX
-from gradsum.deploy.hosts.reports import get_reports
 from gradsum.deploy.launch import preloaded
-from gradsum.deploy.launch.addresses import choose_site_address
-from gradsum.deploy.launch.child_processes import become_reaper
-from gradsum.deploy.launch.idle_relays import offer_threads
 from gradsum.deploy.launch.launcher import Launcher
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.output import Console
-from gradsum.deploy.launch.own_job import add_owner
-from gradsum.deploy.launch.planning import count_listeners
 from gradsum.deploy.launch.serve import plan_failover, plan_service
-from gradsum.deploy.launch.service import ServicePlan
-from gradsum.deploy.launch.temp_directory import scratch
+from gradsum.deploy.service.addresses import choose_site_address
+from gradsum.deploy.service.child_processes import become_reaper
+from gradsum.deploy.service.daemons import ServicePlan
+from gradsum.deploy.service.host_reports import get_reports
+from gradsum.deploy.service.idle_relays import offer_threads
+from gradsum.deploy.service.local_jobs import PREFIX
+from gradsum.deploy.service.output import Console
+from gradsum.deploy.service.own_job import add_owner
+from gradsum.deploy.service.planning import count_listeners
+from gradsum.deploy.service.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport import private_key
@@ -78,6 +78,6 @@ def run(launch: Launch, *notes: str) -> int:
     with scratch(PREFIX) as folder:
         if listing is None or launch.serve is None:
             return Launcher(launch, console, folder, plan).run()
-        from gradsum.deploy.launch.failover import FailoverLauncher  # it needs ZeroMQ
+        from gradsum.deploy.failover.run import FailoverLauncher  # it needs ZeroMQ
 
         return FailoverLauncher(launch, console, folder, plan, launch.serve, listing).run()

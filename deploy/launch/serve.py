@@ -9,7 +9,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.launch import (
+from gradsum.deploy.launch.listed_machines import Listing, locate
+from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.service import (
     addresses,
     idle_relays,
     network,
@@ -17,10 +19,8 @@ from gradsum.deploy.launch import (
     planning,
     separate_service,
 )
-from gradsum.deploy.launch.listed_machines import Listing, locate
-from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import ServicePlan, is_coordinator_up
-from gradsum.deploy.launch.worker_environment import master_address
+from gradsum.deploy.service.daemons import ServicePlan, is_coordinator_up
+from gradsum.deploy.service.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
 from gradsum.proto.transport import interfaces

@@ -17,14 +17,14 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
-from gradsum.deploy.launch import leftovers
-from gradsum.deploy.launch.child_processes import Child, descendants, send, tree_roots
-from gradsum.deploy.launch.events import ChildMonitor
-from gradsum.deploy.launch.kill_rules import DEFAULT_GRACE, Cause, Countdown, has_second_signal
-from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.own_job import fetch_own_status
-from gradsum.deploy.launch.service import COORDINATOR, TABLE, Service
+from gradsum.deploy.service import leftovers
+from gradsum.deploy.service.child_processes import Child, descendants, send, tree_roots
+from gradsum.deploy.service.daemons import COORDINATOR, TABLE, Service
+from gradsum.deploy.service.events import ChildMonitor
+from gradsum.deploy.service.kill_rules import DEFAULT_GRACE, Cause, Countdown, has_second_signal
+from gradsum.deploy.service.node import NodeDirectory
+from gradsum.deploy.service.own_job import fetch_own_status
 from gradsum.settings import exit_record
 from gradsum.settings.save_notes import SaveNote, describe_loss, is_crash
 from gradsum.settings.table import Settings

@@ -7,13 +7,13 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
-from gradsum.deploy.launch.service import count_servers
 from gradsum.deploy.plan import options as defaults
 from gradsum.deploy.plan.estimator.collective_times import Machines, Threads, Training
 from gradsum.deploy.plan.estimator.link_bytes import Encoding
 from gradsum.deploy.plan.estimator.step_times import find_compute, time_one_machine
 from gradsum.deploy.plan.models import Model, read_model
 from gradsum.deploy.plan.network import read_network
+from gradsum.deploy.service.daemons import count_servers
 from gradsum.errors import ConfigError
 from gradsum.system.payload_threads import share_cores
 

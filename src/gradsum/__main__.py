@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gradsum.cli.entry_point import main
+from gradsum.deploy.cli.entry_point import main
 
 if __name__ == "__main__":
     raise SystemExit(main())

@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import GradsumError, Unreachable
 from gradsum.proto.address import parse_address
 from gradsum.proto.plans import Replan

@@ -216,7 +216,7 @@ def main(words: list[str]) -> None:
         signal.signal(signal.SIGRTMIN, lambda *_: obey(options.orders))
     sys.argv = words[cut + 1 :]
     if sys.argv[0] == "gradsum":
-        sys.exit(importlib.import_module("gradsum.cli.entry_point").main())
+        sys.exit(importlib.import_module("gradsum.deploy.cli.entry_point").main())
     runpy.run_path(sys.argv[0], run_name="__main__")
 
 

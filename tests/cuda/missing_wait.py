@@ -10,7 +10,7 @@ DEADLINE = 500
 
 
 def run_worker(wait, *words):
-    from gradsum.deploy.device import worker
+    from gradsum.deploy.inspect.device import worker
     from gradsum.worker.data_parallel.sharded.gpu_gathers import GpuGather
 
     class CarelessLanes:
@@ -38,7 +38,7 @@ def run_worker(wait, *words):
 
 
 def run_doctor(wait):
-    from gradsum.deploy.device import run
+    from gradsum.deploy.inspect.device import run
 
     names = ["all-gather", "reduce-scatter", "fsdp2"]
     gpus = ["Fake A100"] * int(os.environ["FAKE_GPUS"])

@@ -4,8 +4,8 @@ import functools
 
 import pytest
 
-from gradsum.cli import arguments
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import arguments
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.deploy.plan.comparison import compare_steps
 
 _build_parsers = functools.cache(functools.partial(arguments._parsers, lambda name: True))

@@ -6,9 +6,9 @@ import copy
 import json
 from typing import Any
 
+from gradsum.deploy.inspect.top.as_json import format_json
+from gradsum.deploy.inspect.top.render import Viewport, render
 from gradsum.deploy.terminal_text import draw
-from gradsum.deploy.top.as_json import format_json
-from gradsum.deploy.top.render import Viewport, render
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.control import Heartbeat
 from gradsum.scheduler.coordinator.job_meter import JobMeter

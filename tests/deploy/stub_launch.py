@@ -10,10 +10,10 @@ import signal
 import sys
 from pathlib import Path
 
-from gradsum.deploy.launch import kill_rules
-from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.run import Launch, run
-from gradsum.deploy.launch.worker_environment import Layout
+from gradsum.deploy.service import kill_rules
+from gradsum.deploy.service.output import Console
+from gradsum.deploy.service.worker_environment import Layout
 
 STUB = Path(__file__).with_name("stub_daemon.py")
 

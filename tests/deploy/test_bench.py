@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.bench import run
-from gradsum.deploy.bench.probe import MachineRates
+from gradsum.deploy.inspect.bench import run
+from gradsum.deploy.inspect.bench.probe import MachineRates
 from gradsum.errors import UsageError
 
 

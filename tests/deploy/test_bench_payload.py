@@ -9,8 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.bench.pattern import MAX_RANKS
-from gradsum.deploy.bench.payload import Payload, shapes
+from gradsum.deploy.inspect.bench.pattern import MAX_RANKS
+from gradsum.deploy.inspect.bench.payload import Payload, shapes
 
 WIRES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 COUNTS = [5500, 5462, 5422]

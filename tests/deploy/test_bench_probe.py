@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from gradsum.deploy.bench import probe
+from gradsum.deploy.inspect.bench import probe
 from gradsum.errors import Unreachable
 from gradsum.proto.transport import stream_probe as stream
 

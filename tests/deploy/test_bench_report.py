@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.bench.report import (
+from gradsum.deploy.inspect.bench.report import (
     BenchConfig,
     duration,
     figures,

@@ -16,10 +16,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from gradsum.deploy.bench import contenders
-from gradsum.deploy.bench.contenders import FORMS, WIRES, Contender, GlooBuckets, Gradients
-from gradsum.deploy.bench.payload import Payload
-from gradsum.deploy.bench.worker import CpuUsage, combine, main, measure, parse, results
+from gradsum.deploy.inspect.bench import contenders
+from gradsum.deploy.inspect.bench.contenders import FORMS, WIRES, Contender, GlooBuckets, Gradients
+from gradsum.deploy.inspect.bench.payload import Payload
+from gradsum.deploy.inspect.bench.worker import CpuUsage, combine, main, measure, parse, results
 from gradsum.worker.public import api
 from tests.support.processes import Processes
 
@@ -188,7 +188,7 @@ def test_with_a_result_it_prints_nothing(
 
 PLANTED = """
 import sys
-from gradsum.deploy.bench import contenders as contenders, worker as worker
+from gradsum.deploy.inspect.bench import contenders as contenders, worker as worker
 
 class Planted(contenders.Gradients):
     rounds = 0

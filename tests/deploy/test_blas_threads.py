@@ -10,7 +10,7 @@ from tests.support.processes import LIMIT
 
 PROBE = """
 import os, sys
-from gradsum.cli import entry_point
+from gradsum.deploy.cli import entry_point
 
 def report(args):
     import numpy

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.chaos.faults import Fault, Rule
 from tests.chaos.proxy import TOLD, Proxy
 from tests.support.daemons import START, Daemons

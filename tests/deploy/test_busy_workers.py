@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from gradsum.deploy.torchrun import busy_workers
+from gradsum.deploy.run import busy_workers
 
 
 @pytest.mark.parametrize(

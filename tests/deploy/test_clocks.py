@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.commands.clocks import Offset, bounds, offsets
+from gradsum.deploy.inspect.clocks import Offset, bounds, offsets
 
 Frame = tuple[str, float, str, float]
 

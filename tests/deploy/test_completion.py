@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import entry_point as cli
-from gradsum.cli.arguments import _COMMANDS, create_parsers
-from gradsum.cli.exit_codes import MEANINGS
+from gradsum.deploy.cli import entry_point as cli
+from gradsum.deploy.cli.arguments import _COMMANDS, create_parsers
+from gradsum.deploy.cli.exit_codes import MEANINGS
 
 BASH = """
 source <(cat "$1"); shift

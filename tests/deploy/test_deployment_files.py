@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli.entry_point import main
+from gradsum.deploy.cli.entry_point import main
 from gradsum.deploy.files.run import FOLDERS
-from gradsum.deploy.launch.service import count_servers
+from gradsum.deploy.service.daemons import count_servers
 from gradsum.scheduler.plan.placement import compare_with_ring
 from gradsum.settings.table import Settings
 

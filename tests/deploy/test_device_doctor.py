@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from gradsum import cli
-from gradsum.deploy.device import run
-from gradsum.deploy.device.report import merge_ranks
+from gradsum.deploy import cli
+from gradsum.deploy.inspect.device import run
+from gradsum.deploy.inspect.device.report import merge_ranks
 
 HANGING = (sys.executable, "-c", "import signal; signal.pause()")
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.commands import doctor
-from gradsum.deploy.commands.doctor import FAIL, OK, WARN, CheckContext, Finding
+from gradsum.deploy.inspect import doctor
+from gradsum.deploy.inspect.doctor import FAIL, OK, WARN, CheckContext, Finding
 from gradsum.proto import kernels
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits

@@ -5,13 +5,13 @@ from itertools import count
 
 import pytest
 
-from gradsum.cli import entry_point
 from gradsum.config import load
-from gradsum.deploy.launch.contacts import MAX_LEARNED, Contacts
-from gradsum.deploy.launch.election import Election
-from gradsum.deploy.launch.failover_core import Action, FailoverCore, Machine
+from gradsum.deploy.cli import entry_point
+from gradsum.deploy.failover.contacts import MAX_LEARNED, Contacts
+from gradsum.deploy.failover.core import Action, FailoverCore, Machine
+from gradsum.deploy.failover.election import Election
+from gradsum.deploy.failover.reporter import Reporter
 from gradsum.deploy.launch.listed_machines import choose_own, parse_list
-from gradsum.deploy.launch.reporter import Reporter
 from gradsum.errors import Unreachable
 from gradsum.proto.control import LauncherReply, LauncherReport, LauncherState
 

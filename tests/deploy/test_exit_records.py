@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.deploy.launch.child_processes import spawn
-from gradsum.deploy.launch.node import NodeDirectory
+from gradsum.deploy.service.child_processes import spawn
+from gradsum.deploy.service.node import NodeDirectory
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings import exit_record
 from gradsum.settings.exit_record import ExitRecord, RecordWriter, read_record

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.deploy.launch.failover_text import describe_options
+from gradsum.deploy.failover.text import describe_options
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.daemons import QUICK, Daemons
 from tests.support.polling import until

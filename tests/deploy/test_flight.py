@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.tracing.flight import Event, Round, Seen, Waiting
 from gradsum.tracing.recorder import FlightRecorder
 

@@ -101,8 +101,8 @@ def test_run_and_its_keeper_freeze_and_close_their_files(tmp_path, run):
 @pytest.mark.parametrize(
     "call",
     [
-        "from gradsum.cli import main; sys.exit(main())",
-        "from gradsum.cli import main; sys.exit(main(sys.argv[1:]))",
+        "from gradsum.deploy.cli import main; sys.exit(main())",
+        "from gradsum.deploy.cli import main; sys.exit(main(sys.argv[1:]))",
         "import runpy; runpy.run_module('gradsum', run_name='__main__', alter_sys=True)",
         f"import runpy; runpy.run_path({SCRIPT!r}, run_name='__main__')",
     ],

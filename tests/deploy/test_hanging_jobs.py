@@ -7,12 +7,12 @@ from contextlib import closing
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.commands import jobs
-from gradsum.deploy.commands.status import describe
-from gradsum.deploy.launch.summary import describe_run
+from gradsum.deploy.inspect import jobs
+from gradsum.deploy.inspect.status import describe
+from gradsum.deploy.inspect.top.as_json import format_json
+from gradsum.deploy.inspect.top.render import Viewport, render
+from gradsum.deploy.run.summary import describe_run
 from gradsum.deploy.terminal_text import draw, join_printable
-from gradsum.deploy.top.as_json import format_json
-from gradsum.deploy.top.render import Viewport, render
 from gradsum.proto.control import (
     CONTROL,
     Heartbeat,

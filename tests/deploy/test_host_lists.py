@@ -5,17 +5,18 @@ import sys
 
 import pytest
 
-from gradsum.cli import entry_point
-from gradsum.cli.arguments import parse
-from gradsum.cli.hosts import describe_job
 from gradsum.config import load
-from gradsum.deploy.hosts import messages, outcome
+from gradsum.deploy.cli import entry_point
+from gradsum.deploy.cli.arguments import parse
+from gradsum.deploy.cli.hosts import describe_job
+from gradsum.deploy.hosts import outcome
 from gradsum.deploy.hosts.host_lists import Host, parse_list, read_file
 from gradsum.deploy.hosts.inspection import compute_digest
 from gradsum.deploy.hosts.job import Node
-from gradsum.deploy.hosts.messages import Target
 from gradsum.deploy.hosts.outcome import Failure
 from gradsum.deploy.hosts.variables import adapt_for_servers, choose_forwarded
+from gradsum.deploy.service import host_messages as messages
+from gradsum.deploy.service.host_messages import Target
 from gradsum.errors import ConfigError
 
 NODES = [Node("a", "10.0.0.1", 29500, 7700, 8), Node("b", "fd00::2", 29500, 12345, 8)]

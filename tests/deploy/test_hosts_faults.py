@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.cli import entry_point
+from gradsum.deploy.cli import entry_point
 from gradsum.deploy.hosts import inspection
 from gradsum.deploy.hosts.check import compare_targets
 from gradsum.deploy.hosts.connection import build_command
@@ -16,7 +16,7 @@ from gradsum.deploy.hosts.controller import Controller
 from gradsum.deploy.hosts.host_lists import Host
 from gradsum.deploy.hosts.inspection import choose_port
 from gradsum.deploy.hosts.machine import Machine
-from gradsum.deploy.hosts.messages import LOADER, Failed, Inspect
+from gradsum.deploy.service.host_messages import LOADER, Failed, Inspect
 from gradsum.proto.transport.interfaces import Interface
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port

@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.launch import idle_relays, planning, serve
+from gradsum.deploy.launch import serve
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import ServicePlan
-from gradsum.deploy.launch.worker_environment import Layout
+from gradsum.deploy.service import idle_relays, planning
+from gradsum.deploy.service.daemons import ServicePlan
+from gradsum.deploy.service.worker_environment import Layout
 from gradsum.settings.table import Settings
 from gradsum.system.payload_threads import OFFER_VARIABLE, count_payload_threads
 

@@ -9,8 +9,9 @@ import pytest
 from torch.distributed import HashStore
 
 from gradsum.config import load
-from gradsum.deploy.launch import addresses, network, serve
-from gradsum.deploy.torchrun.machines import Round
+from gradsum.deploy.launch import serve
+from gradsum.deploy.run.machines import Round
+from gradsum.deploy.service import addresses, network
 from gradsum.proto.address import Address
 from gradsum.proto.transport import interfaces
 from gradsum.proto.transport.beacon import Beacon, probe

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsum.deploy.torchrun.last_status import wait_for_readers
+from gradsum.deploy.run.last_status import wait_for_readers
 
 
 def serving(*hosts):

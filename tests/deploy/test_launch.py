@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.launch.child_processes import Child
+from gradsum.deploy.service.child_processes import Child
 from gradsum.settings.node_files import EVICTED
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.support.polling import until

@@ -6,7 +6,7 @@ import sys
 import psutil
 import pytest
 
-from gradsum.deploy.launch import leftovers
+from gradsum.deploy.service import leftovers
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 

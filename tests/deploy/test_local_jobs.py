@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX, find_job, find_service
-from gradsum.deploy.launch.job_note import JobAnnouncer
-from gradsum.deploy.launch.temp_directory import scratch
+from gradsum.deploy.service.job_note import JobAnnouncer
+from gradsum.deploy.service.local_jobs import ADDRESS, PREFIX, find_job, find_service
+from gradsum.deploy.service.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.system.summary_notes import Topic, add_notes
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from gradsum.deploy.commands import status
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import ConfigError
 from gradsum.server.daemon import monitoring_address
 from tests.deploy.monitoring import MEMBER, get, place
@@ -62,7 +62,7 @@ def test_a_job_can_be_watched_from_its_start_to_its_end(
     assert waited.value > 0
     assert {s.value > 1 << 20 for s in families["gradsum_resident_memory_bytes"].samples} == {True}
 
-    shown, told = json.loads(get(f"{root}/status.json")[1]), status.ask(address, 20.0)
+    shown, told = json.loads(get(f"{root}/status.json")[1]), ask(address, 20.0)
     assert shown.keys() == told.keys()
     assert shown["members"][0].keys() == told["members"][0].keys()
     live = json.loads(get(f"{root}/live.json")[1])

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from gradsum.deploy.launch.summary import describe_run
+from gradsum.deploy.run.summary import describe_run
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.scheduler.coordinator.job_history import JobHistory
 from gradsum.scheduler.coordinator.members.events import JobOver

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.launch.child_processes import spawn
-from gradsum.deploy.launch.events import ChildMonitor
-from gradsum.deploy.launch.output import MAX_LINE, Console, Lines
+from gradsum.deploy.service.child_processes import spawn
+from gradsum.deploy.service.events import ChildMonitor
+from gradsum.deploy.service.output import MAX_LINE, Console, Lines
 from tests.support.polling import until
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import arguments
+from gradsum.deploy.cli import arguments
 from gradsum.deploy.plan.estimator.collective_times import SERVED, STRATEGIES
 from gradsum.deploy.plan.estimator.rates import GOODPUT
 from tests.deploy.plans import build_parsers_once as build_parsers_once

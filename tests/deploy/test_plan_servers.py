@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.scale import vgg
-from gradsum.cli import arguments
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import arguments
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.deploy.plan.estimator.rates import GOODPUT
 from gradsum.deploy.plan.servers import build_spare
 from gradsum.proto.shard_limits import count_shards

@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
-from gradsum.cli import arguments
 from gradsum.config import load
+from gradsum.deploy.cli import arguments
 from gradsum.deploy.plan.estimator import collective_times
 from gradsum.deploy.plan.estimator.collective_times import STRATEGIES
 from gradsum.deploy.plan.estimator.step_times import list_zero2_steps

@@ -9,8 +9,8 @@ import sys
 import psutil
 import pytest
 
-from gradsum.deploy.launch.preload import PROCESS_NAME
 from gradsum.deploy.launch.preloaded import validate_command
+from gradsum.deploy.service.preload import PROCESS_NAME
 from gradsum.errors import ConfigError
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.support.polling import until

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.deploy.launch import service
-from gradsum.deploy.launch.child_processes import Child
-from gradsum.deploy.launch.service import Service, ServicePlan
+from gradsum.deploy.service import daemons as service
+from gradsum.deploy.service.child_processes import Child
+from gradsum.deploy.service.daemons import Service, ServicePlan
 
 CRASH = "Traceback (most recent call last):"
 

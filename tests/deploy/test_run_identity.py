@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gradsum.deploy.launch.founder_record import FounderRecord
+from gradsum.deploy.failover.founder_record import FounderRecord
 from gradsum.system.run_notes import Identity
 
 PRINT_NAME = 'echo "$GRADSUM_RUN_NAME" >> names; test "$(wc -l < names)" != 1'

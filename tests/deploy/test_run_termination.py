@@ -17,8 +17,8 @@ long = pytest.mark.long
 
 SHORT_GRACE = """
 import sys
-from gradsum.cli.entry_point import main
-from gradsum.deploy.launch import kill_rules
+from gradsum.deploy.cli.entry_point import main
+from gradsum.deploy.service import kill_rules
 kill_rules.DEFAULT_GRACE = 0.5
 sys.exit(main(sys.argv[1:]))
 """

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from gradsum import __version__
-from gradsum.deploy.commands.status import describe
+from gradsum.deploy.inspect.status import describe
 from gradsum.proto.control import Heartbeat
 from gradsum.proto.releases import RELEASE_COUNTER, read_member_release
 from gradsum.proto.transport.liveness import new_name

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.commands import doctor, jobs, status
-from gradsum.deploy.top import run
-from gradsum.deploy.top.render import Viewport, render
+from gradsum.deploy.inspect import doctor, jobs, status
+from gradsum.deploy.inspect.top import run
+from gradsum.deploy.inspect.top.render import Viewport, render
 from gradsum.proto.control import Abort, Leave, StopJob
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.members.events import Action, Event, JobOver, Log

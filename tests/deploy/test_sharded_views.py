@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from gradsum.deploy.commands.status import describe
-from gradsum.deploy.launch.summary import describe_run
+from gradsum.deploy.inspect.status import describe
+from gradsum.deploy.run.summary import describe_run
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
 from gradsum.scheduler.coordinator.members.events import JobOver

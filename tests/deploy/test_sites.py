@@ -5,14 +5,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from torch.distributed import HashStore
 
-from gradsum.cli.arguments import parse
 from gradsum.config import load
-from gradsum.deploy.launch import addresses, planning, serve, termination
+from gradsum.deploy.cli.arguments import parse
+from gradsum.deploy.launch import serve, termination
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import Service, ServicePlan
-from gradsum.deploy.launch.worker_environment import Layout
-from gradsum.deploy.torchrun import sites
-from gradsum.deploy.torchrun.machines import Machine, Round, require_agreement
+from gradsum.deploy.run import sites
+from gradsum.deploy.run.machines import Machine, Round, require_agreement
+from gradsum.deploy.service import addresses, planning
+from gradsum.deploy.service.daemons import Service, ServicePlan
+from gradsum.deploy.service.worker_environment import Layout
 from gradsum.errors import ConfigError, UsageError
 from gradsum.proto.codings.names import wire_of
 from gradsum.scheduler.plan.policy import STATE, Policy

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from gradsum.cli import arguments
+from gradsum.deploy.cli import arguments
 from gradsum.deploy.launch.options import is_spare_pod
 from tests.support import ROOT
 

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import entry_point
-from gradsum.deploy.launch import addresses, planning, run
+from gradsum.deploy.cli import entry_point
+from gradsum.deploy.launch import run
+from gradsum.deploy.service import addresses, planning
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support.daemons import QUICK

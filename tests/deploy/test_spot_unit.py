@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import gradsum
-from gradsum.cli.arguments import parse
+from gradsum.deploy.cli.arguments import parse
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support import service_unit

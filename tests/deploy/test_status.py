@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.commands import jobs, status
+from gradsum.deploy.inspect import jobs, status
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import ConfigError, Unreachable
 
 COMMON = {"host": "a", "pid": 7, "state": "here", "age": 0.25, "epoch": 1, "connected": True}
@@ -182,7 +183,7 @@ def test_a_real_coordinator_answers(
     assert (answer["workers"], answer["servers_expected"], answer["job"]) == (2, 1, None)
     assert status.run(settings, 5.0, as_json=False) == 0
     assert "0 of 2 workers, 0 of 1 servers" in capsys.readouterr().out
-    answer = status.ask(f"{unused_address},{coordinator}", 5.0)
+    answer = ask(f"{unused_address},{coordinator}", 5.0)
     assert answer["workers"] == 2
 
 
@@ -190,12 +191,12 @@ def test_a_missing_coordinator_is_reported_within_the_deadline(unused_address: s
     address = unused_address
     start = time.monotonic()
     with pytest.raises(Unreachable, match=address):
-        status.ask(address, 0.5)
+        ask(address, 0.5)
     with pytest.raises(Unreachable, match=f"{address} or {address}"):
-        status.ask(f"{address},{address}", 0.5)
+        ask(f"{address},{address}", 0.5)
     assert time.monotonic() - start < 3
 
 
 def test_a_bad_address_is_refused() -> None:
     with pytest.raises(ConfigError, match="HOST:PORT"):
-        status.ask("nowhere:", 1.0)
+        ask("nowhere:", 1.0)

@@ -19,5 +19,5 @@ def test_status_imports_neither_numpy_nor_torch(coordinator):
     env = clean_environment()
     done = subprocess.run(words, env=env, capture_output=True, text=True, timeout=60, check=True)
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert "gradsum.deploy.commands.status" in imported
+    assert "gradsum.deploy.inspect.status" in imported
     assert not imported & {"numpy", "torch"}

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from gradsum.deploy.launch.summary import describe_run
+from gradsum.deploy.run.summary import describe_run
 from gradsum.system.progress_file import ProgressFile, Totals
 from gradsum.system.summary_notes import Topic, Verdict, add_notes, write_verdict
 from tests.deploy.statuses import Meter, member, status

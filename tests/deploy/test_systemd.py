@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.proto.transport.keys import Keys, generate
 from gradsum.settings.table import options
 from tests.support import service_unit

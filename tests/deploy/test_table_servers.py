@@ -16,10 +16,11 @@ from typing import Any
 
 import pytest
 
-from gradsum.cli.entry_point import main
-from gradsum.deploy.commands import doctor
-from gradsum.deploy.commands.status import ask, describe, query_coordinator
-from gradsum.deploy.launch.table_restarts import TableRestarts
+from gradsum.deploy.cli.entry_point import main
+from gradsum.deploy.inspect import doctor
+from gradsum.deploy.inspect.status import describe
+from gradsum.deploy.service.queries import ask, query_coordinator
+from gradsum.deploy.service.table_restarts import TableRestarts
 from gradsum.deploy.terminal_text import columns, join_printable
 from gradsum.proto.address import parse_address
 from gradsum.proto.control import ListTableServers, TableServerNoted, TableServers
@@ -261,7 +262,7 @@ def test_a_table_server_does_not_stand_in_for_the_last_server(stubs: StubLaunche
 
 WAIT_FOR_SERVERS = """
 import os, time
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 end, wanted = time.monotonic() + 60, int(os.environ["GRADSUM_TABLE_SERVERS"])
 while len(found := ask(os.environ["GRADSUM_COORDINATOR"], 30)["table_servers"]) < wanted:
     assert time.monotonic() < end

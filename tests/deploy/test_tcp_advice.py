@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.commands import doctor, tcp_advice
-from gradsum.deploy.commands.tcp_advice import Route
+from gradsum.deploy.inspect import doctor, tcp_advice
+from gradsum.deploy.inspect.tcp_advice import Route
 from gradsum.proto.address import Address
 from gradsum.settings.table import Settings
 from gradsum.system import tcp_limits

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.deploy.launch.kill_rules import Cause, Countdown, has_second_signal
+from gradsum.deploy.service.kill_rules import Cause, Countdown, has_second_signal
 from gradsum.settings.save_notes import SaveNote, describe_loss
 from tests.deploy.stub_launchers import StubLaunchers
 from tests.support.processes import Process

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.proto.transport.keys import generate
 from tests.support.polling import until
 from tests.support.processes import Processes, interruptible

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.top import run
-from gradsum.deploy.top.run import StatusPoller
+from gradsum.deploy.inspect.top import run
+from gradsum.deploy.inspect.top.run import StatusPoller
 from gradsum.errors import UsageError
 from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
 from tests.deploy.statuses import member, status

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from gradsum.deploy.inspect.top.member_status import notes
+from gradsum.deploy.inspect.top.render import PLAIN_BARS, duration, rate, sparkline
 from gradsum.deploy.terminal_text import columns, cut, printable
-from gradsum.deploy.top.member_status import notes
-from gradsum.deploy.top.render import PLAIN_BARS, duration, rate, sparkline
 from tests.deploy.statuses import MIB, Meter, member, status, text
 
 

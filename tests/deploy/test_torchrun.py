@@ -6,12 +6,12 @@ import threading
 import pytest
 from torch.distributed import HashStore
 
-from gradsum.cli.arguments import parse
 from gradsum.config import load
-from gradsum.deploy.launch import planning
-from gradsum.deploy.launch.service import ServicePlan, count_processes
-from gradsum.deploy.torchrun import job_name
-from gradsum.deploy.torchrun.machines import Machine, Round, require_agreement
+from gradsum.deploy.cli.arguments import parse
+from gradsum.deploy.run import job_name
+from gradsum.deploy.run.machines import Machine, Round, require_agreement
+from gradsum.deploy.service import planning
+from gradsum.deploy.service.daemons import ServicePlan, count_processes
 from gradsum.errors import ConfigError
 
 OURS = ["--keys k", "--compare", "--port_range=7000-7009", "--local off"]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, arrow
 
 Event = dict[str, Any]

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from gradsum.cli import entry_point as cli
-from gradsum.deploy.commands import tune
+from gradsum.deploy.cli import entry_point as cli
+from gradsum.deploy.inspect import tune
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump
 from gradsum.scheduler.tuning.tuner import Setting
 

@@ -4,8 +4,8 @@ import functools
 
 import pytest
 
-from gradsum.cli import arguments
 from gradsum.config import load
+from gradsum.deploy.cli import arguments
 from gradsum.deploy.launch.listed_machines import parse_list
 from gradsum.errors import ConfigError
 from gradsum.proto.address import parse_advertised

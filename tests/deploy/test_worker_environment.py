@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.deploy.launch.worker_environment import (
+from gradsum.deploy.service.worker_environment import (
     Layout,
     clean,
     first_host,

@@ -1,6 +1,6 @@
 """The keys that ``gradsum top --json`` prints for a job that has one of everything."""
 
-from gradsum.deploy.top.as_json import format_json
+from gradsum.deploy.inspect.top.as_json import format_json
 from gradsum.scheduler.coordinator.status.bottleneck import Bottleneck
 from gradsum.scheduler.coordinator.status.network_traffic import BYTE_COUNTERS, SHARD_COUNTERS
 from gradsum.scheduler.coordinator.status.slow_link import SlowLink

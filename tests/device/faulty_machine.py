@@ -5,7 +5,7 @@ import sys
 
 import torch
 
-from gradsum.deploy.device import front_ends
+from gradsum.deploy.inspect.device import front_ends
 from tests.device import simulator
 
 sys.modules["transformers"] = None  # the wheel does not require it

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import torch.cuda.nccl
 
-from gradsum.deploy.device import front_ends, gpu_path, sharded_path
+from gradsum.deploy.inspect.device import front_ends, gpu_path, sharded_path
 from gradsum.worker.data_parallel.backend.model_calls import ModelCalls
 from tests.device import simulator
 from tests.device.simulator import nccl

@@ -8,7 +8,7 @@ import sys
 
 import torch.cuda.nccl
 
-from gradsum.deploy.device import front_ends, gpu_path
+from gradsum.deploy.inspect.device import front_ends, gpu_path
 from gradsum.worker.data_parallel.backend import sharded_calls
 from gradsum.worker.data_parallel.sharded import pieces
 from gradsum.worker.data_parallel.sharded.cache import Owner

@@ -28,7 +28,7 @@ def count_calls(marker):
 
 
 def serve():
-    from gradsum.cli import entry_point as cli
+    from gradsum.deploy.cli import entry_point as cli
     from gradsum.server import daemon  # noqa: F401 (imports are slow while they are counted)
 
     calls = count_calls("Slot.complete")

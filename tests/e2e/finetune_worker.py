@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import gradsum
 import gradsum.torch
 from gradsum import config
-from gradsum.deploy.commands.status import fetch_status
+from gradsum.deploy.inspect.status import fetch_status
 
 MODEL = "distilbert/distilgpt2"
 TEXT = Path(__file__).parents[2] / "LICENSE"

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.support.daemons import START, Daemons
 from tests.support.processes import Process
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.support.daemons import QUICK, START, Daemons
 from tests.support.held_port import held_port
 from tests.support.polling import until
@@ -18,7 +18,7 @@ from tests.support.processes import Process
 
 SUCCESSOR = """
 import pathlib, sys, time
-from gradsum.cli.entry_point import main
+from gradsum.deploy.cli.entry_point import main
 from gradsum.scheduler.coordinator import daemon
 while not pathlib.Path(sys.argv[1]).exists():
     time.sleep(0.005)

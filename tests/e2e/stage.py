@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import torch
 
 import gradsum
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.worker.session.global_session import default
 from tests.support.polling import until
 

@@ -5,7 +5,7 @@ import math
 import torch
 
 import gradsum
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.worker.session.global_session import default
 from tests.promises.models import compute_loss, make_mlp, make_sgd, train
 from tests.support.daemons import START

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from gradsum import log
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.system import daemon_output
 from tests.support.polling import until
 

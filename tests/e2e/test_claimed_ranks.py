@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.support.daemons import START, Daemons
 from tests.support.held_port import held_port
 from tests.support.polling import until

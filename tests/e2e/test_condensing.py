@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.proto.condensing import EVERYTHING as ALL
 from gradsum.proto.condensing import NOTHING, ZERO_ROWS
 from gradsum.proto.transport.keys import generate, keys_of

@@ -16,8 +16,8 @@ import pytest
 import torch
 
 from gradsum import config
-from gradsum.deploy.commands.status import ask
-from gradsum.deploy.launch.planning import make_relay_variables
+from gradsum.deploy.service.planning import make_relay_variables
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy, make_shard_route
 from gradsum.worker.calls.client import Client

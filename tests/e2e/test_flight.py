@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import entry_point as cli
 from tests.support.daemons import QUICK, START, Daemons, running
 from tests.support.polling import until
 from tests.support.processes import Process

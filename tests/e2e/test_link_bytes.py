@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 import torch
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.examples import digits, link_bytes, shard_bytes
 from gradsum.proto import condensing, kernels
 from tests.kernels.payloads import needs_kernels

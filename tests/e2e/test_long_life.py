@@ -8,7 +8,7 @@ from contextlib import closing
 import psutil
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.support.daemons import START, Daemons
 from tests.support.polling import until
 from tests.support.processes import LIMIT

@@ -25,7 +25,7 @@ from tests.support.polling import until
 ROOT = Path(__file__).parents[2]
 HOLD = """
 import ctypes, pathlib, sys, threading, time
-from gradsum.cli.entry_point import main
+from gradsum.deploy.cli.entry_point import main
 def hold(file, seconds):
     while not pathlib.Path(file).exists():
         time.sleep(0.01)

@@ -18,7 +18,7 @@ import numpy as np
 import psutil
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import Unreachable
 from gradsum.proto.transport.keys import Keys, generate
 from tests.e2e.jobs import SCRIPT, MultiJobService, results

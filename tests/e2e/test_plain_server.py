@@ -7,7 +7,7 @@ from contextlib import closing
 import psutil
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.proto.shard_limits import OFFER_VARIABLE
 from tests.e2e.jobs import MultiJobService
 from tests.support.daemons import START

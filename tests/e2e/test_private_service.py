@@ -27,8 +27,8 @@ WORKER = str(ROOT / "tests/e2e/plain_worker.py")
 ACTS = ("sum:first", "touch:summed", "await:done", "sum:last")
 AS_NOBODY = """
 import encodings.idna, os, sys
-import gradsum.deploy.commands.jobs, gradsum.deploy.commands.local_jobs
-from gradsum.cli.entry_point import main
+import gradsum.deploy.inspect.jobs, gradsum.deploy.service.local_jobs
+from gradsum.deploy.cli.entry_point import main
 from gradsum.proto.transport import private_key
 os.setuid(65534)
 """

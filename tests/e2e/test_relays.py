@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import Evicted, PeerLost, Refused, StallTimeout
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport.keys import generate

@@ -9,7 +9,7 @@ import numpy as np
 import psutil
 import pytest
 
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.e2e.plain_worker import members, outcomes
 from tests.e2e.relays import GO_ON, add_relay, require_sums, serving
 from tests.support.daemons import START

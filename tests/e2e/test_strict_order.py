@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gradsum import config
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from tests.e2e.plain_worker import members
 from tests.e2e.relays import serving
 from tests.support.daemons import START

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from gradsum.deploy.commands.status import ask
-from gradsum.deploy.top.as_json import format_json
+from gradsum.deploy.inspect.top.as_json import format_json
+from gradsum.deploy.service.queries import ask
 from gradsum.scheduler.coordinator.status.job_status import read_status
 from tests.e2e.plain_worker import expected, members, mine, outcomes
 from tests.support.daemons import running

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.commands import doctor
+from gradsum.deploy.inspect import doctor
 from gradsum.proto.address import parse_address
 from gradsum.proto.control import StatusQuery
 from gradsum.proto.transport.client import KeysRefused, request

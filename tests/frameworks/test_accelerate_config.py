@@ -17,7 +17,7 @@ import yaml
 from accelerate.commands import launch
 from torch.distributed import run as torchrun
 
-from gradsum.deploy.torchrun import accelerate_config, accelerate_default
+from gradsum.deploy.run import accelerate_config, accelerate_default
 from gradsum.errors import ConfigError
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support import clean_environment
@@ -269,7 +269,7 @@ def test_the_default_file_is_where_accelerate_looks(variables):
 def test_the_launcher_imports_accelerate_only_for_the_option():
     save(ONE_MACHINE, accelerate_default.find_path())
     code = (
-        "import sys; from gradsum.deploy.torchrun import accelerate_config, run; "
+        "import sys; from gradsum.deploy.run import accelerate_config, run; "
         "accelerate_config.apply(None, []); sys.exit('accelerate' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=LIMIT)

@@ -10,7 +10,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from gradsum.deploy.device.shard_data import all_gather, reduce_scatter
+from gradsum.deploy.inspect.device.shard_data import all_gather, reduce_scatter
 from gradsum.worker.data_parallel.backend.comparison import Comparison
 from gradsum.worker.data_parallel.backend.comparison_core import Path
 from gradsum.worker.data_parallel.sharded.job import ShardedJob

@@ -16,7 +16,7 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import checkpoint
 
-from gradsum.deploy.device.shard_data import reduce_scatter
+from gradsum.deploy.inspect.device.shard_data import reduce_scatter
 from gradsum.worker.data_parallel.sharded.priority import GatherPriority
 from gradsum.worker.data_parallel.sharded.scatter_queue import ScatterQueue
 from gradsum.worker.session.global_session import default

@@ -13,7 +13,7 @@ import torch.distributed._functional_collectives as functional
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-from gradsum.deploy.device.shard_data import ShardData, count_carried, draw_rows
+from gradsum.deploy.inspect.device.shard_data import ShardData, count_carried, draw_rows
 from gradsum.worker.data_parallel.backend.override import suspend_override
 from gradsum.worker.session.global_session import default
 

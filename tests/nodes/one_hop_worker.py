@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 import gradsum
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.proto.transport.keys import keys_of
 from gradsum.worker.data_parallel.backend import stalls
 from gradsum.worker.data_parallel.sharded.job import ShardedJob

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 
-from gradsum.deploy.launch.service import fetch_status
+from gradsum.deploy.service.daemons import fetch_status
 from gradsum.scheduler.coordinator.status.metrics import families
 from gradsum.worker.exchange import Exchange
 from gradsum.worker.session.global_session import default

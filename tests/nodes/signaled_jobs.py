@@ -11,7 +11,7 @@ from typing import NamedTuple
 import psutil
 
 from gradsum import config
-from gradsum.deploy.launch.service import fetch_status
+from gradsum.deploy.service.daemons import fetch_status
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.system.held_signal import has_signal
 from tests.support.cluster import Cluster
@@ -90,7 +90,7 @@ TARGETS = {
 
 
 def _find_role(words):
-    if "gradsum.deploy.torchrun.keeper" in words:
+    if "gradsum.deploy.run.keeper" in words:
         return "keeper"
     if "gradsum" not in words:
         return "worker"

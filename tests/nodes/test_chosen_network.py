@@ -11,7 +11,7 @@ from tests.support.processes import LIMIT, Processes
 SCRIPT = """
 import json, os, torch, torch.distributed as dist
 from gradsum.config import load
-from gradsum.deploy.launch.service import fetch_status
+from gradsum.deploy.service.daemons import fetch_status
 dist.init_process_group("gloo")
 dist.all_reduce(total := torch.full([8], dist.get_rank() + 1.0))
 settings = load({}, os.environ)

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from gradsum.deploy.torchrun.agent import may_admit_machines
+from gradsum.deploy.run.agent import may_admit_machines
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.support import forks

@@ -11,8 +11,8 @@ from tests.support.processes import LIMIT, Processes
 
 IMPATIENT = """
 from torch.distributed.elastic.agent.server import SimpleElasticAgent
-from gradsum.cli.entry_point import main
-from gradsum.deploy.torchrun import run
+from gradsum.deploy.cli.entry_point import main
+from gradsum.deploy.run import run
 SimpleElasticAgent._exit_barrier = lambda self: None
 run.LINGER = 0.0
 raise SystemExit(main())

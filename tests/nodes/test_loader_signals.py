@@ -6,7 +6,7 @@ import sys
 import psutil
 import pytest
 
-from gradsum.deploy.launch.leftovers import is_running
+from gradsum.deploy.service.leftovers import is_running
 from tests.support.polling import until
 from tests.support.processes import LIMIT
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.links import Lab, Unavailable
-from gradsum.deploy.commands.status import describe
+from gradsum.deploy.inspect.status import describe
 from gradsum.proto.transport.keys import generate
 from tests.nodes.routers import MAPPING_SECONDS, PRIVATE, Router
 from tests.support import ROOT

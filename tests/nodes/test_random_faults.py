@@ -12,7 +12,7 @@ import psutil
 import pytest
 import torch
 
-from gradsum.deploy.launch.preload import PROCESS_NAME
+from gradsum.deploy.service.preload import PROCESS_NAME
 from tests.e2e.nodes import LIMIT
 from tests.nodes import faults_model as shared
 from tests.nodes.random_faults import SIZE, Faults, run_faulty_job

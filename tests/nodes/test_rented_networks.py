@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.launch.service import ServicePlan
-from gradsum.deploy.torchrun.routes import list_other_hosts
+from gradsum.deploy.run.routes import list_other_hosts
+from gradsum.deploy.service.daemons import ServicePlan
 from gradsum.proto.address import Address
 from tests.nodes.rented import public, rent, tunneled
 from tests.support import ROOT

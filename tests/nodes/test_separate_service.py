@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.harness.errors import Unavailable
 from gradsum.config import load
-from gradsum.deploy.launch import addresses, network, separate_service
+from gradsum.deploy.service import addresses, network, separate_service
 from gradsum.proto.address import Address, AddressUnavailable, parse_address
 from gradsum.proto.transport.keys import generate
 from tests.nodes import torchrun_worker

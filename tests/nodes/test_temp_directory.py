@@ -8,9 +8,9 @@ import tempfile
 
 import pytest
 
-from gradsum.deploy.launch import temp_directory
-from gradsum.deploy.launch.node import NodeDirectory
-from gradsum.deploy.launch.unmodified_scripts import describe_unused_service
+from gradsum.deploy.service import temp_directory
+from gradsum.deploy.service.node import NodeDirectory
+from gradsum.deploy.service.unmodified_scripts import describe_unused_service
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 
@@ -126,7 +126,7 @@ def test_a_launcher_starts_without_any_temporary_directory(tmp_path, monkeypatch
 
 
 def test_the_grace_period_reaches_the_workers_on_a_full_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr("gradsum.deploy.launch.node.has_room", lambda folder: False)
+    monkeypatch.setattr("gradsum.deploy.service.node.has_room", lambda folder: False)
     node = NodeDirectory(tmp_path)
     node.renew()
     node.announce_termination(5.0)

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum
-from gradsum.deploy.launch.summary import describe_run
+from gradsum.deploy.run.summary import describe_run
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps import progress
 

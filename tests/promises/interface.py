@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 
 import gradsum
 from gradsum import config
-from gradsum.cli import exit_codes
-from gradsum.cli.arguments import _parsers
+from gradsum.deploy.cli import exit_codes
+from gradsum.deploy.cli.arguments import _parsers
 from gradsum.settings.configfile import CONFIG_VARIABLE
 from gradsum.settings.runs import NAME_VARIABLE
 from gradsum.settings.table import options

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.errors import Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.transport import sockets

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsum.cli.entry_point import main
+from gradsum.deploy.cli.entry_point import main
 from gradsum.proto.shard_limits import count_shards
 from gradsum.system import machine_limits
 
@@ -30,7 +30,7 @@ def test_wrong_options_are_refused_before_anything_starts(
     monkeypatch, capsys, command, error, unused_address
 ):
     monkeypatch.setattr(machine_limits, "cores", lambda: 8)
-    monkeypatch.setattr("gradsum.cli.entry_point._start_log", lambda *_: None)
+    monkeypatch.setattr("gradsum.deploy.cli.entry_point._start_log", lambda *_: None)
     monkeypatch.setenv("OPENBLAS_NUM_THREADS", "1")
     monkeypatch.setenv("GRADSUM_COORDINATOR", unused_address)
     assert main(command.split()) == 2

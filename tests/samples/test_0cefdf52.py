@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from gradsum.deploy.launch.founder_record import FounderRecord
+from gradsum.deploy.failover.founder_record import FounderRecord
 from gradsum.proto.control import Gather, Gathered
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.journal import encoding

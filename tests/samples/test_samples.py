@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from gradsum import config
-from gradsum.cli import entry_point as cli
+from gradsum.deploy.cli import entry_point as cli
 from gradsum.proto.control import Gather, Gathered, Heartbeat
 from gradsum.proto.plans import Go, PlanMessage
 from gradsum.proto.transport.keys import ROLES, Keys

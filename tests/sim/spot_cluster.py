@@ -8,9 +8,9 @@ from collections import Counter
 from itertools import count
 from types import SimpleNamespace as Values
 
-from gradsum.deploy.launch import failover_core
-from gradsum.deploy.launch.failover_core import Action, FailoverCore, Phase
-from gradsum.deploy.launch.reporter import OwnCoordinator, Reporter
+from gradsum.deploy.failover import core as failover_core
+from gradsum.deploy.failover.core import Action, FailoverCore, Phase
+from gradsum.deploy.failover.reporter import OwnCoordinator, Reporter
 from gradsum.errors import GradsumError
 from gradsum.proto.control import JobStage, LauncherReport, LauncherState
 from gradsum.scheduler.coordinator.failover import FailoverRendezvous

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from gradsum.deploy.launch import election
-from gradsum.deploy.launch.election import Election
-from gradsum.deploy.launch.reporter import Reporter
+from gradsum.deploy.failover import election
+from gradsum.deploy.failover.election import Election
+from gradsum.deploy.failover.reporter import Reporter
 from gradsum.proto.control import LauncherState
 from gradsum.proto.limits import NO_PLACE
 from gradsum.scheduler.coordinator.failover import LauncherDirectory

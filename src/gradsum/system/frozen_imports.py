@@ -16,7 +16,7 @@ from itertools import pairwise
 from types import ModuleType
 from typing import Final
 
-_OWN_PROGRAMS: Final = ("gradsum", "gradsum.deploy.torchrun.keeper")
+_OWN_PROGRAMS: Final = ("gradsum", "gradsum.deploy.run.keeper")
 _PLUGIN_OWNERS: Final = ("torch", "_gradsum_autoload")
 
 _INSTALLER_HOOKS: Final = ("__editable__", "_distutils_hack", "_virtualenv", "apport_python_hook")

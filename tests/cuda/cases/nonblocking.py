@@ -8,7 +8,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from gradsum.deploy.device.shard_data import all_gather, reduce_scatter
+from gradsum.deploy.inspect.device.shard_data import all_gather, reduce_scatter
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from tests.cuda.cases.common import RANK, SIZE, compute_loss, make_batch, make_model
 from tests.gpu import async_checks

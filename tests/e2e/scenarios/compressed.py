@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch
-from gradsum.deploy.commands.status import describe
+from gradsum.deploy.inspect.status import describe
 from gradsum.errors import ConfigError, GradsumError, MismatchError, UsageError
 from gradsum.proto.codings.names import parse
 from gradsum.scheduler.links.survey_query import SurveyRate

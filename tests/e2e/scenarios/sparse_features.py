@@ -15,7 +15,7 @@ from torch.optim import SGD, Adagrad, SparseAdam
 
 import gradsum
 import gradsum.torch
-from gradsum.deploy.commands.status import ask
+from gradsum.deploy.service.queries import ask
 from gradsum.errors import UsageError
 from gradsum.proto.transport.keys import keys_of
 from gradsum.worker.tensors.holders import Holders, set_holders

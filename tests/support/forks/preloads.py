@@ -6,7 +6,7 @@ from tests.support import ROOT
 from tests.support.forks.site.fork_client import split_path
 
 ALWAYS = (
-    "gradsum.cli.entry_point",
+    "gradsum.deploy.cli.entry_point",
     "gradsum.deploy.launch.run",
     "gradsum.scheduler.coordinator.daemon",
     "gradsum.server.daemon",
@@ -21,7 +21,7 @@ SETS = {  # in the order of their import
         "torch.distributed.checkpoint",
         "torch.distributed.fsdp",
         "torch.distributed.run",
-        "gradsum.deploy.torchrun.run",
+        "gradsum.deploy.run.run",
         "gradsum.worker.data_parallel.backend.creation",
         "gradsum.worker.data_parallel.backend.override",
         "gradsum.worker.data_parallel.ddp.ddp_hook",

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsum.cli import arguments
+from gradsum.deploy.cli import arguments
 from gradsum.proto.plans import ServerInfo
 from gradsum.worker.network import flows
 

@@ -4,7 +4,7 @@
 - A collective of Gloo is made to raise.
 - Any other call ends the process, once the script is blocked. After an abort of NCCL, it would go
   on with invalid tensors, and might save them.
-- Markers tell the launcher which workers it must not stop yet (deploy/torchrun/busy_workers.py).
+- Markers tell the launcher which workers it must not stop yet (deploy/run/busy_workers.py).
 """
 
 from __future__ import annotations

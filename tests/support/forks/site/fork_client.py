@@ -13,7 +13,7 @@ SWITCH = "TEST_FORKS"
 SERVERS = "TEST_FORK_SERVERS"
 LIMIT = 120.0  # seconds for a server's answer
 CATCHABLE = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
-KEEPER = "gradsum.deploy.torchrun.keeper"  # it would report its stand-in as a leftover process
+KEEPER = "gradsum.deploy.run.keeper"  # it would report its stand-in as a leftover process
 
 
 def split_path(env):

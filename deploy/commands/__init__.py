@@ -1,1 +1,0 @@
-"""The commands that inspect a service: status, jobs, tune, doctor and trace."""

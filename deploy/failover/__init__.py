@@ -1,0 +1,1 @@
+"""``gradsum launch --failover``: another machine takes over when the coordinator's is lost."""

@@ -1,0 +1,1 @@
+"""What both launchers use: a machine's daemons, child processes, addresses and output."""

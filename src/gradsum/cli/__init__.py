@@ -1,3 +1,0 @@
-"""The ``gradsum`` command: arguments, exit codes, shell completion and the man page."""
-
-from gradsum.cli.entry_point import main as main
