@@ -22,7 +22,7 @@ MET_UNDER_RUN = """scheduler/coordinator/changes/lost_relays.py
     worker/data_parallel/backend/stalls.py
     worker/data_parallel/node_group.py worker/embeddings/creation.py worker/features/conflicts.py
     scheduler/coordinator/resync.py worker/steps/bypass.py
-    src/gradsum/huggingface/trainer.py""".split()
+    worker/huggingface/trainer.py""".split()
 
 
 @pytest.fixture

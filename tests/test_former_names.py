@@ -46,6 +46,12 @@ def test_a_saved_reference_to_a_wrapper_leads_to_it(name: str) -> None:
     ("module", "names"),
     [
         ("gradsum.horovod", "ReduceOp"),
+        ("gradsum.horovod.elastic", "ElasticSampler ObjectState TorchState"),
+        ("gradsum.horovod.membership", "ProcessSet"),
+        ("gradsum.horovod.reductions", "ReduceOp"),
+        ("gradsum.worker.data_parallel.elastic.sample_stream", "ElasticStream"),
+        ("gradsum.worker.data_parallel.elastic.sampler", "ElasticSampler"),
+        ("gradsum.worker.data_parallel.elastic.state", "State"),
         ("gradsum.scheduler.plan.policy", "Policy"),
         ("gradsum.settings_table", "Settings"),
         ("gradsum.worker.lifecycle", "resume run suspend"),

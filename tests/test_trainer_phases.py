@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsum.huggingface.phases import TRANSITIONS, Event, Phase, Phases
+from gradsum.worker.huggingface.phases import TRANSITIONS, Event, Phase, Phases
 
 
 def begin_step():

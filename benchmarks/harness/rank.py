@@ -19,6 +19,12 @@ from benchmarks.harness.namespaces import enter_network
 from benchmarks.harness.spec import Spec
 
 _IDLE: Final = 1800.0  # seconds without a command after which the rank exits
+_FORMER_MODULES: Final = {
+    "deploy.inspect.status": "deploy.commands.status",
+    "deploy.inspect.bench.contenders": "deploy.bench.contenders",
+    "deploy.inspect.bench.payload": "deploy.bench.payload",
+    "deploy.plan.estimator.rates": "scheduler.estimator.rates",
+}
 
 
 def run_rank(
@@ -60,10 +66,8 @@ def run_rank(
 
 
 def _alias_former_modules(tree: Path) -> None:
-    """Let the workloads import modules of an older checkout by their current names."""
-    if not (tree / "worker" / "public").is_dir():
-        sys.modules["gradsum.worker.public"] = import_module("gradsum.worker")
-    if not (tree / "deploy" / "commands").is_dir():
-        status = import_module("gradsum.deploy.status")
-        vars(status)["fetch_status"] = status.ask_now
-        sys.modules["gradsum.deploy.inspect.status"] = status
+    """Let the workloads import the modules of a checkout before 0.10.0 by their current names."""
+    if (tree / "deploy" / "inspect").is_dir():
+        return
+    for present, former in _FORMER_MODULES.items():
+        sys.modules[f"gradsum.{present}"] = import_module(f"gradsum.{former}")

@@ -17,8 +17,8 @@ _former_names.install()
 if TYPE_CHECKING:
     from gradsum.errors import GradsumError as GradsumError
     from gradsum.scheduler.plan.policy import Policy as Policy
-    from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream as ElasticStream
-    from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler as ElasticSampler
+    from gradsum.worker.elastic.sample_stream import ElasticStream as ElasticStream
+    from gradsum.worker.elastic.sampler import ElasticSampler as ElasticSampler
     from gradsum.worker.freezing.feature_cache import FeatureCache as FeatureCache
     from gradsum.worker.model_parallel.pipeline.microbatches import Microbatches as Microbatches
     from gradsum.worker.public.api import assert_in_sync as assert_in_sync
@@ -69,8 +69,8 @@ if TYPE_CHECKING:
 _NAMES: Final = {
     "errors": "GradsumError",
     "scheduler.plan.policy": "Policy",
-    "worker.data_parallel.elastic.sample_stream": "ElasticStream",
-    "worker.data_parallel.elastic.sampler": "ElasticSampler",
+    "worker.elastic.sample_stream": "ElasticStream",
+    "worker.elastic.sampler": "ElasticSampler",
     "worker.freezing.feature_cache": "FeatureCache",
     "worker.model_parallel.pipeline.microbatches": "Microbatches",
     "worker.public.api": """assert_in_sync barrier broadcast_object broadcast_optimizer_state

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import gradsum
-from gradsum.worker.checkpoint import storage
+from gradsum.worker.elastic.checkpoint import storage
 
 
 def build():

@@ -20,9 +20,9 @@ from transformers import Trainer, TrainingArguments
 import gradsum
 from gradsum.errors import MismatchError, UsageError
 from gradsum.huggingface import elastic
-from gradsum.huggingface.checkpoints import find_checkpoint, list_candidates
-from gradsum.huggingface.progress import digest_dataset
 from gradsum.worker.compat.library_versions import TESTED
+from gradsum.worker.huggingface.checkpoints import find_checkpoint, list_candidates
+from gradsum.worker.huggingface.progress import digest_dataset
 from tests.promises.models import flatten
 from tests.samples.v0_4_0 import make_trainer, make_trainer_stream
 from tests.support import ROOT

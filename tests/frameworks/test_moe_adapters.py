@@ -11,10 +11,10 @@ from torch.testing import assert_close
 
 import gradsum.moe
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.compat.library_versions import is_older
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from tests.frameworks.tiny_moe import UNUSUAL, make_model, make_tokens, seeded
 from tests.worker.sharded_experts import run_ranks, shard_on

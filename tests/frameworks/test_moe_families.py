@@ -10,8 +10,8 @@ from peft import LoraConfig, get_peft_model
 from torch.testing import assert_close
 
 from gradsum.errors import UsageError
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.balance import BiasBalancer
 from gradsum.worker.model_parallel.moe.families import find_experts
 from gradsum.worker.model_parallel.moe.shard import shard_model

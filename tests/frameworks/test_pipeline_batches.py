@@ -13,7 +13,7 @@ from trl.trainer.dpo_trainer import DataCollatorForPreference
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
 
 from gradsum import Microbatches
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from tests.worker.naive import NaiveCluster
 from tests.worker.pipelines import assert_same, make_pipe, make_sgd, train_whole
 

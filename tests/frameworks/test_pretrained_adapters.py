@@ -10,8 +10,8 @@ from torch import nn
 from torch.testing import assert_close
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.checkpoint.pretrained import load_pretrained
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.pretrained import load_pretrained
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from tests.support.rng_state import SEEDING

@@ -12,8 +12,8 @@ from torch.testing import assert_close
 
 import gradsum.moe
 from gradsum.errors import UsageError
-from gradsum.worker.checkpoint.pretrained import load_pretrained
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.pretrained import load_pretrained
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from tests.frameworks.tiny_moe import make_model
 from tests.worker.pipelines import make_mlp, make_pipe, make_points

@@ -4,7 +4,7 @@ import pytest
 from transformers import ProgressCallback, TrainerCallback
 from transformers.integrations import MLflowCallback, TensorBoardCallback
 
-from gradsum.huggingface.trackers import is_reporter, reports_on_node
+from gradsum.worker.huggingface.trackers import is_reporter, reports_on_node
 
 
 class Tracker(TensorBoardCallback):

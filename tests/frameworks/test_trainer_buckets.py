@@ -9,11 +9,11 @@ import safetensors.torch
 from transformers import Trainer, TrainerCallback
 
 from gradsum.huggingface import elastic
-from gradsum.huggingface.buckets import check_bucket
-from gradsum.huggingface.disk import TrainerDisk
-from gradsum.huggingface.integrity import is_whole
-from gradsum.huggingface.resuming import describe_entry
 from gradsum.system.buckets import probe_directory
+from gradsum.worker.huggingface.buckets import check_bucket
+from gradsum.worker.huggingface.disk import TrainerDisk
+from gradsum.worker.huggingface.integrity import is_whole
+from gradsum.worker.huggingface.resuming import describe_entry
 from gradsum.worker.session.global_session import default
 from tests.frameworks.small_trainers import build, node  # noqa: F401
 from tests.support.bucket import MOUNTS, Bucket, Express, GcsFuse, read_files, write_files

@@ -19,8 +19,8 @@ from transformers import EarlyStoppingCallback, Trainer
 
 from gradsum.errors import UsageError
 from gradsum.huggingface import elastic
-from gradsum.huggingface.integrity import find_damage
-from gradsum.huggingface.resuming import describe_entry
+from gradsum.worker.huggingface.integrity import find_damage
+from gradsum.worker.huggingface.resuming import describe_entry
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.serialization import encode
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401

@@ -14,12 +14,12 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 import gradsum.strict
-from gradsum.huggingface import starting
-from gradsum.huggingface.disk import describe_checkpoint
-from gradsum.huggingface.integrity import compute_fingerprint
-from gradsum.huggingface.resuming import describe_entry
 from gradsum.system.run_notes import Identity
-from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker, encode_checkpoint
+from gradsum.worker.elastic.run_tracker import RunTracker, encode_checkpoint
+from gradsum.worker.huggingface import starting
+from gradsum.worker.huggingface.disk import describe_checkpoint
+from gradsum.worker.huggingface.integrity import compute_fingerprint
+from gradsum.worker.huggingface.resuming import describe_entry
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
 from tests.promises.models import flatten
 from tests.samples.v0_4_0 import make_trainer

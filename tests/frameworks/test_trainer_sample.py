@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.huggingface.integrity import is_whole
+from gradsum.worker.huggingface.integrity import is_whole
 from tests.frameworks.best_step import train
 from tests.frameworks.small_trainers import Launcher, build, node  # noqa: F401
 from tests.support.bucket import Bucket

@@ -9,10 +9,11 @@ import pytest
 import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
-from gradsum.huggingface import elastic, replacing
-from gradsum.huggingface.resuming import describe_entry
+from gradsum.huggingface import elastic
 from gradsum.worker.calls.node_store import NodeStore
-from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
+from gradsum.worker.elastic.run_tracker import RunTracker
+from gradsum.worker.huggingface import replacing
+from gradsum.worker.huggingface.resuming import describe_entry
 from tests.frameworks.small_trainers import build, node  # noqa: F401
 
 BEST = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": True}

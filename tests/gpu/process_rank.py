@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import gradsum
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.sampler import ElasticSampler
 from tests.gpu.cuda_rank import CYCLES, own_device
 
 LIMIT = 20.0

@@ -9,7 +9,7 @@ import torch
 from records import report
 
 import gradsum
-from gradsum.worker.data_parallel.elastic import stream
+from gradsum.worker.elastic import stream
 
 FAULT = os.environ.get("FAULT")
 

@@ -13,7 +13,7 @@ from records import report, wait_for_file
 
 import gradsum
 from gradsum.system import run_notes
-from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
+from gradsum.worker.elastic.run_tracker import RunTracker
 
 kind, *habits = sys.argv[1:]
 if "unstamped" in habits:  # as release 0.5.0

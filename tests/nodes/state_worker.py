@@ -14,8 +14,8 @@ from records import report
 from state_model import build_model, build_optimizer, compute_loss
 
 import gradsum
-from gradsum.worker.checkpoint import storage
-from gradsum.worker.data_parallel.elastic import frozen, stream
+from gradsum.worker.elastic import frozen, stream
+from gradsum.worker.elastic.checkpoint import storage
 from gradsum.worker.session.global_session import default
 
 MODE = sys.argv[1]

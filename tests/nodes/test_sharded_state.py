@@ -9,8 +9,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
+from gradsum.worker.elastic.state import State
 from gradsum.worker.steps.weights import to_local
 from tests.worker.naive_nodes import run_nodes
 

@@ -13,7 +13,7 @@ from gradsum.proto.control import Gather, Gathered
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.journal import encoding
 from gradsum.system.run_notes import Identity
-from gradsum.worker.checkpoint.autosave_files import list_saves
+from gradsum.worker.elastic.checkpoint.autosave_files import list_saves
 from tests.promises.models import flatten, make_mlp, make_sgd, train
 from tests.samples.successor import Successor
 from tests.samples.v0_5_0.make import DATA, train_loop

@@ -10,7 +10,7 @@ import torch
 from gradsum.proto.control import Gather, Gathered
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.journal import encoding
-from gradsum.worker.checkpoint.autosave_files import list_saves
+from gradsum.worker.elastic.checkpoint.autosave_files import list_saves
 from tests.promises.models import flatten
 from tests.samples.successor import Successor
 from tests.samples.v0_6_0.make_loop import train_loop

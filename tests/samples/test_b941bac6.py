@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from gradsum.worker.checkpoint.autosave_files import list_saves
-from gradsum.worker.data_parallel.elastic.lineage import Segment, Stamp
+from gradsum.worker.elastic.checkpoint.autosave_files import list_saves
+from gradsum.worker.elastic.lineage import Segment, Stamp
 from tests.promises.models import flatten
 from tests.samples.v0_6_0.make_loop import train_loop
 
@@ -62,7 +62,7 @@ def test_a_resumed_loop_ends_like_an_uninterrupted_one(name, lost, seed, step):
 
 @pytest.mark.usefixtures("build")
 def test_the_checkpoints_of_a_trainer_name_their_runs():
-    from gradsum.huggingface.disk import describe_checkpoint
+    from gradsum.worker.huggingface.disk import describe_checkpoint
 
     other = make_stamp("other", 1, "d356d70a8a05")
     found = {

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from os.path import commonprefix
 from typing import NamedTuple
 
-from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Segment, Stamp, StartTimes
-from gradsum.worker.data_parallel.elastic.settling import Memory, StageCore
+from gradsum.worker.elastic.lineage import Checkpoint, Segment, Stamp, StartTimes
+from gradsum.worker.elastic.settling import Memory, StageCore
 
 EVERY, LIMIT = 5, 2  # save_steps and save_total_limit
 

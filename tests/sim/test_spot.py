@@ -10,7 +10,7 @@ from gradsum.deploy.failover.reporter import Reporter
 from gradsum.proto.control import LauncherState
 from gradsum.proto.limits import NO_PLACE
 from gradsum.scheduler.coordinator.failover import LauncherDirectory
-from gradsum.worker.data_parallel.elastic import lineage
+from gradsum.worker.elastic import lineage
 from tests.sim.spot_cluster import LEASE, Cluster
 from tests.sim.spot_disks import Disk, Violation, save
 from tests.sim.spot_faults import Scenario

@@ -3,7 +3,7 @@
 import pytest
 
 from gradsum.deploy.failover.founder_record import FounderRecord
-from gradsum.worker.data_parallel.elastic.settling import StageCore, Visit
+from gradsum.worker.elastic.settling import StageCore, Visit
 from tests.sim.spot_cluster import LEASE, Cluster
 from tests.sim.spot_disks import EVERY, Disk, Violation, make_stale_disk, save
 

@@ -12,11 +12,11 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from gradsum.worker.calls import broadcast
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.state import State
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from gradsum.worker.steps.state_entry import observe_state_dicts
 from tests.worker.naive_nodes import run_nodes

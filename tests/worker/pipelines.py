@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 
 

@@ -11,10 +11,10 @@ import torch.distributed as dist
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.checkpoint import directory as checkpoint
-from gradsum.worker.checkpoint import pretrained
-from gradsum.worker.checkpoint.autosave_directory import find_latest
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint import directory as checkpoint
+from gradsum.worker.elastic.checkpoint import pretrained
+from gradsum.worker.elastic.checkpoint.autosave_directory import find_latest
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.holders import find_holders
 

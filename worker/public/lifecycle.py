@@ -15,8 +15,8 @@ from gradsum.errors import Evicted, UsageError
 from gradsum.integers import require_int
 from gradsum.settings.runs import Run
 from gradsum.worker.data_parallel.backend.idle_groups import keep_groups_alive
-from gradsum.worker.data_parallel.elastic.leader import note_first_leader
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed
+from gradsum.worker.elastic.leader import note_first_leader
 from gradsum.worker.features.conflicts import SUSPEND, require_compatible
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.public import api

@@ -14,9 +14,9 @@ from gradsum.integers import require_int
 from gradsum.settings.node_files import FAILOVER_VARIABLE
 from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.data_parallel.ddp.byteps_ddp import Parallel
-from gradsum.worker.data_parallel.elastic.state import State as _State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps, Stale, wrap_stale
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed, flush_in_step, wrap
+from gradsum.worker.elastic.state import State as _State
 from gradsum.worker.features.conflicts import CROSS_BARRIER, LOCAL_STEPS, SPARSE, Use, refuse
 from gradsum.worker.model_parallel.split.marking import mark_if_split
 from gradsum.worker.session.global_session import default
@@ -290,8 +290,8 @@ class State(_State):
             directory: A directory that all ranks share or, in a job of nodes, one on each disk.
             every: The number of steps between two saves, or None for no saves at intervals.
         """
-        from gradsum.worker.checkpoint.autosave_directory import AutosaveDirectory
-        from gradsum.worker.checkpoint.directory import require_savable
+        from gradsum.worker.elastic.checkpoint.autosave_directory import AutosaveDirectory
+        from gradsum.worker.elastic.checkpoint.directory import require_savable
 
         client, path = self._client, Path(directory).absolute()
         checkpoints = AutosaveDirectory(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import cast
 
-from gradsum.huggingface.refusals import require_supported_class
 from gradsum.integers import require_int
+from gradsum.worker.huggingface.refusals import require_supported_class
 
 __all__ = ["elastic"]
 
@@ -24,9 +24,9 @@ def elastic[Trainer](cls: type[Trainer], *, workers: int | None = None) -> type[
         UsageError: If the class loads its own batches, or transformers is too old.
     """
     require_supported_class(cls)
-    from gradsum.huggingface.accumulation import FullSizeLoss
-    from gradsum.huggingface.replacing import LateRotation
-    from gradsum.huggingface.trainer import ElasticTrainer
+    from gradsum.worker.huggingface.accumulation import FullSizeLoss
+    from gradsum.worker.huggingface.replacing import LateRotation
+    from gradsum.worker.huggingface.trainer import ElasticTrainer
 
     size = None if workers is None else require_int(workers, "workers", 1)
     own = () if cls in FullSizeLoss.__bases__ else (cls,)

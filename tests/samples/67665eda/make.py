@@ -21,7 +21,6 @@ from torch.distributed.device_mesh import init_device_mesh
 import gradsum
 import gradsum.torch
 from gradsum.proto.codec import pack, unpack
-from gradsum.scheduler.journal import encoding
 from tests.promises.models import flatten, make_batch, make_blocks, make_mlp, make_sgd, train
 from tests.promises.nodes import in_nodes
 from tests.promises.program_rank import encode
@@ -184,6 +183,8 @@ def anonymize(value):
 
 
 def write_journal(data):
+    from gradsum.scheduler.journal import encoding  # its place at that commit
+
     frames = [encoding.HEAD]
     for rest in data.split(encoding.MARK)[1:]:
         records = encoding.read(encoding.HEAD + encoding.MARK + rest).records

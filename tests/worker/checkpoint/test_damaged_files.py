@@ -17,8 +17,8 @@ from torch.distributed.checkpoint import metadata as dcp
 import gradsum
 from gradsum.errors import MismatchError, UsageError
 from gradsum.proto.tables import TableSpec
-from gradsum.worker.checkpoint.pretrained import _Files
-from gradsum.worker.checkpoint.storage import Reader
+from gradsum.worker.elastic.checkpoint.pretrained import _Files
+from gradsum.worker.elastic.checkpoint.storage import Reader
 from gradsum.worker.embeddings.checkpoint import _verify
 
 SAVED = torch.nn.Linear(8, 8)

@@ -9,9 +9,9 @@ from torch.testing import assert_close
 
 import gradsum
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.checkpoint.directory import save_checkpoint
-from gradsum.worker.checkpoint.pretrained import load_pretrained
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.directory import save_checkpoint
+from gradsum.worker.elastic.checkpoint.pretrained import load_pretrained
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.tensors.holders import Holders, get_holders, set_holders
 from tests.worker.model_parallel.moe_configs import COMMON, FAMILIES

@@ -18,12 +18,12 @@ from torch.testing import assert_close
 import gradsum
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import broadcast
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
-from gradsum.worker.data_parallel.elastic.checkpoint import load_parts, save_parts
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.saved_state import load_parts, save_parts
+from gradsum.worker.elastic.state import State
 from gradsum.worker.model_parallel.split.guards import guard_state_dicts
 from gradsum.worker.model_parallel.split.marking import mark_split
 from gradsum.worker.steps.parts import PROCESS_ITEMS

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from gradsum.errors import UsageError
-from gradsum.worker.checkpoint.pretrained import load_pretrained
 from gradsum.worker.compat.library_versions import MINIMUMS, is_older
+from gradsum.worker.elastic.checkpoint.pretrained import load_pretrained
 from gradsum.worker.model_parallel.moe.adapters import check_wrappers
 from gradsum.worker.model_parallel.moe.families import find_experts
 

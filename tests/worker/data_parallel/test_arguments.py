@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.data_parallel.elastic.handover import Standing
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic.handover import Standing
+from gradsum.worker.elastic.state import State
 from tests.worker.naive import NaiveCluster
 from tests.worker.naive_nodes import run_nodes
 

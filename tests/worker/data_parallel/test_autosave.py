@@ -6,7 +6,7 @@ import torch
 
 import gradsum
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.checkpoint import storage
+from gradsum.worker.elastic.checkpoint import storage
 
 
 @pytest.fixture(autouse=True)

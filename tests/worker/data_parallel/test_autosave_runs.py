@@ -16,8 +16,8 @@ import gradsum.strict
 from gradsum.settings.node_files import CREATED, FAILOVER_VARIABLE
 from gradsum.system import durability
 from gradsum.system.run_notes import RETURNED, VARIABLE, Identity, RunNotes
-from gradsum.worker.checkpoint import autosave_files, storage
-from gradsum.worker.data_parallel.elastic.run_tracker import RunTracker
+from gradsum.worker.elastic.checkpoint import autosave_files, storage
+from gradsum.worker.elastic.run_tracker import RunTracker
 from tests.promises.models import flatten, make_mlp
 from tests.samples.v0_6_0 import make_loop
 

@@ -16,7 +16,7 @@ import gradsum
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.worker.calls.node_store import NodeStore
 from gradsum.worker.compat.c10d import HashStore
-from gradsum.worker.data_parallel.elastic import boundary, rescue, value_copies
+from gradsum.worker.elastic import boundary, rescue, value_copies
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
 

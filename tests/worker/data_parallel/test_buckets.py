@@ -8,8 +8,8 @@ import pytest
 import torch.distributed.checkpoint as dcp
 
 import gradsum
-from gradsum.worker.checkpoint import autosave_files, index_files
-from gradsum.worker.checkpoint.index_files import list_numbered
+from gradsum.worker.elastic.checkpoint import autosave_files, index_files
+from gradsum.worker.elastic.checkpoint.index_files import list_numbered
 from tests.promises.models import flatten, make_mlp
 from tests.samples.bucket import make as make_bucket
 from tests.samples.v0_6_0 import make_loop

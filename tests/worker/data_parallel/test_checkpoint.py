@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 
 import gradsum
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.data_parallel.elastic.checkpoint import load_parts, save_parts
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic.saved_state import load_parts, save_parts
+from gradsum.worker.elastic.state import State
 from tests.worker.naive import NaiveCluster
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected call of")

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import gradsum
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.data_parallel.elastic.global_batch import split_batch
+from gradsum.worker.elastic.global_batch import split_batch
 from gradsum.worker.session.global_session import default
 from tests.worker.naive import NaiveCluster
 

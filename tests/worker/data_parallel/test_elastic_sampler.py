@@ -17,11 +17,11 @@ import gradsum
 from gradsum import config
 from gradsum.config import load
 from gradsum.errors import UsageError
-from gradsum.horovod import elastic as horovod_elastic
-from gradsum.horovod import membership
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.state import State
+from gradsum.worker.horovod import elastic as horovod_elastic
+from gradsum.worker.horovod import membership
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.session.global_session import default
 from gradsum.worker.session.local_session import LocalSession

@@ -9,8 +9,8 @@ import torch
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.elastic import stream
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic import stream
+from gradsum.worker.elastic.state import State
 from tests.worker.naive import NaiveCluster
 
 

@@ -2,7 +2,7 @@
 
 import torch
 
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic.state import State
 from tests.worker.naive import NaiveCluster
 
 

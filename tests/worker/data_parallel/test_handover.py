@@ -7,11 +7,11 @@ import torch
 
 from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import broadcast
-from gradsum.worker.data_parallel.elastic import stream
-from gradsum.worker.data_parallel.elastic.handover import Handover, Standing
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import LocalSteps
+from gradsum.worker.elastic import stream
+from gradsum.worker.elastic.handover import Handover, Standing
+from gradsum.worker.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.state import State
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.steps.parts import Parts

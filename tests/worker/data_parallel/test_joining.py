@@ -9,11 +9,11 @@ import torch
 from torch.utils.data import DataLoader
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.data_parallel.elastic import frozen, stream
-from gradsum.worker.data_parallel.elastic.arrival import Arrival, describe_loader
-from gradsum.worker.data_parallel.elastic.handover import Handover, History, Standing
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic import frozen, stream
+from gradsum.worker.elastic.arrival import Arrival, describe_loader
+from gradsum.worker.elastic.handover import Handover, History, Standing
+from gradsum.worker.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.state import State
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.steps.parts import Parts

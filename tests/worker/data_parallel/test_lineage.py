@@ -4,8 +4,8 @@ import json
 import random
 
 from gradsum.system.run_notes import Identity
-from gradsum.worker.data_parallel.elastic import lineage
-from gradsum.worker.data_parallel.elastic.lineage import Checkpoint, Stamp
+from gradsum.worker.elastic import lineage
+from gradsum.worker.elastic.lineage import Checkpoint, Stamp
 
 
 def test_a_checkpoint_is_in_the_past_exactly_if_the_job_has_taken_its_steps():

@@ -9,9 +9,9 @@ from torch.utils.data import DataLoader
 
 import gradsum
 import gradsum.horovod as hvd
-from gradsum.worker.data_parallel.elastic import schedules
-from gradsum.worker.data_parallel.elastic.handover import Standing
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic import schedules
+from gradsum.worker.elastic.handover import Standing
+from gradsum.worker.elastic.state import State
 from tests.worker.naive import NaiveCluster
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of:UserWarning")

@@ -9,10 +9,10 @@ import torch.distributed as dist
 from torch.amp import GradScaler
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.data_parallel.elastic.checkpoint import load_parts, save_parts
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.local_sgd.frontends import wrap_stale
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.saved_state import load_parts, save_parts
+from gradsum.worker.elastic.state import State
 from gradsum.worker.tensors.saved_state import SavedState
 from tests.worker.naive import NaiveCluster
 from tests.worker.steps.listeners import Chain, Listener, fresh

@@ -12,8 +12,8 @@ from torch.testing import assert_close
 
 from gradsum.errors import MismatchError, PeerLost, StallTimeout, UsageError
 from gradsum.worker.calls.join_call import join
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.embeddings import creation
 from gradsum.worker.embeddings.module import Embedding
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline

@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
 from gradsum.worker.embeddings import creation, gradient, optimizers
 from gradsum.worker.embeddings.calls import Calls
 from gradsum.worker.embeddings.job import JobTables, LateFindings

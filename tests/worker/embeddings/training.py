@@ -6,8 +6,8 @@ import math
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from tests.worker.tables import (
     Model,
     draw_ids,

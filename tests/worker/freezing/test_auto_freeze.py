@@ -15,10 +15,10 @@ from torch.utils.checkpoint import checkpoint
 import gradsum
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import join_call
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.state import State
 from gradsum.worker.freezing.rule import Rule
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from tests.worker import sharded_experts

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from gradsum.worker.calls import join_call
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from tests.worker.freezing.helpers import (
     Encoder,
     assert_equal,

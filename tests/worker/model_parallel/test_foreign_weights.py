@@ -16,8 +16,8 @@ from torch.testing import assert_close
 import gradsum.moe
 from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.calls import broadcast, pushpull
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.moe.shard import shard_model
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from gradsum.worker.model_parallel.split import guards

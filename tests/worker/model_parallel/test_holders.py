@@ -11,8 +11,8 @@ from torch.nn.utils.clip_grad import clip_grad_norm_ as torch_clip
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import broadcast, join_call
-from gradsum.worker.data_parallel.elastic.state import State
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
+from gradsum.worker.elastic.state import State
 from gradsum.worker.model_parallel.split.guards import guard_state_dicts
 from gradsum.worker.model_parallel.split.marking import mark_if_split, mark_split
 from gradsum.worker.steps.clip_grad import clip_grad_norm_

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import gradsum
 from gradsum.errors import GradsumError
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from gradsum.worker.model_parallel.split import optimizers
 from gradsum.worker.session.global_session import default

@@ -7,9 +7,9 @@ from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 from torch.testing import assert_close
 
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
-from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.state import State
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from tests.worker.sharded_experts import run_ranks
 

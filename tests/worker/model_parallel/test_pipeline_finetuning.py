@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from gradsum.errors import GradsumError
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from tests.worker.naive import NaiveCluster
 from tests.worker.pipelines import assert_same, call, make_sgd, make_texts, shard

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 from gradsum import Microbatches
 from gradsum.errors import UsageError
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from tests.worker.naive import NaiveCluster
 from tests.worker.pipelines import (
     LanguageModel,

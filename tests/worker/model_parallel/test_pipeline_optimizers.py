@@ -10,8 +10,8 @@ from torch.nn import functional as F
 from torch.optim.lr_scheduler import ExponentialLR
 
 from gradsum.errors import UsageError
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.freezing.auto_freeze import AutoFreeze
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from tests.worker.naive import NaiveCluster

@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 from gradsum import Microbatches
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.pipeline import measure
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 from tests.worker.pipelines import (

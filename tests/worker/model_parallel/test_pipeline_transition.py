@@ -9,8 +9,8 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from gradsum.errors import GradsumError
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.sampler import ElasticSampler
 from gradsum.worker.model_parallel.pipeline.microbatch_search import MicrobatchSearch
 from gradsum.worker.model_parallel.pipeline.partition import Costs, Device, Weight
 from gradsum.worker.model_parallel.pipeline.plan import Request, build_plan

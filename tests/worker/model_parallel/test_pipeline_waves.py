@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from tests.worker.model_parallel.wave_runs import (
     Counter,
     assert_close,

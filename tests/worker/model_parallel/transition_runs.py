@@ -6,8 +6,8 @@ from torch.nn.functional import cross_entropy
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, TensorDataset
 
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.sampler import ElasticSampler
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 
 DATA = TensorDataset(torch.arange(25), torch.arange(25) * 7 % 5)

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from gradsum.worker.checkpoint.state_dict import gather_state_dict
+from gradsum.worker.elastic.checkpoint.state_dict import gather_state_dict
 from gradsum.worker.model_parallel.pipeline.pipeline import Pipeline
 
 ADAMW = partial(torch.optim.AdamW, lr=0.02, weight_decay=0.1)

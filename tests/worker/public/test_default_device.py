@@ -16,7 +16,7 @@ from torch.utils._device import _device_constructors
 import gradsum
 from gradsum.worker.calls import allgather, broadcast, pushpull
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.elastic.sampler import ElasticSampler
 from gradsum.worker.tensors.compression import Compression
 from tests.worker.models import assert_equal, data, net, train_with, weights
 from tests.worker.naive import NaiveCluster

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor, nn
 
 from gradsum.errors import UsageError
-from gradsum.worker.checkpoint.lora_layout import stack_columns
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.huggingface import IS_TRANSPOSED
 from gradsum.worker.compat.library_versions import require_version
 from gradsum.worker.compat.modules import get_forward_pre_hooks
 from gradsum.worker.compat.overrides import LOAD_TENSORS, overrides
+from gradsum.worker.elastic.checkpoint.lora_layout import stack_columns
 from gradsum.worker.model_parallel.moe.placement import (
     find_sharded,
     keep_local_rows,

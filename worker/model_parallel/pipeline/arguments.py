@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.checkpoint.state_dict import unwrap_model
+from gradsum.worker.elastic.checkpoint.state_dict import unwrap_model
 from gradsum.worker.features.conflicts import PIPELINE, require_compatible
 from gradsum.worker.model_parallel.pipeline.chain import Batch
 from gradsum.worker.model_parallel.pipeline.microbatches import (

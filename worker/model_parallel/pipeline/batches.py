@@ -9,7 +9,7 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from gradsum.errors import UsageError
 from gradsum.worker.compat.modules import copy_loader
-from gradsum.worker.data_parallel.elastic.sampler import sampler_of
+from gradsum.worker.elastic.sampler import sampler_of
 from gradsum.worker.model_parallel.pipeline.microbatches import Microbatches, map_tensors
 
 

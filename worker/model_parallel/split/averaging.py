@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.nn import Module
 
-from gradsum.worker.checkpoint.state_dict import unwrap_model
+from gradsum.worker.elastic.checkpoint.state_dict import unwrap_model
 from gradsum.worker.model_parallel.split.guards import is_split
 from gradsum.worker.steps.wrapping import detect_pipelined
 from gradsum.worker.tensors.foreign import discard_values, is_foreign

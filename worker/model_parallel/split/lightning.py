@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from gradsum.worker.checkpoint.state_dict import gather_in_place, gather_optimizer_state
 from gradsum.worker.compat import patches
+from gradsum.worker.elastic.checkpoint.state_dict import gather_in_place, gather_optimizer_state
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.split_jobs import find_split_client
 

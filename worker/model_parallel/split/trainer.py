@@ -17,11 +17,11 @@ from torch import Tensor, nn
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
-from gradsum.worker.checkpoint.state_dict import Entry, gather_state_dict, list_entries
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.huggingface import bind_save_model, get_model_writer, get_run_directory
 from gradsum.worker.compat.modules import get_buffer_dict, get_child_dict, get_parameter_dict
+from gradsum.worker.elastic.checkpoint.directory import load_checkpoint, save_checkpoint
+from gradsum.worker.elastic.checkpoint.state_dict import Entry, gather_state_dict, list_entries
 from gradsum.worker.model_parallel.split.guards import is_split
 from gradsum.worker.model_parallel.split.sharded_models import is_sharded
 from gradsum.worker.steps.split_jobs import find_split_client

@@ -1,0 +1,1 @@
+"""Horovod's torch interface, whose names ``gradsum.horovod`` exports."""

@@ -1,0 +1,1 @@
+"""The elastic Trainer, which ``gradsum.huggingface.elastic`` creates."""
