@@ -1,4 +1,4 @@
-"""Puts the missed goals of a result file into words, for docs/internals/benchmarks.md."""
+"""Puts the missed goals of a result file into words, for benchmarks/README.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Compares each row with its published figures on the same kind of processor.
 
 docs/guards.json has ``guards``, a ``Guard`` by processor and row, and ``losses``, a list of
-``Loss``. The section Guards of docs/internals/benchmarks.md explains the rules.
+``Loss``. The section Guards of benchmarks/README.md explains the rules.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ SUMMARIES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
 PAGES: Final = (
     *SUMMARIES,
     ROOT / "docs/reference/measurements.md",
-    ROOT / "docs/internals/benchmarks.md",
+    ROOT / "benchmarks/README.md",
 )
 RESULTS: Final = ROOT / "docs/results.json"
 GUARDS: Final = ROOT / "docs/guards.json"

@@ -45,7 +45,7 @@ PAGES = sorted(
         ROOT / "CHANGELOG.md",
         ROOT / "CONTRIBUTING.md",
         ROOT / "SECURITY.md",
-        ROOT / "tests/README.md",
+        ROOT / "benchmarks/README.md",
         *(ROOT / "docs").rglob("*.md"),
     ]
 )

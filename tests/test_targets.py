@@ -67,7 +67,7 @@ def test_make_help_leads_with_at_most_six_targets_and_says_when_to_run_each():
 
 
 def test_the_readme_of_the_tests_gives_the_target_of_each_folder():
-    text = (ROOT / "tests/README.md").read_text()
+    text = (ROOT / "docs/internals/testing.md").read_text()
     rows = dict(re.findall(r"^\| \[(\w+)/\].*\|(.*)\|$", text, re.MULTILINE))
     assert rows.keys() == {path.name for path in ROOT.glob("tests/[a-z]*") if path.is_dir()}
     for folder, cell in rows.items():

@@ -1,1 +1,1 @@
-"""A scale model of real machines on the fake CUDA; see docs/internals/benchmarks.md."""
+"""A scale model of real machines on the fake CUDA; see benchmarks/README.md."""

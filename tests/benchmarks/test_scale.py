@@ -32,7 +32,7 @@ def format_rate(rate):
 
 
 def test_the_manual_has_each_rate_with_its_source():
-    page = (manual.RESULTS.parent / "internals/benchmarks.md").read_text("utf-8")
+    page = (manual.ROOT / "benchmarks/README.md").read_text("utf-8")
     for name, it in MACHINES.items():
         rates = " | ".join(map(format_rate, (it.link, it.nccl, it.bus, it.local, it.compute)))
         assert f"| `{name}` | {it.gpus} | {it.vcpus} | {rates} |" in page

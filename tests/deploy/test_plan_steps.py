@@ -94,7 +94,7 @@ def test_the_manual_has_the_further_machines():
     published = [row["machine"] for row in PUBLISHED]
     assert not any(row["machine"] in published for row in FURTHER)
     assert len({str(row["machine"]) for row in FURTHER}) >= 3
-    page = (DOCS / "internals/benchmarks.md").read_text()
+    page = (DOCS.parent / "benchmarks/README.md").read_text()
     for row in FURTHER:
         found = plan_row(row)
         seconds = row["seconds"]

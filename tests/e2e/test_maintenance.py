@@ -1,4 +1,4 @@
-"""The recipes of docs/maintenance.md with real processes, and the daemons under a supervisor."""
+"""The maintenance commands of docs/reference/deployment.md work against a real service."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def sums(workers: list[Process]) -> None:
 
 def recipe(service: MultiJobService, heading: str) -> None:
     """Run the shell block under a heading of the page, in the test's folder."""
-    text = (ROOT / "docs/maintenance.md").read_text().partition(f"# {heading}\n")[2]
+    text = (ROOT / "docs/reference/deployment.md").read_text().partition(f"# {heading}\n")[2]
     block = re.search(r"```bash run\n(.*?)```", text, re.DOTALL)[1]
     script = f'gradsum() {{ "{sys.executable}" -m gradsum "$@"; }}\n{block}'
     subprocess.run(["bash", "-euc", script], cwd=service.folder, check=True, timeout=START)

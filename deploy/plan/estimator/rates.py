@@ -1,4 +1,4 @@
-"""The rates that the planner shares with the scale model; see docs/internals/benchmarks.md."""
+"""The rates that the planner shares with the scale model; see benchmarks/README.md."""
 
 from __future__ import annotations
 
