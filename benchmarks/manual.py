@@ -27,7 +27,15 @@ from benchmarks.goals import list_goal_lines
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.results import PACKAGES, Result, compute_speedup, judge_speedup, list_peers
 from benchmarks.harness.spec import ROOT
-from benchmarks.rows import BY_RATIO, CUDA_ROWS, HEADLINES, LABELS, ROWS, SCALE_ROWS
+from benchmarks.rows import (
+    BY_RATIO,
+    CUDA_ROWS,
+    HEADLINES,
+    LABELS,
+    PLOTTED_HEADLINES,
+    ROWS,
+    SCALE_ROWS,
+)
 
 SUMMARIES: Final = (ROOT / "README.md", ROOT / "docs/performance.md")
 PAGES: Final = (
@@ -74,7 +82,7 @@ def list_summary_rows() -> set[str]:
 
 def list_plots() -> dict[str, list[str]]:
     """Return the name of each plot's file, and the names of its rows."""
-    plots = {"headlines.png": list(HEADLINES), "nccl.png": list(BY_RATIO)}
+    plots = {"headlines.png": list(PLOTTED_HEADLINES), "nccl.png": list(BY_RATIO)}
     for row in ROWS:
         if row.claim:
             plots.setdefault(f"{row.claim.system.lower()}.png", []).append(row.name)

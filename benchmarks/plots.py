@@ -49,19 +49,14 @@ def draw_ratios(rows: Sequence[Result], path: Path) -> None:
 def draw_headlines(rows: Sequence[Result], path: Path) -> None:
     """Write a PNG file with the measured and the modeled speedups, by the rate of the link."""
     figure = Figure(figsize=(10, 3.2), layout="constrained")
-    measured, modeled = figure.subplots(1, 2, width_ratios=(2, 4), sharey=True)
+    measured, modeled = figure.subplots(1, 2, width_ratios=(3, 4), sharey=True)
     steps, scaled = rows[:6], rows[6:]
     jobs = {"DDP with autocast's gradients": _OURS, "DDP in plain float32": _OURS_LIGHT}
     _draw_groups(measured, steps, jobs)
     measured.set_xticks(range(3), [_name_links(row) for row in steps[:3]])
     measured.set_title("Measured over Gloo: 4 machines on 2 shared cores", fontsize=9)
     measured.set_ylabel("speedup", fontsize=9)
-    jobs = {
-        "DDP under autocast": _OURS,
-        "FSDP2": "#009e73",
-        "ZeRO-2, gradients not encrypted": "#e69f00",
-        "ZeRO-3": "#cc79a7",
-    }
+    jobs = {"DDP under autocast": _OURS, "FSDP2": "#009e73"}
     _draw_groups(modeled, scaled, jobs)
     machines = [_read_spec(row)["options"]["machine"] for row in scaled[:4]]
     modeled.set_xticks(range(4), [_name_machine(machine) for machine in machines])

@@ -1,4 +1,4 @@
-"""The table of all benchmarks: in the order of the sections of docs/reference/measurements.md."""
+"""The table of all benchmarks, by subject."""
 
 from __future__ import annotations
 
@@ -1119,27 +1119,30 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Slice size": _list_slice_rows(),
 }
 
-ROWS: Final = tuple(replace(row, section=name) for name, rows in _SECTIONS.items() for row in rows)
+PLOTTED_HEADLINES: Final = (
+    *("amp-4+0", "amp-4+0-1g", "amp-4+0-10g"),
+    *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),
+    *("scale-1x10-ddp", "scale-8x25-ddp", "scale-4x40-ddp", "scale-8x100-ddp"),
+    *("scale-1x10-fsdp", "scale-8x25-fsdp", "scale-4x40-fsdp", "scale-8x100-fsdp"),
+)
+"""The rows of the plot by link rate: two measured jobs on three links, and two modeled on four."""
+
+HEADLINES: Final = (*PLOTTED_HEADLINES, "real-2+0-5g", "real-2+0-10g")
+"""The rows of docs/performance.md. Each figure is the median of three runs."""
+
+
+def _list_rows() -> Iterator[Row]:
+    for section, rows in _SECTIONS.items():
+        for row in rows:
+            runs = 3 if row.name in HEADLINES else row.runs
+            yield replace(row, section=section, runs=runs)
+
+
+ROWS: Final = tuple(_list_rows())
 SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and not row.claim)
 REAL_RATE_ROWS: Final = tuple(row for row in ROWS if row.section == "Real rates")
 CUDA_ROWS: Final = tuple(row for row in ROWS if row.section == "Emulated GPUs")
 SCALE_ROWS: Final = tuple(row for row in ROWS if row.section == "A scale model of real machines")
-HEADLINES: Final = (
-    *("amp-4+0", "amp-4+0-1g", "amp-4+0-10g"),
-    *("amp-4+0-fp32", "ddp-4+0-1g-c10", "ddp-4+0-10g-c10"),
-    *(
-        f"{kind}-{machine}{suffix}"
-        for kind, suffix in (
-            ("scale", "-ddp"),
-            ("scale", "-fsdp"),
-            ("zero2-nccl", ""),
-            ("scale", "-zero3"),
-        )
-        for machine in ("1x10", "8x25", "4x40", "8x100")
-    ),
-)
-"""The rows of the plot by link rate: two measured jobs on three links, and four modeled on four."""
-
 BY_RATIO: Final = tuple(
     f"cuda-{kind}-{ratio:g}" for kind in ("ddp", "fsdp", "lora") for ratio in (0.5, 1, 2, 4)
 )

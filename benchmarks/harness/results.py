@@ -29,6 +29,7 @@ from benchmarks.harness.spec import ROOT, Spec
 from benchmarks.harness.turns import Timing
 from gradsum import __version__
 
+_AMD_GENERATIONS: Final = {"26": "Zen 5"}  # by family; earlier ones have several generations
 PACKAGES: Final = ("torch", "transformers", "deepspeed", "torchrec", "torchft")
 
 
@@ -93,9 +94,8 @@ def _compute_spread(values: Sequence[float]) -> dict[str, float]:
 
 def describe_run(command: Sequence[str]) -> dict[str, Any]:
     """Return the machine, commit, command and date of a run that starts now."""
-    model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     machine = {
-        "processor": model[1] if model else platform.machine(),
+        "processor": describe_processor(Path("/proc/cpuinfo").read_text()),
         "cores": len(os.sched_getaffinity(0)),
         "memory": psutil.virtual_memory().total,
         "load": os.getloadavg()[0],
@@ -109,6 +109,16 @@ def describe_run(command: Sequence[str]) -> dict[str, Any]:
     date = datetime.now(UTC).isoformat(timespec="seconds")
     words = [Path(word).name if Path(word).is_absolute() else word for word in command]
     return {"machine": machine, "commit": _read_commit(), "command": words, "date": date}
+
+
+def describe_processor(cpuinfo: str) -> str:
+    """Return a processor's name and generation. Virtual machines give only a name such as EPYC."""
+    fields = dict(re.findall(r"^(\w[\w ]*?)\s*: (.*)", cpuinfo, re.MULTILINE))
+    if "cpu family" not in fields:
+        return platform.machine()
+    family = fields["cpu family"]
+    generation = _AMD_GENERATIONS.get(family, f"family {family}, model {fields['model']}")
+    return f"{fields['model name']}, {generation}"
 
 
 def _read_commit() -> str | None:
