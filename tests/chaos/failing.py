@@ -52,11 +52,11 @@ POINTS: Final = {
         "worker", "worker.network.coordinator_handler", "CoordinatorHandler._adopt", at="fence"
     ),
     "fence": Point("worker", "worker.protocol.fence", "FenceProgress.next_message", at="fence"),
-    "register": Point("worker", "worker.session.session", "Session.register", at="new"),
+    "register": Point("worker", "worker.session.sums", "Sums.register", at="new"),
     "broadcast": Point(
         "worker", "worker.protocol.receiver", "Receiver._complete_broadcast", at="root"
     ),
-    "leave": Point("worker", "worker.session.session", "Session._leave", at="end"),
+    "leave": Point("worker", "worker.session.lifetime", "Lifetime._leave", at="end"),
     "count": Point("server", "server.protocol.slot", "Slot._count"),
     "counted": Point("server", "server.protocol.slot", "Slot._count", after=True),
     "sum": Point("server", "server.network.workers", "Workers.send_frame"),
@@ -194,7 +194,7 @@ def move_to(machine: str) -> None:
     """Let this process share no memory with those of other machines, and have their relays."""
     segment = importlib.import_module("gradsum.proto.shm.segment")
     here = f"{segment.machine()}:{machine}"
-    for name in ("proto.shm.segment", "server.network.shard", "worker.session.session"):
+    for name in ("proto.shm.segment", "server.network.shard", "worker.session.hello"):
         importlib.import_module(f"gradsum.{name}").machine = lambda: here
 
 

@@ -18,7 +18,7 @@ from gradsum.errors import ConfigError, UsageError
 from gradsum.proto.codings.names import wire_of
 from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.session.session import require_valid
+from gradsum.worker.session.sums import require_valid
 
 TERMS = dict.fromkeys(("release", "keys", "nodes", "compare"), "this")
 

@@ -144,7 +144,7 @@ def test_a_relay_that_nobody_replaces_ends_a_fixed_job_and_its_machine_in_an_ela
 ) -> None:
     """Ranks 0 and 1 are here, rank 2 takes itself for one on another machine."""
     place = threading.local()
-    monkeypatch.setattr("gradsum.worker.session.session.machine", lambda: place.machine)
+    monkeypatch.setattr("gradsum.worker.session.hello.machine", lambda: place.machine)
 
     def come(rank: int) -> Plain:
         place.machine = "elsewhere" if rank == 2 else machine()

@@ -74,7 +74,7 @@ class Worker:
 
     def _train(self):
         session = self.session
-        session._connect()
+        session.connect()
         session.declare_node(self.job.size)
         (key,) = session.register([GRADIENT])
         if session.outside:

@@ -126,7 +126,7 @@ class Worker:
         self.session = Session(settings)
         self.port = self.session.io_thread
         self.port.move_to(f"m{rank}")
-        self._orders = deque([self.session._connect])
+        self._orders = deque([self.session.connect])
         self._version = self._steps = 0
         self._key = None
         self._thread = threads.Thread(job.clock, self._run)

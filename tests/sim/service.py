@@ -26,7 +26,7 @@ from gradsum.worker.network import coordinator_handler, job_state, step_gate, wa
 from gradsum.worker.network.io_thread import IOThread
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.protocol import handle
-from gradsum.worker.session import drain, session
+from gradsum.worker.session import drain, fence_points, gathers, lifetime, reports, session, sums
 from gradsum.worker.session.activity import ActivityMonitor
 from tests.scheduler.driver import hello
 from tests.sim import threads
@@ -319,7 +319,8 @@ def simulate_sessions(coordinator, **common):
         "IOThread": lambda *parts: IOPort(*parts[:3], coordinator, **common),
     }
     with ExitStack() as stack:
-        for module in (session, drain, job_state, step_gate, handle, coordinator_handler, watchdog):
+        parts = session, lifetime, sums, gathers, fence_points, reports, drain
+        for module in (*parts, job_state, step_gate, handle, coordinator_handler, watchdog):
             for name in replacements.keys() & vars(module).keys():
                 stack.enter_context(patch.object(module, name, replacements[name]))
         stack.enter_context(patch.object(ActivityMonitor, "start"))  # it would watch this process

@@ -107,7 +107,7 @@ class Worker:
 
     def _train(self):
         job = self.job
-        self.session._connect()
+        self.session.connect()
         (key,) = self.session.register([GRADIENT])
         while self.step < job.steps:
             threads.sleep(job.pace * job.service.rng.uniform(0.5, 1.5))

@@ -364,7 +364,8 @@ def sparse_sums_cost_the_lesser_of_rows_and_dense(stage: Stage) -> None:
 def steady_sparse_sums_need_no_coordinator(stage: Stage) -> None:
     session = stage.session
     for repeated in (False, True):
-        with mock.patch.object(session, "_send_request", wraps=session._send_request) as requests:
+        sender = session._gathers._requests
+        with mock.patch.object(sender, "send", wraps=sender.send) as requests:
             for count in range(1000, 1400, 10):
                 sparse_sum(make_rows(stage.rank, count, (10**7, 16)), name="table")
         assert requests.call_count <= (0 if repeated else 30), requests.call_count

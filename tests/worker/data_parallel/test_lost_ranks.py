@@ -115,5 +115,5 @@ def test_the_roll_call_finds_further_losses(monkeypatch):
 def test_other_jobs_have_no_watch(monkeypatch, restarts, drop_in):
     monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", restarts)
     session = Session.__new__(Session)
-    session.settings = SimpleNamespace(drop_in=drop_in)
+    session._lifetime = SimpleNamespace(settings=SimpleNamespace(drop_in=drop_in))
     assert creation._find_loss_watch(SimpleNamespace(session=session), None, None) is None

@@ -52,7 +52,7 @@ def unanswered():
 
 def test_an_error_inside_the_core_settles_the_operation_that_met_it(unanswered) -> None:
     session = Session(load({"coordinator": unanswered}, {}, None))
-    session._specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
+    session._sums.specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
     session.io_thread.server_io.core = BrokenCore()  # type: ignore[assignment]
     session.io_thread.start()
     handle = session.submit(0, 1, memoryview(bytes(8)), None)
@@ -134,7 +134,7 @@ def test_a_paused_io_thread_reports_no_silent_peer(unanswered, monkeypatch) -> N
 def test_e1_a_sum_submitted_just_before_a_fence_is_not_deferred(unanswered) -> None:
     """A deferred sum would start under the next plan, and wait for the ranks that it admits."""
     session = Session(load({"coordinator": unanswered}, {}, None))
-    session._specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
+    session._sums.specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
     io_thread, gate, fed = session.io_thread, session.job.step_gate, []
     io_thread.server_io.core = Mock(operations=Mock(broadcasts_delivered=lambda: False))
     io_thread.server_io.feed = lambda event, now: fed.append(type(event).__name__)
