@@ -75,7 +75,7 @@ help:
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
 	@echo "make bench-cuda  steps on emulated GPUs against a model of NCCL, also at the rates of real machines, into build/cuda.json; needs root, a C++ compiler and 6 GB of disk"
-	@echo "make paper      all other figures of the manual, into build/paper.json and build/paper: about four hours; needs root, installs into $(PAPER)"
+	@echo "make paper      all other targets and figures, into build/paper.json and build/paper: about four hours; ARGS=manual selects those of the manual; needs root, installs into $(PAPER)"
 	@echo "make install    only install, into $(VENV)"
 	@echo "make lint       ruff, mypy, import-linter, and actionlint if it is installed"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"

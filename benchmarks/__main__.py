@@ -40,7 +40,7 @@ from benchmarks.harness.results import (
 )
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.row import Row
-from benchmarks.rows import COST_ROWS, CUDA_ROWS, ROWS, SCALE_ROWS, SHORT_ROWS
+from benchmarks.rows import COST_ROWS, CUDA_ROWS, HEADLINES, ROWS, SCALE_ROWS, SHORT_ROWS
 from benchmarks.scale.costs import KINDS
 from benchmarks.scale.machines import Machine, parse_machine
 from benchmarks.scale.rows import create_row
@@ -50,7 +50,9 @@ SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
 _CITED: Final = manual.list_cited_rows()
 _EMULATED: Final = (*CUDA_ROWS, *SCALE_ROWS)
 _PAPER: Final = [
-    row for row in ROWS if (row.name in _CITED or row.target is not None) and row not in _EMULATED
+    row
+    for row in ROWS
+    if (row.name in _CITED or row.target is not None or row.claim) and row not in _EMULATED
 ]
 SUITES: Final[dict[str, tuple[str, Sequence[Row]]]] = {
     "run": ("any rows; by default all", ROWS),
@@ -74,7 +76,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
             formatter_class=argparse.RawDescriptionHelpFormatter,
         ).add_argument
         match = partial(_match_rows, rows, by_claim=name == "paper")
-        words_help = "names; patterns: 'sim*'; or summary: the README's and docs/performance.md's"
+        words_help = "names; patterns: 'sim*'; summary: the headlines; manual: all it shows"
         add("rows", nargs="*", type=match, metavar="ROW", help=words_help)
         add("--before", metavar="COMMIT", help="compare with this commit, or a checkout directory")
         add("--peer", metavar="COMMAND", help="compare with another system")
@@ -118,9 +120,8 @@ def _parse_machine(text: str) -> Machine:
 
 def _match_rows(rows: Sequence[Row], pattern: str, *, by_claim: bool) -> list[str]:
     names = [row.name for row in rows if fnmatch(row.name, pattern)]
-    if pattern == "summary":
-        cited = manual.list_summary_rows()
-        names += [row.name for row in rows if row.name in cited]
+    chosen = {"summary": HEADLINES, "manual": _CITED}.get(pattern, ())
+    names += [row.name for row in rows if row.name in chosen]
     if by_claim:
         system = pattern.lower()
         names += [row.name for row in rows if row.claim and row.claim.system.lower() == system]
@@ -170,13 +171,23 @@ def _print_rows(rows: Sequence[Result]) -> None:
         print(f"benchmarks: {message}", file=sys.stderr, flush=True)
 
 
+def _list_claim_plots() -> dict[str, list[str]]:
+    """Return the file of each published system's plot, and the names of its rows."""
+    plots: dict[str, list[str]] = {}
+    for row in ROWS:
+        if row.claim:
+            plots.setdefault(f"{row.claim.system.lower()}.png", []).append(row.name)
+    return plots
+
+
 def _draw_plots(rows: Sequence[Result], folder: Path) -> None:
     """Draw each plot whose rows were selected, and raise Failed if one was not measured."""
     from benchmarks.plots import draw_plot  # only this needs matplotlib
 
     folder.mkdir(parents=True, exist_ok=True)
-    selected, missing = {row["name"]: row for row in rows}, []
-    for file, names in manual.list_plots().items():
+    selected = {row["name"]: row for row in rows}
+    missing = []
+    for file, names in (manual.list_plots() | _list_claim_plots()).items():
         panels = [selected[name] for name in names if name in selected]
         if not panels or (not panels[0]["claim"] and len(panels) < len(names)):
             continue

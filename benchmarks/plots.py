@@ -18,32 +18,9 @@ _BACKGROUND: Final = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}  # 
 
 
 def draw_plot(rows: Sequence[Result], path: Path) -> None:
-    """Write the PNG file of this name, whose rows ``manual.list_plots`` gives."""
-    others = {"nccl.png": draw_ratios, "headlines.png": draw_headlines}
-    others.get(path.name, draw_claim)(rows, path)
-
-
-def draw_ratios(rows: Sequence[Result], path: Path) -> None:
-    """Write a PNG file with the speedup over NCCL, by the ratio of transfer time to computation."""
-    figure = Figure(figsize=(8, 2.9), layout="constrained")
-    axes = figure.subplots()
-    for kind, label, offset, color in (
-        ("ddp", "DDP", -0.27, _OURS),
-        ("fsdp", "FSDP2", 0.0, "#009e73"),
-        ("lora", "FSDP2 that trains only biases", 0.27, "#e69f00"),
-    ):
-        own = [row for row in rows if _read_spec(row)["options"]["kind"] == kind]
-        places = [index + offset for index in range(len(own))]
-        bars = axes.bar(places, _list_speedups(own), 0.25, color=color, label=label)
-        axes.bar_label(bars, fmt="%.2f", fontsize=8, padding=2)
-    axes.set_xticks(range(len(own)), [f"{_read_spec(row)['options']['ratio']:g}" for row in own])
-    axes.axhline(1, color=_PEER, linewidth=1, zorder=0)
-    axes.margins(y=0.1)
-    axes.legend(fontsize=9, frameon=False, loc="upper left")
-    axes.set_xlabel("ratio: NCCL's transfer time / time of the computation", fontsize=9)
-    axes.set_ylabel("speedup over NCCL", fontsize=9)
-    axes.set_title("Emulated GPUs and slow links, against a model of NCCL", fontsize=9)
-    _save(figure, rows, path)
+    """Write the PNG file of this name: the headlines, or the claim of a published system."""
+    draw = draw_headlines if path.name == "headlines.png" else draw_claim
+    draw(rows, path)
 
 
 def draw_headlines(rows: Sequence[Result], path: Path) -> None:
@@ -75,7 +52,7 @@ def _draw_groups(axes: Any, rows: Sequence[Result], colors: Mapping[str, str]) -
         bars = axes.bar(places, speedups, 0.94 * width, color=color, label=job)
         axes.bar_label(bars, fmt="%.2f", fontsize=8, padding=2, bbox=_BACKGROUND)
     axes.axhline(1, color=_PEER, linewidth=1, zorder=0)
-    axes.margins(y=0.1)
+    axes.margins(y=0.15)
     axes.legend(fontsize=8, frameon=False, loc="upper right")
 
 

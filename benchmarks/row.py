@@ -94,8 +94,7 @@ class Row:
     claim: Claim | None = None
     runs: int = 1  # with new processes each; the one with the median figure counts
     group: str = ""  # rows of a group take turns together and share equal jobs
-    is_goal: bool = True  # whether the manual counts its target, which needs a published figure
-    section: str = ""  # of docs/reference/measurements.md
+    section: str = ""  # its subject in benchmarks/rows.py
 
     @property
     def case(self) -> str:

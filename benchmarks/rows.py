@@ -510,7 +510,7 @@ def _list_width_rows(machines: int) -> Iterator[Row]:
             jobs[f"gradsum{suffix}"], jobs[f"Gloo{suffix}"] = pairs[suffix]
         title += f", {machines} machines, 10 Gbit/s: speedup"
         measure = measures.compare_jobs(chosen)
-        return Row(f"{name}-{machines}", title, jobs, measure, target, is_goal=False)
+        return Row(f"{name}-{machines}", title, jobs, measure, target)
 
     rows = [compare("width", "the worst of all calls", 0.5, calls)]
     if machines == 2:
@@ -1143,30 +1143,55 @@ SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and
 REAL_RATE_ROWS: Final = tuple(row for row in ROWS if row.section == "Real rates")
 CUDA_ROWS: Final = tuple(row for row in ROWS if row.section == "Emulated GPUs")
 SCALE_ROWS: Final = tuple(row for row in ROWS if row.section == "A scale model of real machines")
-BY_RATIO: Final = tuple(
-    f"cuda-{kind}-{ratio:g}" for kind in ("ddp", "fsdp", "lora") for ratio in (0.5, 1, 2, 4)
-)
-"""The rows of the plot for emulated GPUs."""
-
 LABELS: Final = {
-    "lost-process": "a training process",
-    "lost-machine": "a machine, without warning",
-    "lost-coordinator": "the coordinator's machine, without warning",
-    "scale-8x25-fsdp": "FSDP2, 8 GPUs on each machine, 25 Gbit/s",
-    "scale-8x25-zero3": "ZeRO-3, 8 GPUs on each machine, 25 Gbit/s",
-    "zero2-nccl-8x25": "ZeRO-2 with unencrypted gradients, 8 GPUs on each machine, 25 Gbit/s",
-    "scale-8x25-ddp": "DDP under autocast, 8 GPUs on each machine, 25 Gbit/s",
-    "scale-1x10-ddp": "DDP under autocast, 1 GPU on each machine, 10 Gbit/s",
-    "scale-4x40-ddp": "DDP under autocast, 4 GPUs on each machine, 40 Gbit/s",
-    "scale-8x100-ddp": "DDP under autocast, 8 GPUs on each machine, 100 Gbit/s",
-    "scale-8x100-fsdp": "FSDP2, 8 GPUs on each machine, 100 Gbit/s",
-    "scale-8x100-zero2": "ZeRO-2 with encrypted gradients, 8 GPUs on each machine, 100 Gbit/s",
     "amp-4+0": "DDP with autocast's gradients, 4 machines, 200 Mbit/s",
     "amp-4+0-1g": "DDP with autocast's gradients, 4 machines, 1 Gbit/s",
     "amp-4+0-10g": "DDP with autocast's gradients, 4 machines, 10 Gbit/s",
+    "amp-4+0-fp32": "DDP in plain float32, 4 machines, 200 Mbit/s",
+    "ddp-4+0-1g-c10": "DDP in plain float32, 4 machines, 1 Gbit/s",
     "ddp-4+0-10g-c10": "DDP in plain float32, 4 machines, 10 Gbit/s",
-    "real-2+0-5g": "DDP's all-reduces alone, 2 machines, 5 Gbit/s",
-    "real-2+0-10g": "DDP's all-reduces alone, 2 machines, 10 Gbit/s",
-    "links-4-gloo": "an embedding table on servers, 4 machines, 200 Mbit/s",
+    "real-2+0-5g": "all-reduces alone, 2 machines, 5 Gbit/s",
+    "real-2+0-10g": "all-reduces alone, 2 machines, 10 Gbit/s",
+    "scale-1x10-ddp": "DDP under autocast, 1 GPU, 10 Gbit/s",
+    "scale-8x25-ddp": "DDP under autocast, 8 GPUs on NVLink, 25 Gbit/s",
+    "scale-4x40-ddp": "DDP under autocast, 4 GPUs on PCIe, 40 Gbit/s",
+    "scale-8x100-ddp": "DDP under autocast, 8 GPUs on NVLink, 100 Gbit/s",
+    "serial-8x25-ddp": "DDP under autocast, 8 GPUs on NVLink, 25 Gbit/s",
+    "serial-4x40-ddp": "DDP under autocast, 4 GPUs on PCIe, 40 Gbit/s",
+    "scale-1x10-fsdp": "FSDP2, 1 GPU, 10 Gbit/s",
+    "scale-8x25-fsdp": "FSDP2, 8 GPUs on NVLink, 25 Gbit/s",
+    "scale-4x40-fsdp": "FSDP2, 4 GPUs on PCIe, 40 Gbit/s",
+    "scale-8x100-fsdp": "FSDP2, 8 GPUs on NVLink, 100 Gbit/s",
+    "serial-8x25-fsdp": "FSDP2, 8 GPUs on NVLink, 25 Gbit/s",
+    "serial-4x40-fsdp": "FSDP2, 4 GPUs on PCIe, 40 Gbit/s",
+    "scale-8x25-zero3": "ZeRO-3, 25 Gbit/s",
+    "scale-8x25-zero2": "ZeRO-2, 25 Gbit/s",
+    "zero2-nccl-8x25": "ZeRO-2 with `--compare`, 25 Gbit/s",
+    "scale-8x100-zero3": "ZeRO-3, 100 Gbit/s",
+    "scale-8x100-zero2": "ZeRO-2, 100 Gbit/s",
+    "zero2-nccl-8x100": "ZeRO-2 with `--compare`, 100 Gbit/s",
+    "amp-4+4": "BytePS: DDP with autocast's gradients, 4 + 4, 200 Mbit/s, keys",
+    "vgg-fifo": "ByteScheduler: VGG-16's shape, 4 + 4, 200 Mbit/s, keys",
+    "herring": "Herring: a sum of 16 MB, 2 machines of 4 ranks, 50 Mbit/s",
+    "links-4-gloo": "Parallax: a hosted table, 4 machines, 200 Mbit/s, keys",
+    "pipeline-auto": 'HetPipe: 8 unequal emulated devices, `stages="auto"`',
+    "moe-link-128": "FastMoE: top-8 of 128 experts, 2 machines of 4 ranks, 50 Mbit/s, keys",
+    "finetune-384": "PipeTransformer: fine-tuning MiniLM in one process",
+    "real-4+1-10g": "BytePS: all-reduces of 100 MB, 4 + 1, 10 Gbit/s, keys",
+    "bytescheduler": "ByteScheduler: a GPT-2 of 16 MB, 2 + 2, 200 Mbit/s, keys",
+    "scale-vgg-4+0": "Herring: VGG-16, 4 machines of 8 GPUs, 25 Gbit/s, modeled",
+    "sparse-1g": "Parallax: a replicated table of 1 GB, 4 + 4, 1 Gbit/s",
+    "pipeline-large": "HetPipe: two equal stages",
+    "moe-8": "FastMoE: top-2 of 8 experts, 2 ranks on one machine",
+    "amp-hook": "DDP against a lossy hook, 4 machines, 200 Mbit/s",
+    "real-2+0-fp32": "all-reduces of 200 MB in plain float32, 2 machines, 10 Gbit/s",
+    "late-10g-strict": "a sum of 32 MB with a late rank 0, 4 + 4, 10 Gbit/s",
+    "net-sites-hook": "DDP on 2 sites of 3 machines, against a hook for sites",
+    "python-keys": "a sum of 32 MB beside a busy thread, 2 + 2, 1 Gbit/s",
+    "digits": "a step of a small CNN, 2 ranks on one machine",
+    "keys": "encrypting a sum of 100 MB over loopback TCP",
+    "lost-process": "a training process",
+    "lost-machine": "a machine, without warning",
+    "lost-coordinator": "the coordinator's machine, without warning",
 }
-"""What the summaries call their rows."""
+"""What the manual calls a row, if not by its title."""

@@ -51,7 +51,7 @@ class Result(TypedDict, total=False):
 
     name: str
     title: str
-    section: str  # of docs/reference/measurements.md
+    section: str  # its subject in benchmarks/rows.py
     relation: str  # between the figure and its target
     target: float | None
     claim: dict[str, str] | None  # the texts of its plot

@@ -33,9 +33,9 @@ _GROUPS: Final[dict[str, dict[str, float | None]]] = {
     "other links, DDP": dict.fromkeys(("1x10-ddp", "8x100-ddp")),
     "other links, ZeRO": dict.fromkeys(("1x10-zero2", "8x100-zero2", "1x10-zero3", "8x100-zero3")),
 }
-# The README's table, whose figures are also measured without any gain from payload threads.
-_README_MACHINES: Final = ("1x10", "4x40", "8x25", "8x100")
-_README_KINDS: Final = ("ddp", "fsdp", "zero2", "zero3")
+# These machines and kinds are also measured without any gain from payload threads.
+_TYPICAL_MACHINES: Final = ("1x10", "4x40", "8x25", "8x100")
+_TYPICAL_KINDS: Final = ("ddp", "fsdp", "zero2", "zero3")
 _MIXTURE_TARGETS: Final = {"1x10": None, "4x40": 1.05, "8x25": 1.4, "8x100": 1.05}
 _VGG_TARGETS: Final = {
     "vgg-4+4": 1.4,
@@ -79,14 +79,14 @@ def create_comparison(name: str, kind: str, setting: str = "COMPARE_ALL") -> Row
 
 
 def _list_serial_rows() -> Iterator[Row]:
-    """Yield the rows of the README's table again, on machines whose threads gain nothing."""
-    for name in _README_MACHINES:
+    """Yield the typical rows again, on machines whose threads gain nothing."""
+    for name in _TYPICAL_MACHINES:
         machine = replace(MACHINES[name], threaded=0.0)
-        for kind in _README_KINDS:
+        for kind in _TYPICAL_KINDS:
             row = create_row(name, machine, kind)
             title = f"{row.case}, no gain from threads: speedup"
             yield replace(row, name=f"serial-{name}-{kind}", title=title, group=f"serial-{name}")
-    for name in _README_MACHINES:
+    for name in _TYPICAL_MACHINES:
         row = _create_zero2_row("nccl", name, replace(MACHINES[name], threaded=0.0))
         title = f"{row.case}, no gain from threads: speedup"
         yield replace(row, name=f"serial-nccl-{name}", title=title, group="serial-nccl")
@@ -115,7 +115,7 @@ def _list_split_rows() -> Iterator[Row]:
     """Yield the rows that compare split models with and without encryption."""
     job = replace(_JOB, workload="scaled_split.SplitSteps", process_group=False)
     for kind, case in split.KINDS.items():
-        for name in _README_MACHINES:
+        for name in _TYPICAL_MACHINES:
             ours = replace(job, timed_mbit=scale_link(MACHINES[name]))
             ours = ours.with_options(machine=MACHINES[name], kind=kind)
             jobs = {"gradsum": ours, "--no-encrypt": ours.with_settings(ENCRYPT="0")}

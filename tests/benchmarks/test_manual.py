@@ -1,4 +1,4 @@
-"""The README, the manual and the plots show the figures of one result file."""
+"""The manual and its plot show the figures of one result file."""
 
 import re
 
@@ -9,7 +9,8 @@ from benchmarks import manual
 from benchmarks.__main__ import main, parse_arguments, select_rows
 from benchmarks.driver import Options, compute_result
 from benchmarks.harness.errors import Failed
-from benchmarks.harness.results import digest_rows, read_results, write_results
+from benchmarks.harness.results import describe_processor, digest_rows, read_results, write_results
+from benchmarks.rows import HEADLINES
 from tests.benchmarks.timings import find_row, make_timings
 
 PAGE = """\
@@ -86,37 +87,6 @@ def test_a_table_needs_known_and_measured_rows():
         manual.fill_page(PAGE, {"rows": [{"name": "byteps-10g", "skipped": "no root"}]})
     with pytest.raises(Failed, match="names 'unknown'"):
         manual.fill_page(PAGE.replace("byteps-10g", "unknown"), {"rows": []})
-
-
-def test_a_passage_gets_the_figures_of_its_rows_in_their_order():
-    rows = [measure("1g", [1.0, 1.25]), measure("shm", [2.0, 1.0])]
-    page = "<!-- figures shm 1g -->\nAt 2.5 Gbit/s: {},\nand **{}**.\n\nNot 7.77.\n"
-    outdated = page.format("10.00", "9.99")
-    assert manual.fill_page(outdated, {"rows": rows}) == page.format("0.50", "1.25")
-    with pytest.raises(Failed, match="names 2 rows for 1 numbers"):
-        manual.fill_page(page.format("1.00", "more"), {"rows": rows})
-    with pytest.raises(Failed, match="not measured: shm"):
-        manual.fill_page(outdated, {"rows": rows[:1]})
-
-
-def test_the_table_of_goals_has_each_missed_target(monkeypatch):
-    figures = {"1g": 1.2, "1g-keys": 1.3, "shm": 1.699, "sum-int8": 2, "shared": 0.1}
-    figures |= {"net-sites": 1.599, "net-slow": 1.5, "amp-cpu": 1.6, "sim-10g-keys": None}
-    rows = [{"name": name, "seconds": {}, "figure": figure} for name, figure in figures.items()]
-    monkeypatch.setattr(manual, "ROWS", [find_row(row["name"]) for row in rows])
-    page = "<!-- goals -->\n| a | b |\n|---|---|\n| outdated |\n\nOutdated.\nThe end.\n"
-    assert manual.fill_page(page, {"rows": rows}).splitlines()[3:] == [
-        "| A step of DDP (2 sites of 3) | 1.599 times Gloo's speed | at least 1.6 | `net-sites` |",
-        "| The CPU time for each GB of gradients, with keys | 1.60 times Gloo's | at most 1.3 "
-        "| `amp-cpu` |",
-        "| The simulator's time for a sum (10 Gbit/s with keys) | undefined | 0.8 to 1.2 "
-        "| `sim-10g-keys` |",
-        "",
-        "gradsum reaches 3 of its 8 targets.",
-        "The end.",
-    ]
-    with pytest.raises(Failed, match="not measured: 1g"):
-        manual.fill_page(page, {"rows": rows[1:]})
 
 
 @pytest.mark.parametrize(
@@ -286,39 +256,51 @@ def test_an_unusable_run_is_not_published(copied_manual, capsys, cited, names, f
 @pytest.mark.parametrize(
     ("speedup", "verdict"), [(1.06, "wins"), (1.054, "ties"), (0.946, "ties"), (0.94, "loses")]
 )
-def test_a_summary_gives_the_verdict_the_evidence_and_the_version(speedup, verdict):
-    row = measure("1g", [1.0, speedup]) | {"run": {"machine": {"gradsum": "0.3.0"}}}
-    page = "<!-- first 1g | {verdict} | {baseline} | {evidence} | -->\n| a | version |\n|---|---|\n"
-    filled = manual.fill_page(page, {"rows": [row], "machine": {"gradsum": "0.1.0"}})
-    assert filled == f"{page}| {verdict} | Gloo | measured on CPUs | 0.3.0 |\n"
+def test_a_headline_has_its_verdict_and_its_range(speedup, verdict):
+    row = measure("1g", [1.0, speedup]) | {"figures": [speedup, 1.2, 0.9]}
+    page = "<!-- first 1g | {verdict} | {range} | -->\n| a | b |\n|---|---|\n"
+    assert manual.fill_page(page, {"rows": [row]}) == f"{page}| {verdict} | 0.90 to 1.20 |\n"
 
 
-def test_a_passage_can_cite_the_contender_with_keys():
-    rows = [measure("byteps-10g", [0.25, 1.25, 0.5]), measure("1g", [1.0, 1.25])]
-    page = "<!-- figures byteps-10g:keys 1g -->\n{} and {}\n"
-    filled = manual.fill_page(page.format("0.00", "0.00"), {"rows": rows})
-    assert filled == page.format("0.40", "1.25")
-    with pytest.raises(Failed, match="1g has no contender with keys"):
-        manual.fill_page("<!-- figures 1g:keys -->\n0.00\n", {"rows": rows})
+def select_names(word):
+    suites = (select_rows(parse_arguments([suite, word])) for suite in ("paper", "cuda"))
+    return {row.name for rows in suites for row in rows}
 
 
 def test_the_summary_fits_five_minutes_and_one_command_selects_its_rows():
-    text = re.sub(r"<!--.*-->|\]\(.*?\)|\|", " ", manual.SUMMARIES[1].read_text("utf-8"))
-    assert len(text.split()) <= 1000
-    suites = (select_rows(parse_arguments([suite, "summary"])) for suite in ("paper", "cuda"))
-    names = {row.name for rows in suites for row in rows}
-    assert names == manual.list_summary_rows() >= {"real-2+0-5g", "scale-8x25-fsdp", "herring"}
+    page = manual.SUMMARY.read_text("utf-8")
+    assert len(re.sub(r"<!--.*-->|\]\(.*?\)|\|", " ", page).split()) <= 1000
+    shown = set(re.findall(r"`(\S+)` \|$", page, re.MULTILINE))
+    assert select_names("summary") == shown == set(HEADLINES)
+    assert select_names("manual") == manual.list_cited_rows()
 
 
-def test_the_summaries_were_measured_on_one_host_with_the_last_release(published):
-    rows = [row for row in published["rows"] if row["name"] in manual.list_summary_rows()]
-    machines = [row.get("run", published)["machine"] for row in rows]
+def test_each_row_stands_once():
+    text = "".join(page.read_text("utf-8") for page in manual.PAGES)
+    shown = re.findall(r"\| `(\S+)` \|", text)
+    assert {name: shown.count(name) for name in manual.list_cited_rows()} == dict.fromkeys(
+        manual.list_cited_rows(), 1
+    )
+
+
+def test_all_rows_were_measured_on_one_host_with_the_last_release(published):
+    firsts = [row.get("run", published) for row in published["rows"]]
+    machines = [run["machine"] for first in firsts for run in (first, *first.get("resumed", ()))]
     assert len({(each["processor"], each["kernel"], each["memory"]) for each in machines}) == 1
     assert {each["gradsum"] for each in machines} == {gradsum.__version__}
 
 
-def test_each_table_of_the_measurements_has_its_versions():
-    text = (manual.RESULTS.parent / "reference/measurements.md").read_text("utf-8")
-    headers = re.findall(r"^<!-- (?:first|ours|all) .*\n(.*)", text, re.MULTILINE)
-    assert len(headers) > 50 and all(header.endswith("| version |") for header in headers)
-    assert "| unknown |" not in text
+def test_each_headline_is_the_median_of_three_jobs(published):
+    rows = {row["name"]: row for row in published["rows"]}
+    for name in HEADLINES:
+        _, median, _ = sorted(rows[name]["figures"])
+        assert rows[name]["figure"] == median
+
+
+@pytest.mark.parametrize(
+    ("name", "family", "expected"),
+    [("AMD EPYC", 26, "AMD EPYC, Zen 5"), ("Xeon", 6, "Xeon, family 6, model 85")],
+)
+def test_a_processor_is_named_with_its_generation(name, family, expected):
+    cpuinfo = f"processor\t: 0\ncpu family\t: {family}\nmodel\t\t: 85\nmodel name\t: {name}\n"
+    assert describe_processor(cpuinfo) == expected

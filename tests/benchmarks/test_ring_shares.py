@@ -4,9 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks import manual
-from benchmarks.harness.results import read_results
 from gradsum.examples.shard_bytes import ShardLinks, compute_gradients, list_trained
+from tests.benchmarks.known_rows import KNOWN_ROWS
 from tests.benchmarks.timings import find_row
 from tests.kernels.payloads import needs_kernels
 
@@ -16,7 +15,7 @@ HEADERS_KB = 10  # of a real job's step: its calls, acknowledgments and heartbea
 
 
 def assert_published(name, kb):
-    (real,) = (row for row in read_results(manual.RESULTS)["rows"] if row["name"] == name)
+    real = KNOWN_ROWS[name]
     print(f"{name}: {kb:.1f} kB here, {real['values']['kb']:.1f} kB on the link")
     assert kb == pytest.approx(real["values"]["kb"], rel=0.02, abs=HEADERS_KB)
 

@@ -1,17 +1,16 @@
 """The table, formulas and command line of the scale model. tests/cuda runs its rows."""
 
-import re
 from dataclasses import replace
 
 import pytest
 
 from benchmarks import manual
 from benchmarks.__main__ import SUITES, parse_arguments, select_rows
-from benchmarks.harness.results import read_results
-from benchmarks.rows import SCALE_ROWS
+from benchmarks.rows import HEADLINES, SCALE_ROWS
 from benchmarks.scale import costs, split
 from benchmarks.scale.ledger import Ledger
 from benchmarks.scale.machines import CORE_SECONDS, MACHINES, Assumed, Machine, Reported
+from tests.benchmarks.known_rows import KNOWN_ROWS
 from tests.benchmarks.timings import find_row
 from tests.deploy.plans import plan
 
@@ -41,10 +40,8 @@ def test_the_manual_has_each_rate_with_its_source():
 
 
 def test_the_hosts_rates_are_those_of_published_rows():
-    rows = {row["name"]: row for row in read_results(manual.RESULTS)["rows"]}
-
     def read_median(name, quantity):
-        job = rows[name]["contenders"]["gradsum"][0]
+        job = KNOWN_ROWS[name]["contenders"]["gradsum"][0]
         median = job["spread"][quantity]["median"]
         if quantity.endswith("_cpu"):
             return 1e9 * median / job["spec"]["nbytes"] / job["spec"].get("workers", 2)
@@ -124,13 +121,12 @@ def test_a_charge_that_misses_bytes_or_sees_too_many_is_a_fault(kind, system):
         ledger.seen[charge] = nbytes
 
 
-def test_each_figure_of_the_readme_has_a_row_without_a_gain_from_threads():
-    readme = manual.PAGES[0].read_text("utf-8")
-    cited = re.findall(r"\b(scale-(?=\d)|zero2-(?=nccl))(\S+)", readme)
-    assert len(cited) == 16
-    for prefix, name in cited:
-        row = find_row(f"serial-{name}")
-        for label, usual in find_row(prefix + name).contenders.items():
+def test_each_modeled_headline_has_a_row_without_a_gain_from_threads():
+    modeled = [name for name in HEADLINES if name.startswith("scale-")]
+    assert len(modeled) == 8
+    for name in modeled:
+        row = find_row(name.replace("scale-", "serial-"))
+        for label, usual in find_row(name).contenders.items():
             machine = replace(dict(usual.options)["machine"], threaded=0)
             assert row.contenders[label] == usual.with_options(machine=machine)
 

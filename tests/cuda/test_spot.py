@@ -22,11 +22,11 @@ def replace(text, old, new):
 
 
 def read_spot_recipe(machines):
-    """Return the README's script, shortened and observed, and its commands for two GPUs each."""
-    readme = (ROOT / "README.md").read_text()
+    """Return the guide's script, shortened and observed, and its commands for two GPUs each."""
+    page = (ROOT / "docs/spot.md").read_text()
     script = (ROOT / "examples/elastic_trainer.py").read_text()
     script = replace(script, "dataset=data", f"dataset=data, callbacks=[Observer({LOST_AFTER})]")
-    (command,) = re.findall(r"^gradsum launch .*elastic_trainer.*$", readme, re.M)
+    (command,) = re.findall(r"^gradsum launch .*elastic_trainer.*$", page, re.M)
     module = "-m gradsum.examples.elastic_trainer"
     command = replace(command, module, f"finetune.py --steps {STEPS}")
     command = replace(command, " -- ", " --nproc-per-node 2 -- ")

@@ -11,6 +11,7 @@ import pytest
 from gradsum.deploy.cli import arguments
 from gradsum.deploy.plan.estimator.collective_times import SERVED, STRATEGIES
 from gradsum.deploy.plan.estimator.rates import GOODPUT
+from tests.benchmarks.known_rows import KNOWN_ROWS
 from tests.deploy.plans import build_parsers_once as build_parsers_once
 from tests.deploy.plans import plan, print_plan, read_refusal
 from tests.scheduler.simulator.cluster import Cluster
@@ -192,7 +193,7 @@ def test_the_loads_and_the_step_are_those_of_the_simulator(machines, spares):
 )
 def test_the_published_steps_are_longer_than_the_planned_transfers(name, words):
     """The rows do not record their computation, so the plan has none."""
-    rows = json.loads((DOCS / "results.json").read_text())["rows"]
+    rows = KNOWN_ROWS.values()
     (seconds,) = (row["seconds"] for row in rows if row["name"] == name)
     found = plan(f"{SUM} {words}")
     assert 1.2 <= seconds["gradsum"] / found.gradsum.seconds <= 1.8

@@ -17,11 +17,11 @@ from gradsum.deploy.plan.servers import build_spare
 from gradsum.proto.shard_limits import count_shards
 from gradsum.scheduler.plan.placement import weights
 from gradsum.system import machine_limits
+from tests.benchmarks.known_rows import KNOWN_ROWS
 from tests.deploy.plans import build_parsers_once as build_parsers_once
 from tests.deploy.plans import plan
 
 DOCS = Path(__file__).parents[2] / "docs"
-ROWS = {row["name"]: row for row in json.loads((DOCS / "results.json").read_text())["rows"]}
 EIGHT = "--workers-per-machine 8 --interconnect nvlink"
 VGG = f"--strategy ddp --parameters 138M --workers 4 {EIGHT} --gbps 25 --precision fp32"
 BERT = f"--strategy ddp --parameters 340M {EIGHT} --gbps 10 --compute-ms 100"
@@ -62,11 +62,11 @@ def test_both_steps_are_within_a_quarter_of_the_rows_of_vgg(name, options, knows
     else:
         words += f" --step-ms {machine.compute}s"
     found = plan(words)
-    seconds = ROWS[name]["seconds"]
+    seconds = KNOWN_ROWS[name]["seconds"]
     assert found.gradsum.seconds == pytest.approx(seconds["gradsum"], rel=0.25)
     assert found.nccl.seconds == pytest.approx(seconds["NCCL"], rel=0.25)
     if knows_rates:
-        busy = ROWS[name]["contenders"]["gradsum"][0]["spread"]
+        busy = KNOWN_ROWS[name]["contenders"]["gradsum"][0]["spread"]
         for resource in ("link", "servers", "host"):
             measured = busy[f"{resource}_ms"]["median"] / 1e3
             assert found.gradsum.busy[resource] == pytest.approx(measured, rel=0.1), resource

@@ -17,16 +17,17 @@ from gradsum.deploy.cli import arguments
 from gradsum.deploy.plan.estimator import collective_times
 from gradsum.deploy.plan.estimator.collective_times import STRATEGIES
 from gradsum.deploy.plan.estimator.step_times import list_zero2_steps
+from tests.benchmarks.known_rows import KNOWN_ROWS
 from tests.deploy.plans import build_parsers_once as build_parsers_once
 from tests.deploy.plans import plan, print_plan, read_refusal
 
-DOCS = Path(__file__).parents[2] / "docs"
+ROOT = Path(__file__).parents[2]
 FSDP = "--strategy fsdp2 --parameters 8B"
 AZURE = "--strategy fsdp1 --parameters 7.6B --workers-per-machine 8 --gbps 40 --step-ms 0.5s"
 
 
 def read_published_rows():
-    for row in json.loads((DOCS / "results.json").read_text())["rows"]:
+    for row in KNOWN_ROWS.values():
         # test_plan_servers.py has the rows of VGG-16.
         if row["name"].startswith("scale-") and not row["name"].startswith("scale-vgg"):
             job = row["contenders"]["gradsum"][0]
@@ -35,7 +36,7 @@ def read_published_rows():
 
 
 PUBLISHED = list(read_published_rows())
-FURTHER = json.loads((DOCS / "further-machines.json").read_text())["rows"]
+FURTHER = json.loads((ROOT / "tests/benchmarks/further-machines.json").read_text())["rows"]
 
 
 def describe_row(row, *, knows_rates=True):
@@ -94,7 +95,7 @@ def test_the_manual_has_the_further_machines():
     published = [row["machine"] for row in PUBLISHED]
     assert not any(row["machine"] in published for row in FURTHER)
     assert len({str(row["machine"]) for row in FURTHER}) >= 3
-    page = (DOCS.parent / "benchmarks/README.md").read_text()
+    page = (ROOT / "benchmarks/README.md").read_text()
     for row in FURTHER:
         found = plan_row(row)
         seconds = row["seconds"]
@@ -373,7 +374,7 @@ def test_it_imports_nothing_slow():
 
 
 def test_the_manual_shows_the_real_output(capsys):
-    page = (DOCS / "will-it-help.md").read_text()
+    page = (ROOT / "docs/will-it-help.md").read_text()
     words = page.partition("```bash run\ngradsum plan ")[2].partition("\n")[0]
     picture = page.partition("```picture\n")[2].partition("```")[0]
     assert "speedup" in picture
@@ -425,7 +426,7 @@ def test_no_ring_is_faster_than_its_link():
 
 
 def read_zero2_rows():
-    for row in json.loads((DOCS / "results.json").read_text())["rows"]:
+    for row in KNOWN_ROWS.values():
         if row["name"].startswith("zero2-"):
             options = row["contenders"]["gradsum"][0]["spec"]["options"]
             yield pytest.param({**options, "seconds": row["seconds"]}, id=row["name"])
