@@ -89,7 +89,7 @@ class Hello(NamedTuple):
         return self.role == "server" and self.auto_relay
 
     @property
-    def is_further_shard(self) -> bool:
+    def is_further_process(self) -> bool:
         """Whether this is a server process that was started for the job of another one (E22).
 
         The two have the same ``run``. Its ``node_rank`` is its number among that job's processes.
@@ -222,7 +222,10 @@ class Failed(NamedTuple):
 
 class WindowReport(NamedTuple):
     """Reports an optimizer's first step to the coordinator: gradient hook calls per tensor key, and
-    the keys in the order in which their gradients were ready."""
+    the keys in the order in which their gradients were ready.
+
+    The wire carries the name of this class. It has nothing to do with the window of pushes.
+    """
 
     group: str
     counts: dict[int, int]

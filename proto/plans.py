@@ -66,7 +66,7 @@ class PlanMessage(NamedTuple):
     versions: tuple[tuple[int, int], ...]  # (key, version at the fence) to count on from (V3)
     deterministic: bool
     tokens: tuple[tuple[int, bytes], ...]  # (rank, token); only in the copies for servers (I2)
-    window: int = 0  # slices that one sender may have in flight; 0: the receiver's own settings
+    window: int = 0  # slices of credit for each sender, despite the name; 0: as the receiver is set
     lost: tuple[tuple[int, int, int], ...] = ()  # since the fence: (index, tensors, servers then)
     joined: tuple[int, ...] = ()  # ranks admitted at the fence, which need the others' state
     machines: tuple[Machine, ...] = ()  # those with a relay; other workers push to the servers

@@ -6,7 +6,7 @@
   threads or sockets.
 - When the idle process reports that it was assigned a job, the next one is started. A single-job
   coordinator claims its server immediately and gets no second one.
-- A job's first process reports how many shards the coordinator asks for (E22). Only then are the
+- A job's first process reports how many processes the coordinator asks for (E22). Only then are the
   others started. They exit by themselves, and are not replaced.
 - A failed process terminates the agent at once if no coordinator has ever responded, which
   indicates a wrong command line. Later it is replaced. If ``MAX_FAILED_STARTS`` in a row cannot
@@ -33,7 +33,7 @@ from typing import Final, NamedTuple
 
 from gradsum.proto.shard_limits import Layout
 from gradsum.server.end_signals import list_end_signals
-from gradsum.server.protocol.coordinator_protocol import SERVES, SHARDS, STATUS
+from gradsum.server.protocol.coordinator_protocol import PROCESSES, SERVES, STATUS
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.settings.save_notes import UNSAVED
 from gradsum.system.parent_death import end_with_parent
@@ -65,7 +65,7 @@ class Place(NamedTuple):
 
     server: int  # which of ``--shards``
     slot: int  # which of that server's jobs, and so of its LinkShare clocks
-    team: str  # the ID of a job's first process and of its further shards
+    team: str  # the ID of a job's first process and of its further processes
     shard: int = 0  # 0 for the first process
 
 
@@ -84,7 +84,7 @@ class _Child:
     pipe: int  # on which it reports its state
     place: Place
     state: str = ""
-    missing: range = range(0)  # the further shards of its job that have yet to be started
+    missing: range = range(0)  # the further processes of its job that have yet to be started
 
 
 class Agent:
@@ -209,7 +209,7 @@ class Agent:
         for report in reports:
             if report.startswith(STATUS):
                 notify(status=report.removeprefix(STATUS))
-            elif report.startswith(SHARDS):
+            elif report.startswith(PROCESSES):
                 child.missing = range(1, self._limit_shards(child, int(report.split()[-1])))
             else:
                 self._record_state(child, report)

@@ -15,8 +15,8 @@ from gradsum.proto.address import Address, parse_address
 from gradsum.proto.shard_limits import SIZED_VARIABLE, Layout, count_shards, require_ports
 from gradsum.server.agent import LISTENS, UNANSWERED, Agent, Place, Tell
 from gradsum.server.end_signals import list_end_signals
-from gradsum.server.network.shard import Shard
-from gradsum.server.network.shard_advice import ShardAdvice
+from gradsum.server.network.process import ServerProcess
+from gradsum.server.network.process_advice import ProcessAdvice
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files, textfile
@@ -92,9 +92,9 @@ def run(
 
     advice = None if relay or layout.jobs or port_file else _prepare_advice(shards)
     if processes == 1 and not layout.jobs:
-        server = Shard(size_threads(shards), once, relay=relay, advice=advice)
+        server = ServerProcess(size_threads(shards), once, relay=relay, advice=advice)
         if shard is not None:
-            server.claim_relay_shard(shard, shards)
+            server.claim_relay_place(shard, shards)
         _handle_signals(server, relay=relay, outlives_job=outlives_job)
         if port_file is not None:
             textfile.announce(port_file, str(server.address))
@@ -110,14 +110,14 @@ def run(
             own = replace(own, bind=spread[(place.server + place.shard) % len(spread)])
         if layout.jobs:
             own = replace(own, launcher=agents[place.server])
-            server = Shard(own, once=jobs > 0, tell=tell, link=link)
+            server = ServerProcess(own, once=jobs > 0, tell=tell, link=link)
             server.join_team(place.team, place.shard, layout.shards)
         else:  # the first one gives the advice for all
-            server = Shard(
+            server = ServerProcess(
                 own, once, relay=relay, tell=tell, advice=None if place.server else advice
             )
         if relay:
-            server.claim_relay_shard(place.server, shards)
+            server.claim_relay_place(place.server, shards)
         _handle_signals(server, relay=relay, outlives_job=outlives_job)
         tell(LISTENS)
         try:
@@ -130,23 +130,23 @@ def run(
     return Agent(serve, layout, math.inf if outlives_job else settings.drain_timeout).run()
 
 
-def _prepare_advice(shards: int) -> ShardAdvice | None:
+def _prepare_advice(shards: int) -> ProcessAdvice | None:
     """Return what recommends ``--shards auto``, unless that would not start more servers."""
     automatic = count_shards(None, relay=False)
     if shards >= automatic or os.environ.get(SIZED_VARIABLE):
         return None
-    return ShardAdvice(automatic, machine_limits.cores())
+    return ProcessAdvice(automatic, machine_limits.cores())
 
 
-def _handle_signals(shard: Shard, *, relay: bool, outlives_job: bool) -> None:
-    leave = shard.stop if relay else shard.drain
+def _handle_signals(server: ServerProcess, *, relay: bool, outlives_job: bool) -> None:
+    leave = server.stop if relay else server.drain
     if outlives_job:
-        leave = shard.stop_after_job
+        leave = server.stop_after_job
     for number in list_end_signals():
         signal.signal(
-            number, lambda number, _: shard.stop() if number == signal.SIGINT else leave()
+            number, lambda number, _: server.stop() if number == signal.SIGINT else leave()
         )
-    signal.signal(signal.SIGUSR1, lambda *_: shard.record("SIGUSR1"))
+    signal.signal(signal.SIGUSR1, lambda *_: server.record("SIGUSR1"))
 
 
 def monitoring_address(http: str | None, shard: int) -> str | None:

@@ -18,7 +18,7 @@ from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
 from gradsum.worker.hang_notes import HangNotes
-from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
+from gradsum.worker.protocol.transfers import Outcome, Ready, Sink
 
 if TYPE_CHECKING:
     import torch

@@ -108,7 +108,7 @@ class RunningJob:
         self._handlers: dict[type[Any], Callable[[Member, Any], None]] = {
             Register: self._register,
             Gather: self._gather,
-            WindowReport: self._window,
+            WindowReport: self._hook_report,
             Fingerprints: self._compare_replicas,
             Joined: self._joined,
             FenceAck: self.plans.fence_ack,
@@ -336,7 +336,7 @@ class RunningJob:
             if start is not None and start.fence >= self.plans.current.fence:
                 self.plans.reopening = start
 
-    def _window(self, member: Member, message: WindowReport) -> None:
+    def _hook_report(self, member: Member, message: WindowReport) -> None:
         if not self.hook_reports.knows(message):
             self._outbox.reject_message(
                 member.peer, f"window report of rank {member.rank} with unknown keys"

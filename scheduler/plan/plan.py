@@ -125,7 +125,7 @@ class Plan:
             peer: heir for peer, heir in carriers.items() if peer != heir and peer in before.peers
         }
 
-    def shard_of(self, peer: int) -> int:
+    def relay_index_of(self, peer: int) -> int:
         """Return a relay process's index among those of its machine, or 0 for a worker."""
         return self.relays[peer].shard if peer in self.relays else 0
 

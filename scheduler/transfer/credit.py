@@ -16,8 +16,7 @@ ACTIVE: Final = 0.030  # seconds after its last push in which a sender holds the
 
 FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frames use credit too
 
-
-IN_WINDOW: Final = 8  # slices that one sender may have in flight by default
+CREDIT_SLICES: Final = 8  # slices for which one sender has credit by default
 MEMORY_SHARE: Final = 16  # at most this fraction of a process's memory is in flight to it
 MIN_PARKING: Final = 256 << 20  # bytes
 
@@ -43,17 +42,17 @@ class Bounds(NamedTuple):
             return configured
         return max(self.memory // MEMORY_SHARE, MIN_PARKING)
 
-    def window(self, slice_bytes: int, slices: int = 0, pipe: int = 0) -> int:
-        """Return the bytes that one sender may have in flight.
+    def size_credit(self, slice_bytes: int, slices: int = 0, pipe: int = 0) -> int:
+        """Return the bytes of credit that one sender is granted.
 
         Args:
             slice_bytes: The slice size.
-            slices: The plan's window in slices, or 0 if it sets none.
+            slices: The plan's credit in slices, or 0 if it sets none.
             pipe: The measured bytes in flight needed to keep the link busy.
         """
         if slices:
             return slices * (slice_bytes + FRAME_COST)
-        usual = max(IN_WINDOW * (slice_bytes + FRAME_COST), 2 * pipe)
+        usual = max(CREDIT_SLICES * (slice_bytes + FRAME_COST), 2 * pipe)
         return usual if self.credit is None else self.credit
 
 
@@ -64,19 +63,21 @@ class Inflow:
         self.seen = 0
         self.last = -math.inf  # time of the last arrival
         self.progress = 0  # bytes that were added to rounds of all ranks
-        self.granted = 0  # the highest limit so far
+        self.granted = 0  # the highest credit limit so far
         self.told: Grant = (0, 0, 0)  # the last grant that was sent
 
-    def grant(self, window: int, skew: Skew) -> Grant:
-        """Return the sender's credit as byte offsets: (received, soft limit, hard limit)."""
+    def grant(self, credit: int, skew: Skew) -> Grant:
+        """Return the sender's credit as byte offsets: (seen, skew limit, credit limit)."""
         seen = self.seen
-        hold = limit = seen + window
-        if limit > self.granted:
-            self.granted = limit
+        credit_limit = seen + credit
+        if credit_limit > self.granted:
+            self.granted = credit_limit
+        skew_limit = credit_limit
         other = skew.second if skew.slowest is self else skew.slowest
         if other is not None:
-            hold = min(limit, seen + max(other.progress + skew.slack - self.progress, 0))
-        return seen, hold, limit
+            lead_left = max(other.progress + skew.slack - self.progress, 0)
+            skew_limit = min(credit_limit, seen + lead_left)
+        return seen, skew_limit, credit_limit
 
 
 class Skew:

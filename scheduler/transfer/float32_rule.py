@@ -12,7 +12,7 @@ No pause begins if all bytes together shrink by a quarter. Within a pause, a sam
 shows whether it shrinks that well, and then it is still condensed.
 
 A sender's thread also expands the sums that it receives. So a server answers uncondensed pushes
-with uncondensed sums (links.py). No sender follows a server in turn, which would never end.
+with uncondensed sums (flow_control.py). No sender follows a server in turn, which would never end.
 """
 
 from __future__ import annotations

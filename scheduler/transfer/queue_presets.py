@@ -5,8 +5,8 @@ Each is a set of parameters for the TransferQueue on workers and servers:
 * gradsum: by priority in both directions; slice size and bytes in flight follow the measured links.
 * fifo: in the order in which tensors became ready; otherwise as gradsum.
 * p3: by priority, small slices, one in flight to each receiver (P3: stop and wait).
-* bytescheduler: pushes by priority, large slices, four in flight (ByteScheduler's partition and
-credit as published); replies in the order in which sums are ready.
+* bytescheduler: pushes by priority, large slices, four in flight (the sizes that ByteScheduler
+published); replies in the order in which sums are ready.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class Schedule(NamedTuple):
     slice_bytes: int | None = None
     slices: int | None = None
 
-    def bound(self, measured: float | None, slice_bytes: int) -> float | None:
-        """Return the limit on bytes in flight over all receivers, or None if there is none."""
+    def choose_window(self, measured: float | None, slice_bytes: int) -> float | None:
+        """Return the window in bytes over all receivers, or None if there is none."""
         return measured if self.slices is None else self.slices * slice_bytes
 
 

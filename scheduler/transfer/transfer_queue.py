@@ -1,20 +1,19 @@
-"""TransferQueue: the queue of all outgoing slices, on workers and on servers.
+"""ByteScheduler's queue: send the most urgent slice while the window has room.
 
-The highest-priority (lowest-numbered) slice whose destination has credit is sent next, with ties
-in FIFO order (ByteScheduler section 4, generalized to many destinations).
+    while unanswered bytes < window:      # the paper calls the window "credit"
+        send the most urgent slice        # TransferQueue.departures
+    when its sum arrives, subtract its bytes
 
-- The receiver grants credit in cumulative offsets of the connection (F1). A frame may be sent while
-  the bytes sent are below ``hold``. It may exceed ``hold``, so a slice larger than the window can
-  be sent.
-- A slice of higher priority than everything in flight only has to respect ``limit``.
-- About ``bound`` bytes are unanswered over all lanes (F7). Since the lanes share this window, they
-  advance in the order of the slices, and finish together. But a slow lane cannot take all of it,
-  and each may always have one push unanswered.
-- Frames that get no answer count until they have arrived, toward their lane's share of ``bound``.
-- Two kinds of slice pass a full window: one that is more urgent than all unanswered pushes, and
-  then those that the receiver has asked for (F3).
-- Offsets count payloads before condensing, as the receiver's memory does. All other sizes are
-  those on the link.
+A small window lets an urgent slice overtake, and a large one keeps the link busy. The lowest number
+is the most urgent priority, and ties leave in the order of their arrival.
+
+The paper (section 4) has one destination. Here each has a lane, and all lanes share the window, so
+that they advance in the order of the slices and finish together. Each receiver also grants credit,
+which protects its memory. ``Lane.find_block`` has every reason for which a slice waits, and every
+exception. Servers send their sums through the same queue.
+
+Credit counts payloads before condensing, as the receiver's memory does. All other sizes are those
+on the link.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class Blocked(Enum):
 
     WINDOW_FULL = auto()
     """Too many pushes are unanswered (F7), in all lanes together or in this one. The next sum
-    makes room. This is ByteScheduler's credit, which keeps the order open to change."""
+    makes room. This is ByteScheduler's rule, which keeps the order open to change."""
 
     AHEAD_OF_OTHERS = auto()
     """The receiver holds this sender back until slower ones have caught up (F2)."""
@@ -59,7 +58,12 @@ class Lane[T]:
         self.heap: list[tuple[int, int, T]] = []  # priority, order of arrival, item
         self.requested: list[tuple[int, int, T]] = []  # a heap of items that are also in ``heap``
         self.share = 1.0  # of all bytes, relative to the other lanes
-        self.sent = self.seen = self.hold = self.limit = 0
+        # These four are byte offsets in the current connection (F1). A frame may begin below a
+        # limit and end above it, so that even a slice that is larger than the credit can be sent.
+        self.sent = 0
+        self.seen = 0  # what the receiver has acknowledged
+        self.credit_limit = 0  # what the receiver has room for; ``limit`` in a grant
+        self.skew_limit = 0  # how far it lets this sender lead the others; ``hold`` in a grant
         self.in_flight = 0  # bytes on the link that are not acknowledged
         self.unanswered = Unanswered()
         self.frames: deque[tuple[int, int, int]] = deque()
@@ -89,20 +93,31 @@ class Lane[T]:
             room: The bytes of the window that no lane has taken.
             is_overdue: Whether the oldest unanswered push has waited too long.
         """
-        if self.sent >= self.limit or len(self.frames) >= MAX_IN_FLIGHT:
+        # No exception applies to credit, since the receiver would have no memory for the frame.
+        if self.sent >= self.credit_limit or len(self.frames) >= MAX_IN_FLIGHT:
             return Blocked.NO_CREDIT
+
         unanswered = self.unanswered
-        # Other ranks wait for a requested item, and perhaps also for an overdue push's successors.
-        # The sums that would make room can depend on these, so the window does not hold them back.
-        if not self.requested:
-            if not unanswered.nbytes:
-                if self.frames and self.in_flight >= part:
-                    return Blocked.SHARE_IN_FLIGHT
-            elif not is_overdue:
-                is_full = room <= 0 or unanswered.exceeds(LANE_FACTOR * part)
-                if is_full and not unanswered.yields_to(priority):
-                    return Blocked.WINDOW_FULL
-        if self.sent >= self.hold and not self.overtakes(priority):
+        if self.requested:
+            # Other ranks wait for an item that the receiver has asked for (F3). The sums that
+            # would make room in the window can depend on it, so it passes.
+            pass
+        elif not unanswered.nbytes:
+            # Each lane may have one push unanswered, however full the window is. Frames that get
+            # no answer, such as sums, count toward the lane's share until they have arrived.
+            if self.frames and self.in_flight >= part:
+                return Blocked.SHARE_IN_FLIGHT
+        elif is_overdue:
+            # The sum of the oldest push may be waiting for one of the queued items, so they pass.
+            pass
+        elif room <= 0 or unanswered.exceeds(LANE_FACTOR * part):
+            # The window is full, or this lane is slow and must not take all of it. A slice that is
+            # more urgent than all unanswered ones still passes, rather than wait for their sums.
+            if not unanswered.yields_to(priority):
+                return Blocked.WINDOW_FULL
+
+        # A sender that leads the others waits, unless its item is more urgent than all in flight.
+        if self.sent >= self.skew_limit and not self.overtakes(priority):
             return Blocked.AHEAD_OF_OTHERS
         return None
 
@@ -112,7 +127,7 @@ class TransferQueue[T]:
 
     def __init__(self, *, urgent: bool = True) -> None:
         self.lanes: dict[int, Lane[T]] = {}
-        self.bound: float | None = None
+        self.window: float | None = None  # bytes that may be unanswered, over all lanes (F7)
         self.arrived = 0  # bytes that receivers have acknowledged
         self.in_flight = 0  # bytes that they have not
         self.idle = True  # known to have no queued item
@@ -127,15 +142,18 @@ class TransferQueue[T]:
         # For speed this is a list, since Python resumes a generator once for each lane.
         return sum([lane.unanswered.nbytes for lane in self.lanes.values()])
 
-    def open(self, number: int, window: int = 0) -> Lane[T]:
+    def open(self, number: int, credit: int = 0) -> Lane[T]:
         """Create a destination's queue, or reset its credit for a new connection.
 
         Items are kept.
         """
         lane = self.lanes.setdefault(number, Lane(number))
         self.in_flight -= lane.in_flight
-        lane.sent = lane.seen = lane.in_flight = 0
-        lane.hold = lane.limit = window
+        lane.sent = 0
+        lane.seen = 0
+        lane.in_flight = 0
+        lane.credit_limit = credit
+        lane.skew_limit = credit
         lane.frames.clear()
         return lane
 
@@ -157,15 +175,18 @@ class TransferQueue[T]:
         entry = priority if self._urgent else 0, self._count, item
         heappush(self.lanes[number].requested, entry)
 
-    def grant(self, lane: Lane[T], seen: int, hold: int, limit: int) -> None:
+    def grant(self, lane: Lane[T], seen: int, skew_limit: int, credit_limit: int) -> None:
         """Apply a receiver's acknowledgment and credit.
 
         Grants can arrive out of order, since they use both the data and the control connection, so
         only one that acknowledges more bytes may reduce the credit.
         """
         if seen > lane.seen:
-            lane.seen, lane.hold, lane.limit = seen, hold, limit
-            frames, arrived = lane.frames, 0
+            lane.seen = seen
+            lane.skew_limit = skew_limit
+            lane.credit_limit = credit_limit
+            frames = lane.frames
+            arrived = 0
             while frames:
                 end, _, nbytes = frames[0]
                 if end > seen:
@@ -176,18 +197,19 @@ class TransferQueue[T]:
             self.in_flight -= arrived
             self.arrived += arrived
         elif seen == lane.seen:
-            lane.hold, lane.limit = max(hold, lane.hold), max(limit, lane.limit)
+            lane.skew_limit = max(skew_limit, lane.skew_limit)
+            lane.credit_limit = max(credit_limit, lane.credit_limit)
 
     def departures(self, now: float = 0.0) -> Iterator[tuple[Lane[T], int, T]]:
-        """Pop and yield (lane, priority, item) in priority order while credit and windows allow.
+        """Pop and yield (lane, priority, item) in priority order while window and credit allow.
 
         The first items of all lanes compete by priority. A lane whose item is ``Blocked`` leaves
         the competition for this call, so that it does not hold up the other lanes.
 
         The caller must call ``charge`` for each item that it sends before taking the next.
         """
-        bound = math.inf if self.bound is None else self.bound
-        room = bound
+        window = math.inf if self.window is None else self.window
+        room = window
         busy_shares = 1e-9  # of the lanes that have work, which divide the window among them
         heads = []
         for lane in self.lanes.values():
@@ -198,10 +220,11 @@ class TransferQueue[T]:
             if now < lane.unanswered.since + self.patience:  # overdue pushes take no room
                 room -= lane.unanswered.nbytes
         heapify(heads)
+
         is_drained = True
         self.due = math.inf
         while heads:
-            _, lane = heappop(heads)
+            _, lane = heappop(heads)  # the lane with the most urgent item
             unanswered = lane.unanswered
             source = lane.heap
             priority, _, _ = source[0]
@@ -209,14 +232,16 @@ class TransferQueue[T]:
             if lane.requested and not unanswered.yields_to(priority):
                 source = lane.requested
                 priority, _, _ = source[0]
+
             deadline = unanswered.since + self.patience
-            part = bound / busy_shares * lane.share
+            part = window / busy_shares * lane.share
             block = lane.find_block(priority, part, room, now >= deadline)
             if block is not None:
                 is_drained = False
                 if block is Blocked.WINDOW_FULL:  # a message ends each of the other waits
                     self.due = min(self.due, deadline)
                 continue
+
             _, _, item = heappop(source)
             if lane.heap:
                 heappush(heads, (lane.heap[0], lane))
@@ -248,5 +273,5 @@ class TransferQueue[T]:
 
     def describe(self) -> dict[str, int]:
         """Return the counters for heartbeats: bytes in flight, and unused credit."""
-        credit = sum(max(lane.hold - lane.sent, 0) for lane in self.lanes.values())
+        credit = sum(max(lane.skew_limit - lane.sent, 0) for lane in self.lanes.values())
         return {"credit": credit, "in_flight": self.in_flight}

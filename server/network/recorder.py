@@ -1,4 +1,4 @@
-"""A shard's flight recorder, which dumps recent events and incomplete rounds for debugging.
+"""A server's flight recorder, which dumps recent events and incomplete rounds for debugging.
 
 It only observes the engine, whose counters show whether a frame was added and whether it completed
 a sum.

@@ -1,4 +1,4 @@
-"""Timeline of a shard: turns its frames into trace spans.
+"""Timeline of a server process: turns its frames into trace spans.
 
 It observes what passes between sockets and engine and changes nothing. The spans are:
 

@@ -55,7 +55,7 @@ class _Generation:
 
 
 class Workers:
-    """Manages a shard's connections to workers. Only the shard's thread may use it.
+    """Manages a server process's connections to workers. Only the thread of its loop may use it.
 
     Attributes:
         heard: Time of the last control message from any worker.
@@ -83,7 +83,7 @@ class Workers:
             data: The data socket.
             control: The control socket.
             memory: Shared memory for workers on this machine.
-            engine: The shard's protocol state.
+            engine: The protocol state of this process.
             step: Passes an event to the engine and executes its actions.
             terms: The protection that this server requires.
             sealers: Creates the sealers of the data socket.

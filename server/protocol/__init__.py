@@ -1,1 +1,1 @@
-"""The server's state machines. No I/O."""
+"""The server's state machines. No I/O. Start with rounds.py, which does the sum."""

@@ -8,7 +8,7 @@ Received messages become entries of ``events`` for the engine; messages to send 
 - It keeps a job with a running value instead, since no worker may have a copy of the newest pushes.
 - Its heartbeats say when it last heard a worker, whom the coordinator may not hear (E18).
 - A draining server says so in its heartbeats, and serves until the coordinator releases it.
-- A further shard serves only the job that it was started for, and never registers again (E22).
+- A further process serves only the job that it was started for, and never registers again (E22).
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
 """
@@ -32,9 +32,9 @@ IDLE: Final = (
     "no worker of job {!r} on this machine pushes to this relay yet; those with GRADSUM_LOCAL=off "
     "never will"
 )
-IDLE_SHARD: Final = (
-    "this relay shard is idle in job {!r}: several shards are used only while every worker of the "
-    "job pushes to a relay (GRADSUM_LOCAL=relay)"
+IDLE_PROCESS: Final = (
+    "this relay process is idle in job {!r}: several are used only while every worker of the job "
+    "pushes to a relay (GRADSUM_LOCAL=relay)"
 )
 STANDS_BY: Final = "this relay stands by: the workers of job {!r} push straight to the servers"
 RELEASED: Final = "the coordinator has released this server"
@@ -44,12 +44,12 @@ SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
 """The states that a server reports to the agent that started it."""
 
-SHARDS: Final = "shards: "
+PROCESSES: Final = "processes: "
 STATUS: Final = "status: "
 """How its other reports begin: the processes that its job asks for, and a line of its log."""
 
 FIRST_ANSWER: Final = 5.0  # seconds until a server warns that no coordinator has answered
-SHARD_WAIT: Final = 10.0  # seconds for which a further shard waits for its Welcome
+WELCOME_WAIT: Final = 10.0  # seconds for which a further process waits for its Welcome
 
 
 class ServerProtocol(MemberProtocol):
@@ -81,9 +81,9 @@ class ServerProtocol(MemberProtocol):
         self.state = ""  # reported to the agent
         self.stands_by = False  # the job's plan leaves out all relays, and may recall them (L6)
         self.keeps_job = False  # the caller sets this if an outage must not end the job (R3)
-        self.shards = 0  # the processes that its job asks this machine for (E22)
+        self.processes = 0  # the processes that its job asks this machine for (E22)
         self.is_answered = False  # some coordinator has sent it a message
-        self.is_dismissed = False  # it is a further shard whose job has no place for it
+        self.is_dismissed = False  # it is a further process whose job has no place for it
         self._started = now
         self._has_warned = False  # that no coordinator has answered
         self._once = once
@@ -106,17 +106,17 @@ class ServerProtocol(MemberProtocol):
         """Whether the coordinator has sent the plan of a job that has not ended."""
         return bool(self._members)
 
-    def claim_shard(self, shard: int, shards: int) -> None:
-        """Register as relay process ``shard`` of ``shards``. Call it before anything is sent."""
-        self.hello = self.hello._replace(rank=shard, world=shards)
+    def claim_relay_place(self, index: int, count: int) -> None:
+        """Register as relay process ``index`` of ``count``. Call it before anything is sent."""
+        self.hello = self.hello._replace(rank=index, world=count)
         self.outbox[:] = [self.hello]
 
-    def offer_shards(self, team: str, shard: int, shards: int) -> None:
-        """Register as process ``shard`` of up to ``shards`` that serve one job together (E22).
+    def offer_processes(self, team: str, index: int, count: int) -> None:
+        """Register as process ``index`` of up to ``count`` that serve one job together (E22).
 
         Call it before anything is sent.
         """
-        self.hello = self.hello._replace(run=team, node_rank=shard, node_size=shards)
+        self.hello = self.hello._replace(run=team, node_rank=index, node_size=count)
         self.outbox[:] = [self.hello]
 
     def record_activity(self, now: float) -> None:
@@ -193,8 +193,8 @@ class ServerProtocol(MemberProtocol):
 
         Raise Unreachable if this server must exit.
         """
-        if self.hello.is_further_shard and self.welcome is None:
-            self.is_dismissed |= now - self._started >= min(SHARD_WAIT, self._connect_timeout)
+        if self.hello.is_further_process and self.welcome is None:
+            self.is_dismissed |= now - self._started >= min(WELCOME_WAIT, self._connect_timeout)
         if self.is_dismissed:
             return
         report = report._replace(drains=self._drain_until < math.inf)
@@ -248,8 +248,8 @@ class ServerProtocol(MemberProtocol):
         if self.has_job:
             self._given_up = self.hello.token
             self.hello = self.hello._replace(restart=self.hello.restart + 1)
-        self.welcome, self.patience, self.shards = None, 0.0, 0
-        self.is_dismissed = self.hello.is_further_shard
+        self.welcome, self.patience, self.processes = None, 0.0, 0
+        self.is_dismissed = self.hello.is_further_process
         self.hello = self.hello._replace(token=b"")
         self.last_heard = float("inf")
         self._members, self.stands_by = frozenset(), False
@@ -293,8 +293,8 @@ class ServerProtocol(MemberProtocol):
             case control.Dump():
                 self.dump = message.reason
             case control.JobEnd():
-                self.over, self.patience, self.shards = message, 0.0, 0
-                self.is_dismissed = self.hello.is_further_shard
+                self.over, self.patience, self.processes = message, 0.0, 0
+                self.is_dismissed = self.hello.is_further_process
                 self._reminder = Reminder()
                 self._members, self.stands_by = frozenset(), False
                 self.events.append(Reset())
@@ -317,7 +317,7 @@ class ServerProtocol(MemberProtocol):
             text = f"{self.hello.role} {message.rank} ready on {self.hello.data}"
             self.notes.append(text)
             self.state = SERVES if self.state in (WAITS, SERVES) else ALONE
-        self.shards = self.shards or message.node_size
+        self.processes = self.processes or message.node_size
         self._record_welcome(message)
 
     def _adopt(self, message: plans.PlanMessage) -> None:
@@ -345,7 +345,7 @@ class ServerProtocol(MemberProtocol):
         if event is None:
             if self.hello.role == "relay":  # until a worker of its machine joins the job
                 self.events.append(Reset())
-                text = IDLE_SHARD if self.hello.rank else IDLE
+                text = IDLE_PROCESS if self.hello.rank else IDLE
                 self._log_once(f"idle in {message.job}", text.format(message.job))
             return
         if event.above is None:  # the Welcome that renumbered this server may have been lost

@@ -9,12 +9,12 @@ from gradsum.proto import peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.events import Records
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.slot import CompletedRound, Slot
 
 Sum = tuple[Slot, CompletedRound]
@@ -25,7 +25,7 @@ class Egress:
 
     def __init__(
         self,
-        state: ShardState,
+        state: ServerState,
         level: Level,
         backlog: Backlog,
         bounds: Bounds,

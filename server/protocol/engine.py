@@ -1,10 +1,12 @@
-"""Engine: the protocol of one shard, without sockets, clock or threads.
+"""Engine: the protocol of one server process, without sockets, clock or threads.
+
+The engine dispatches events. To see how a server sums, which is BytePS's algorithm, read rounds.py.
 
 ``step(event, now) -> actions`` takes the frames and records of attached workers, and the
 coordinator's events. After each batch, ``transmit`` returns the sums to send and ``drain`` the
 control records. The engine itself handles plans, connections and the epoch of records. It uses:
 
-- ShardState: plan, tensor table and slots;
+- ServerState: plan, tensor table and slots;
 - Rounds: accumulates pushes until a sum is complete;
 - Egress: keeps a sum until all readers have it;
 - Takeover: recovers the slices of lost servers;
@@ -48,7 +50,7 @@ from gradsum.server.protocol.inheritance import replace_peers
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.link_share import RETRY, LinkShare
 from gradsum.server.protocol.rounds import Rounds
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.slot import ByteBudget
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
@@ -77,7 +79,7 @@ class Engine:
         park_bytes: int,
         adder: Adder,
         schedule: Schedule = DEFAULT_SCHEDULE,
-        level: Callable[[ShardState], Level] = Level,
+        level: Callable[[ServerState], Level] = Level,
         link: LinkShare | None = None,
         defers: bool = False,
     ) -> None:
@@ -100,7 +102,7 @@ class Engine:
         self._reset()
 
     def _reset(self) -> None:
-        self.state = state = ShardState()
+        self.state = state = ServerState()
         self._level = level = self._make_level(state)
         self._actions = level.actions
         self._parking = ByteBudget(self._park_bytes)
@@ -272,7 +274,7 @@ class Engine:
             self._level.reset()
             self._rounds.reset()
             self._parking.used = 0
-            if state.exhausted:  # a relay declares them under its shard's index, which may be new
+            if state.exhausted:  # a relay declares them under its process's index, which may be new
                 self._level.on_exhausted()
         self._replay(parked, now)
 

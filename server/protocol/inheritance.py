@@ -1,6 +1,6 @@
-"""Gives a lost relay shard's place in a server's slots to the shard that inherits from it (L8).
+"""Gives a lost relay process's place in a server's slots to the one that inherits from it (L8).
 
-What the lost shard has pushed counts as its heir's push, so the heir's own is a duplicate. The sums
+What the lost one has pushed counts as its heir's push, so the heir's own is a duplicate. The sums
 that it was owed are owed to the heir. From there on the heir is like a replacement (L4). No I/O.
 """
 
@@ -14,7 +14,7 @@ from gradsum.server.protocol.slot import Slot
 def replace_peers(slot: Slot, heirs: Mapping[int, int]) -> None:
     """Put each heir in the place of its lost peer, in everything that a slot knows about peers.
 
-    Only one shard of a site has the slot's stripe, so the heir has no place there yet.
+    Only one relay process of a site has the slot's stripe, so the heir has no place there yet.
     """
 
     def in_set(peers: set[int]) -> set[int]:

@@ -12,7 +12,7 @@ from gradsum.errors import ProtocolError
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.events import Action, FromUpstream
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.slot import CompletedRound, Slot
 
 OnSum = Callable[[Slot, CompletedRound], None]
@@ -25,7 +25,7 @@ OnStable = Callable[[Slot, int], None]
 class Level:
     """Finalizes a server's sums. A relay overrides it to forward partial sums to the servers."""
 
-    def __init__(self, state: ShardState) -> None:
+    def __init__(self, state: ServerState) -> None:
         self.state = state
         self.actions: list[Action] = []
 

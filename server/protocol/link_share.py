@@ -4,9 +4,9 @@
   weight. A server too far ahead of the slowest clock delays its sums. That also delays its workers'
   next pushes, so both directions are shared.
 - Only clocks that advanced recently count. A computing, idle or stalled job therefore neither slows
-  the others nor accumulates credit.
-- The clocks are in shared memory, one for each job. The shards of a job advance the same clock, so
-  they never delay each other. If two do so at the same moment, one frame goes uncounted.
+  the others nor saves up time.
+- The clocks are in shared memory, one for each job. The processes of a job advance the same clock,
+  so they never delay each other. If two do so at the same moment, one frame goes uncounted.
 """
 
 from __future__ import annotations

@@ -16,14 +16,14 @@ from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.slot import CompletedRound, Slot, TakeoverState
 
 
 class Takeover:
     """Recovers the state of slices inherited from a lost server, using the workers' reports."""
 
-    def __init__(self, state: ShardState, level: Level, egress: Egress) -> None:
+    def __init__(self, state: ServerState, level: Level, egress: Egress) -> None:
         self._state = state
         self._level = level
         self._egress = egress

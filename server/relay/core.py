@@ -30,7 +30,7 @@ from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Adopt
 from gradsum.worker.protocol.phases import Phase, Trigger
-from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
+from gradsum.worker.protocol.transfers import Flight, Stream, UnitRound
 
 
 class MachineRound(UnitRound):

@@ -19,7 +19,7 @@ from gradsum.scheduler.plan.slicing import Unit
 from gradsum.scheduler.plan.stripes import OuterLayout, SliceId
 from gradsum.server.protocol.events import FromUpstream
 from gradsum.server.protocol.level import Level, OnStable, OnSum
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.slot import CompletedRound, Slot
 from gradsum.server.reduce.buffers import WIDER
 from gradsum.server.relay.events import (
@@ -45,7 +45,7 @@ NONE: Final = -1
 class RelayLevel(Level):
     """Forwards a machine's partial sums to the servers, and global sums to its workers."""
 
-    def __init__(self, state: ShardState) -> None:
+    def __init__(self, state: ServerState) -> None:
         super().__init__(state)
         self.reset()
 
@@ -192,7 +192,7 @@ class RelayLevel(Level):
 class UnrecoveredSlices:
     """The set of slices whose progress this relay has not yet recovered from a lost relay.
 
-    It includes the slices of other shards, so that this shard never reports them.
+    It includes the slices of other relay processes, so that this one never reports them.
     """
 
     def __init__(self, engine: Engine, core: RelayCore) -> None:

@@ -1,4 +1,4 @@
-"""ServersIO: a relay's connections to the servers, used by the shard's thread.
+"""ServersIO: a relay's connections to the servers, used by the relay's thread.
 
 Sums that arrive are copied once into memory that the workers of this machine can map.
 """
@@ -147,7 +147,7 @@ class ServersIO:
                 )
         return remaining
 
-    # -- for the shard's loop ------------------------------------------------------------------
+    # -- for the relay's loop ------------------------------------------------------------------
 
     def turn(self, events: Collection[Any], now: float) -> None:
         """Process messages from the servers on the sockets that ``events`` lists as readable."""

@@ -194,7 +194,7 @@ def move_to(machine: str) -> None:
     """Let this process share no memory with those of other machines, and have their relays."""
     segment = importlib.import_module("gradsum.proto.shm.segment")
     here = f"{segment.machine()}:{machine}"
-    for name in ("proto.shm.segment", "server.network.shard", "worker.session.session"):
+    for name in ("proto.shm.segment", "server.network.process", "worker.session.session"):
         importlib.import_module(f"gradsum.{name}").machine = lambda: here
 
 

@@ -23,7 +23,7 @@ from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, generate
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, connect_dealer, new_context
-from gradsum.server.network.shard import Shard
+from gradsum.server.network.process import ServerProcess
 from gradsum.settings.table import Settings
 from tests.e2e.plain_worker import expected, members, mine, outcomes
 from tests.support.daemons import QUICK, START, Daemons, running
@@ -171,7 +171,10 @@ def test_a_relay_protects_its_connections_as_any_of_its_workers_requires(tmp_pat
     env = {"GRADSUM_KEYS": str(folder), "GRADSUM_ENCRYPT": "false", "GRADSUM_TRANSPORT": "tcp"}
     with running(tmp_path, workers=2, servers=1, env=env) as daemons:
         own = load({"coordinator": daemons.address, "job": "default"}, env)
-        relay, options = Shard(own, once=True, relay=True), {"keys": str(folder), "local": "relay"}
+        relay, options = (
+            ServerProcess(own, once=True, relay=True),
+            {"keys": str(folder), "local": "relay"},
+        )
         (thread := threading.Thread(target=relay.run)).start()
         lax = daemons.settings(0, 2, encrypt=False, **options)
         try:

@@ -13,7 +13,7 @@ from gradsum.proto.channel import HEAD, UnreadableMemory
 from gradsum.proto.condensing import EVERYTHING, MIN_PAYLOAD_BYTES, ZERO_ROWS, condense
 from gradsum.proto.data import GIVEN, KINDS, PUSH, RELEASE, SUM, Frame, Header
 from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_INT, MAX_PACKED, MAX_SLICE
-from gradsum.scheduler.transfer.links import RELEASES_PER_FRAME
+from gradsum.scheduler.transfer.flow_control import RELEASES_PER_FRAME
 from tests.proto.channels import PLACE, SHARED, make_channel, make_channels, make_permit
 
 HEADER = Header(PUSH, 1, 3, 1, 9, -5, 2, 0, 0, 2, 1, b"")

@@ -13,7 +13,7 @@ from gradsum.proto.channel import HEAD
 from gradsum.proto.handshake import Permit, Terms, Ticket
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.scheduler.transfer import bandwidth, links, window
+from gradsum.scheduler.transfer import bandwidth, flow_control, window
 from gradsum.server.protocol import backlog
 from gradsum.worker.network import connection
 from gradsum.worker.protocol import sender
@@ -94,12 +94,12 @@ def test_timers_are_those_of_the_code() -> None:
     timers = {
         "handshake": [connection.HANDSHAKE],
         "reconnect": [connection.RETRY, connection.RETRY_LATEST],
-        "progress": [bandwidth.MIN_TIMEOUT, bandwidth.MAX_TIMEOUT, links.PING_GAP],
+        "progress": [bandwidth.MIN_TIMEOUT, bandwidth.MAX_TIMEOUT, flow_control.PING_GAP],
         "backlog": [backlog.TIMEOUT],
-        "grant delay": [links.GRANT_DELAY, links.RELEASE_DELAY],
+        "grant delay": [flow_control.GRANT_DELAY, flow_control.RELEASE_DELAY],
         "overdue": [window.OVERDUE],
-        "release delay": [links.RELEASE_DELAY],
-        "stream delay": [links.RELEASE_DELAY, links.STREAM_DELAY],
+        "release delay": [flow_control.RELEASE_DELAY],
+        "stream delay": [flow_control.RELEASE_DELAY, flow_control.STREAM_DELAY],
         "pull": [sender.PULL_FIRST, sender.PULL_LATEST],
     }
     for name, seconds in timers.items():

@@ -6,8 +6,8 @@ import pytest
 
 from gradsum.scheduler.transfer.credit import (
     ACTIVE,
+    CREDIT_SLICES,
     FRAME_COST,
-    IN_WINDOW,
     MEMORY_SHARE,
     Bounds,
     Inflow,
@@ -29,22 +29,22 @@ def test_f1_the_limit_is_a_window_beyond_what_has_arrived():
 
 
 def test_f1_the_window_of_the_plan_takes_precedence_over_the_setting():
-    assert Bounds().window(100) == IN_WINDOW * (100 + FRAME_COST)
-    assert Bounds(5_000).window(100) == 5_000
-    assert Bounds(5_000).window(100, 2) == 2 * (100 + FRAME_COST)
+    assert Bounds().size_credit(100) == CREDIT_SLICES * (100 + FRAME_COST)
+    assert Bounds(5_000).size_credit(100) == 5_000
+    assert Bounds(5_000).size_credit(100, 2) == 2 * (100 + FRAME_COST)
 
 
 def test_only_default_windows_grow_to_fill_a_link():
     for pipe in (1 << 20, 20 << 20):
-        assert Bounds().window(100, 0, pipe) == 2 * pipe
-        assert Bounds(7, 5).window(100, 0, pipe) == 7
+        assert Bounds().size_credit(100, 0, pipe) == 2 * pipe
+        assert Bounds(7, 5).size_credit(100, 0, pipe) == 7
 
 
 @pytest.mark.parametrize("senders", [1, 4, 1000])
 def test_the_windows_of_all_senders_fit_the_receivers_memory(senders):
     bounds = Bounds(memory=1 << 30)
     assert bounds.limit_pipe(1_000, senders) == 1_000
-    window = bounds.window(100, 0, bounds.limit_pipe(1e12, senders))
+    window = bounds.size_credit(100, 0, bounds.limit_pipe(1e12, senders))
     assert window * senders == pytest.approx((1 << 30) / MEMORY_SHARE, rel=1e-3)
 
 

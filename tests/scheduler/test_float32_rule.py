@@ -8,7 +8,7 @@ from gradsum.proto.data import PUSH, Frame, Header
 from gradsum.proto.dtypes import CODES
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.float32_rule import FLOAT32, PAUSE_PERIODS, Float32Rule, Times
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE
 from tests.kernels.payloads import needs_kernels
 

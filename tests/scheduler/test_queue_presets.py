@@ -18,7 +18,7 @@ def leaves(name: str, slice_bytes: int) -> list[str]:
     """What leaves at once for two receivers, when the less urgent half was handed over first."""
     schedule = SCHEDULES[name]
     queue: TransferQueue[str] = TransferQueue(urgent=schedule.urgent_pushes)
-    queue.bound = schedule.bound(MEASURED, slice_bytes)
+    queue.window = schedule.choose_window(MEASURED, slice_bytes)
     for lane in (0, 1):
         queue.open(lane, 1 << 40)
     for urgency in (9, 5):

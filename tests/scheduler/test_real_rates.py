@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 
 from gradsum.proto.condensing import ZERO_ROWS
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from tests.scheduler.real_rates import (
     CORES,
     Case,

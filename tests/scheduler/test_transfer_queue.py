@@ -198,7 +198,7 @@ def test_a_bound_never_stops_a_lane(
         one.lanes[lane].share = share
     for number, size in enumerate(sizes):
         one.push(number % len(shares), 0, (size, number))
-    one.bound = bound
+    one.window = bound
     left = 0
     while left < len(sizes):
         before = left
@@ -210,7 +210,7 @@ def test_a_bound_never_stops_a_lane(
 
 def test_lanes_under_a_bound_carry_by_their_shares() -> None:
     one = queue(10**9, 10**9)
-    one.bound = 1_000
+    one.window = 1_000
     one.lanes[0].share = 3.0
     one.lanes[1].share = 1.0
     for number in range(100):

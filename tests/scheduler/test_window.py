@@ -8,7 +8,7 @@ from gradsum.proto import peer
 from gradsum.proto.data import GIVEN, PUSH, Frame, Header
 from gradsum.scheduler.transfer.batching import BATCH_FRAMES, BATCH_SECONDS, CONTENDED_TURNS
 from gradsum.scheduler.transfer.credit import FRAME_COST, MEMORY_SHARE, Bounds
-from gradsum.scheduler.transfer.links import RELEASE_DELAY, Links
+from gradsum.scheduler.transfer.flow_control import RELEASE_DELAY, Links
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, SCHEDULES
 from gradsum.scheduler.transfer.window import OVERDUE, compute_window
 
@@ -141,10 +141,10 @@ def test_sums_in_shared_memory_wait_only_while_a_training_thread_is_busy():
 
 def test_the_window_covers_two_batches_and_the_wait_for_the_gil():
     links = Worker(rate=125e6).links
-    assert links.queue.bound == pytest.approx(4e6)
+    assert links.queue.window == pytest.approx(4e6)
     links.batcher.gil_wait = 0.004
     links.resize(SLICE)
-    assert links.queue.bound == pytest.approx(5e6)
+    assert links.queue.window == pytest.approx(5e6)
 
 
 @pytest.mark.parametrize(("gil_wait", "slices"), [(0.0, 8), (0.005, 40)])

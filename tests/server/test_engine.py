@@ -12,7 +12,7 @@ from gradsum.proto.condensing import open_body
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.credit import FRAME_COST
-from gradsum.scheduler.transfer.links import RECORDS_PER_ENVELOPE
+from gradsum.scheduler.transfer.flow_control import RECORDS_PER_ENVELOPE
 from gradsum.server.protocol.backlog import TIMEOUT
 from gradsum.server.protocol.events import Adopt, Attached, Extend, Records, Reset
 from tests.sim.build import WINDOW, OneServer, array, plan, release, spec, values

@@ -1,6 +1,6 @@
 """A fault on a server's ports costs one connection, and sums stay exact (C3, F6).
 
-A real Shard with the sample keys and real Connections run on loopback, all in the test's thread.
+A real server with the sample keys and real Connections run on loopback, all in the test's thread.
 """
 
 import os
@@ -32,7 +32,7 @@ from gradsum.proto.transport.sockets import CONTROL_LIMIT, DATA_LIMIT, new_conte
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.server.network.shard import Shard
+from gradsum.server.network.process import ServerProcess
 from gradsum.server.protocol import backlog
 from gradsum.server.protocol.events import Adopt, Extend
 from gradsum.system import open_files
@@ -108,7 +108,7 @@ class Job:
             "flight": str(folder / "flight"),
         }
         self.settings = load(options, {})
-        self.shard = shard = Shard(self.settings, once=False)
+        self.shard = shard = ServerProcess(self.settings, once=False)
         stack.callback(shard.run)
         stack.callback(shard.stop)
         self.counters = shard._engine.counters

@@ -9,7 +9,7 @@ from gradsum.server import agent
 from gradsum.server.protocol.coordinator_protocol import (
     ALONE,
     SERVES,
-    SHARD_WAIT,
+    WELCOME_WAIT,
     ServerProtocol,
 )
 from tests.scheduler.driver import hello
@@ -53,7 +53,7 @@ def test_a_job_of_a_service_leaves_ports_to_the_next(state, processes, shards):
 
 def create_protocol(shard):
     protocol = ServerProtocol(hello("server"), "host:7700", 30.0, False, 0.0, start=300.0)
-    protocol.offer_shards("team", shard, 2)
+    protocol.offer_processes("team", shard, 2)
     return protocol
 
 
@@ -78,6 +78,6 @@ def test_a_further_shard_never_registers_again(end):
 
 def test_a_further_shard_that_no_job_takes_gives_up():
     protocol = create_protocol(1)
-    protocol.receive(control.Waiting("this server waits for a job"), 0, 0, SHARD_WAIT - 1)
-    protocol.tick(SHARD_WAIT, 0, 0, b"", {})
+    protocol.receive(control.Waiting("this server waits for a job"), 0, 0, WELCOME_WAIT - 1)
+    protocol.tick(WELCOME_WAIT, 0, 0, b"", {})
     assert protocol.is_dismissed and not protocol.warnings

@@ -1,4 +1,4 @@
-"""Shard: what comes in on its ports does not end it, unless a sum might be wrong then."""
+"""ServerProcess: what comes in on its ports does not end it, unless a sum might be wrong then."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gradsum.proto import data, peer
 from gradsum.proto.channel import Channel
 from gradsum.proto.control import CONTROL, Welcome
 from gradsum.proto.handshake import Terms, create_endpoints
-from gradsum.server.network.shard import Shard
+from gradsum.server.network.process import ServerProcess
 from gradsum.server.protocol.engine import Action, Engine, Event
 from gradsum.server.protocol.events import Attached
 from gradsum.system import machine_limits
@@ -28,10 +28,10 @@ PUSH = data.Header(data.PUSH, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1, b"")
 
 
 @contextmanager
-def serving(folder: Path, coordinator: str) -> Iterator[Shard]:
+def serving(folder: Path, coordinator: str) -> Iterator[ServerProcess]:
     """A shard without a coordinator, in a thread; it must end when it is told to."""
     settings = load({"coordinator": coordinator, "flight": str(folder)}, {})
-    shard = Shard(settings, once=False)
+    shard = ServerProcess(settings, once=False)
     shard._protocol.welcome = Welcome("c1", 3, 2, 7, b"token", 0.5, 100.0)
     ended: list[int] = []
     thread = threading.Thread(target=lambda: ended.append(shard.run()))
@@ -96,7 +96,9 @@ def test_e4_a_bug_in_the_middle_of_a_sum_ends_the_server(
 
     monkeypatch.setattr(Engine, "step", step)
     monkeypatch.setattr(Engine, "admits", lambda engine, attach: True)
-    shard = Shard(load({"coordinator": unused_address, "flight": str(tmp_path)}, {}), once=False)
+    shard = ServerProcess(
+        load({"coordinator": unused_address, "flight": str(tmp_path)}, {}), once=False
+    )
 
     def exchange(dealer: zmq.Socket[bytes], message: bytes) -> bytes:
         dealer.send(message)
@@ -130,7 +132,7 @@ def test_a_server_says_how_much_memory_it_may_use(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(machine_limits, "memory", lambda: machine_limits.Memory(3 << 30, 1 << 30))
     with zmq.Context() as context, context.socket(zmq.ROUTER) as coordinator:
         port = coordinator.bind_to_random_port("tcp://127.0.0.1")
-        shard = Shard(load({"coordinator": f"127.0.0.1:{port}"}, {}), once=False)
+        shard = ServerProcess(load({"coordinator": f"127.0.0.1:{port}"}, {}), once=False)
         thread = threading.Thread(target=shard.run)
         thread.start()
         try:

@@ -8,7 +8,7 @@ import pytest
 from gradsum.proto.shard_limits import SIZED_VARIABLE
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.server import daemon
-from gradsum.server.network.shard_advice import ShardAdvice
+from gradsum.server.network.process_advice import ProcessAdvice
 from tests.support.processes import LIMIT, Processes
 
 TEXT = (
@@ -17,19 +17,19 @@ TEXT = (
 )
 # Every server of the command finds eight cores, and itself busy at each heartbeat.
 SITECUSTOMIZE = """
-from gradsum.server.network import shard_advice
+from gradsum.server.network import process_advice
 from gradsum.system import machine_limits
 machine_limits.cores = lambda: 8
-observe = shard_advice.ShardAdvice.observe
+observe = process_advice.ProcessAdvice.observe
 def pretend(self, info, now):
     info = info | {"busy_seconds": 800 * now, "bytes_in": now, "load": 0.25, "pinned_load": 0.25}
     return observe(self, info, 1000 * now)
-shard_advice.ShardAdvice.observe = pretend
+process_advice.ProcessAdvice.observe = pretend
 """
 
 
 def follow(busy, nbytes=1 << 30, **loads):
-    advice = ShardAdvice(4, 8)
+    advice = ProcessAdvice(4, 8)
     found = {}
     for second in range(60):
         info = {"busy_seconds": 7 + busy * second, "bytes_in": nbytes * second} | loads

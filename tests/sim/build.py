@@ -16,12 +16,12 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds
-from gradsum.scheduler.transfer.links import RELEASE_DELAY
+from gradsum.scheduler.transfer.flow_control import RELEASE_DELAY
 from gradsum.server.protocol import events as serving
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol import events as working
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.confirming_core import ConfirmingCore
 from tests.sim.oracle import Box
 

@@ -296,8 +296,8 @@ class Cluster:
         """Every frame has returned its credit (F1)."""
         if lane.heap:
             raise Hang(f"{name}: {len(lane.heap)} frames wait")
-        if not lane.sent == lane.seen < lane.hold:
-            raise Hang(f"{name}: sent {lane.sent}, seen {lane.seen}, may go to {lane.hold}")
+        if not lane.sent == lane.seen < lane.skew_limit:
+            raise Hang(f"{name}: sent {lane.sent}, seen {lane.seen}, may go to {lane.skew_limit}")
 
     def describe(self) -> str:
         """Every option of the run."""

@@ -62,7 +62,7 @@ class RelayProcess:
         self.above = AbovePort(self, core, self.incarnation, self.token, job.placed, **common)
 
     def _stand_by(self) -> None:
-        """Drop all state (mirrors Reset in server/network/shard.py), and fetch the table again."""
+        """Drop all state (as on Reset in server/network/process.py), and fetch the table again."""
         self.inside.workers.disconnect_all(self.inside.clock.now)
         self.above.servers.close()
         self.above.kill()

@@ -14,12 +14,12 @@ import pytest
 from gradsum.proto import data, peer
 from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt as ServerAdopt
 from gradsum.server.protocol.rounds import Rounds
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.slot import ByteBudget, CompletedRound, OpenRound, Push, Slot, Verdict
 from gradsum.server.reduce.adder import Adder, _SameDtypeSum
 from gradsum.server.reduce.buffers import SumResult
@@ -27,8 +27,8 @@ from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import scatter as scatter_of
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.receiver import Receiver
-from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender
+from gradsum.worker.protocol.transfers import Flight, UnitRound
 
 Patch = pytest.MonkeyPatch
 Mutant = Callable[[Patch], None]
@@ -253,21 +253,21 @@ def e7_joined_ranks_leave_the_divisor(patch: Patch) -> None:
 
 
 def v5_the_divisor_of_a_domain_is_the_world(patch: Patch) -> None:
-    def members(self: ShardState, policy: Policy, contributed: Mapping[int, int]) -> int:
+    def members(self: ServerState, policy: Policy, contributed: Mapping[int, int]) -> int:
         return len(self.plan.members) if self.plan and policy.kind == "sum" else 1
 
-    patch.setattr(ShardState, "members", members)
+    patch.setattr(ServerState, "members", members)
 
 
 def s4_a_sum_goes_to_ranks_outside_of_its_domain(patch: Patch) -> None:
-    def readers(self: ShardState, policy: Policy) -> tuple[int, ...]:
+    def readers(self: ServerState, policy: Policy) -> tuple[int, ...]:
         plan = self.plan
         everybody = [rank for rank in sorted(plan.members if plan else ()) if rank != policy.root]
         if policy.kind == "sum":
             everybody = [rank for rank in everybody if rank not in self.exhausted]
         return tuple(everybody)
 
-    patch.setattr(ShardState, "readers", readers)
+    patch.setattr(ServerState, "readers", readers)
 
 
 def e1_a_rank_waits_for_sums_of_domains_that_it_is_not_in(patch: Patch) -> None:
@@ -292,8 +292,8 @@ def e2_a_worker_does_not_push_again_under_a_forced_plan(patch: Patch) -> None:
 
 def e3_ranks_that_are_gone_leave_the_divisor(patch: Patch) -> None:
     """Of rounds, too, in which they were counted: survivors divide by too little."""
-    real = ShardState.members
-    patch.setattr(ShardState, "members", lambda self, policy, contributed: real(self, policy, {}))
+    real = ServerState.members
+    patch.setattr(ServerState, "members", lambda self, policy, contributed: real(self, policy, {}))
 
 
 def e3_ranks_that_are_gone_are_still_owed_sums(patch: Patch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from gradsum.proto import condensing
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.scheduler.transfer.savings import Savings
 from gradsum.server.reduce import adder
 from gradsum.worker.protocol.receiver import Receiver

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gradsum.scheduler.coordinator.members.membership import Membership
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.worker.protocol.used_servers import UsedServers
 from tests.sim.mutants import Mutant, Patch, skip
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.level import RelayLevel, UnrecoveredSlices
@@ -17,12 +17,12 @@ from tests.sim.mutants import Mutant, Patch, carries, skip
 
 def l1_the_divisor_counts_machines(patch: Patch) -> None:
     """Instead of the ranks that they speak for."""
-    real = ShardState.members
+    real = ServerState.members
 
-    def members(self: ShardState, policy: Policy, contributed: Any) -> int:
+    def members(self: ServerState, policy: Policy, contributed: Any) -> int:
         return real(self, policy, dict.fromkeys(contributed, 1))
 
-    patch.setattr(ShardState, "members", members)
+    patch.setattr(ServerState, "members", members)
 
 
 def l1_a_sum_is_acknowledged_when_the_relay_has_it(patch: Patch) -> None:
@@ -45,14 +45,14 @@ def l2_a_relay_reports_that_its_ranks_have_used_what_it_has(patch: Patch) -> Non
 
 def l3_the_push_speaks_for_those_who_are_left(patch: Patch) -> None:
     """And not for a lost rank whose numbers are in it."""
-    real = ShardState.members
+    real = ServerState.members
 
-    def members(self: ShardState, policy: Policy, contributed: Any) -> int:
+    def members(self: ServerState, policy: Policy, contributed: Any) -> int:
         plan = self.plan
         here = {p: n for p, n in contributed.items() if plan is not None and p in plan.peers}
         return real(self, policy, here)
 
-    patch.setattr(ShardState, "members", members)
+    patch.setattr(ServerState, "members", members)
 
 
 def l4_the_successor_of_a_relay_is_owed_nothing(patch: Patch) -> None:

@@ -6,7 +6,7 @@ from gradsum.server.protocol.slot import Slot
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.receiver import Receiver
-from gradsum.worker.protocol.rounds import UnitRound
+from gradsum.worker.protocol.transfers import UnitRound
 from tests.sim.mutants import Mutant, Patch, skip
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 Array = np.ndarray[Any, Any]
 PLACES = 61

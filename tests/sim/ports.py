@@ -141,7 +141,7 @@ class Port:
 
 
 class ServerPort(Port):
-    """One shard (mirrors server/network/shard.py). shares: workers read sums in its memory."""
+    """One server (mirrors server/network/process.py). shares: workers read sums in its memory."""
 
     def __init__(self, engine, incarnation, pool, shares, **common):
         super().__init__(**common)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from gradsum.errors import PeerLost
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol import events as working
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.coordinator import Coordinator
 from tests.sim.network import Clock
 from tests.sim.oracle import Box, Oracle, Violation, encoded, payload

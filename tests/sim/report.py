@@ -42,6 +42,6 @@ def server(index: int, engine: Engine) -> list[str]:
 def _lanes(queue: Any) -> list[str]:
     return [
         f"  lane {number}: sent {lane.sent} seen {lane.seen} "
-        f"limit {lane.limit} waiting {len(lane.heap)}"
+        f"limit {lane.credit_limit} waiting {len(lane.heap)}"
         for number, lane in queue.lanes.items()
     ]

@@ -17,7 +17,7 @@ from gradsum.errors import PeerLost
 from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol import events as working
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.oracle import Box, Violation
 from tests.sim.program import Program, Rank
 from tests.sim.workload import Job, draw

@@ -11,7 +11,7 @@ import pytest
 
 from gradsum.proto import data, peer
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.build import OneServer, spec
 from tests.sim.cluster import Cluster
 from tests.sim.oracle import Array, Box, Oracle

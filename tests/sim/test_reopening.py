@@ -15,7 +15,7 @@ from gradsum.proto.codec import pack
 from gradsum.scheduler.coordinator.members import reopening
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.server_state import ServerState
 from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.core import Core
 from tests.sim import cluster
@@ -121,12 +121,12 @@ def test_all_ranks_contribute_again_after_join() -> None:
 
 
 def a_server_keeps_the_ranks_absent(patch: pytest.MonkeyPatch) -> None:
-    real = ShardState._set_plan
+    real = ServerState._set_plan
 
-    def set_plan(self: ShardState, plan: Plan) -> set[int]:
+    def set_plan(self: ServerState, plan: Plan) -> set[int]:
         return real(self, Plan.of(plan.message._replace(joined=())) if self.exhausted else plan)
 
-    patch.setattr(ShardState, "_set_plan", set_plan)
+    patch.setattr(ServerState, "_set_plan", set_plan)
 
 
 def a_worker_repeats_its_absence(patch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import pytest
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.transfer.links import GRANT_DELAY
+from gradsum.scheduler.transfer.flow_control import GRANT_DELAY
 from gradsum.worker.protocol import events as working
 from tests.sim.build import WINDOW, OneServer, OneWorker, array, spec, values
 
@@ -221,7 +221,7 @@ def test_f3_a_rank_that_skips_a_round_to_be_absent_in_another_causes_reminders()
 )
 def test_f7_a_full_window_holds_only_the_sums_of_its_own_group(policy):
     worker = OneWorker(spec("a", 12), spec("b")._replace(policy=policy), slice_bytes=16)
-    worker.core.links.queue.bound = 1
+    worker.core.links.queue.window = 1
     worker.submit(1, bytearray(48), key=0)
     worker.submit(1, bytearray(16), key=1)
     assert [frame.header.key for frame in worker.sent] == ([0] if policy == Policy() else [0, 1])

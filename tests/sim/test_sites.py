@@ -12,7 +12,7 @@ from gradsum.proto.plans import Machine, ServerInfo
 from gradsum.scheduler.plan import pools
 from gradsum.scheduler.plan.levels import pass_on_stripes
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.transfer.links import ASSUMED_RATE
+from gradsum.scheduler.transfer.flow_control import ASSUMED_RATE
 from gradsum.scheduler.transfer.window import DEPTH, compute_window
 from gradsum.server.protocol.events import Adopt
 from gradsum.worker.protocol import events as working
@@ -109,8 +109,8 @@ def test_f7_the_window_of_a_rank_covers_the_round_trip_beyond_its_relay() -> Non
     worker.step(working.Adopt(Plan.for_rank(message, 0)))
     worker.connect()
     links = worker.core.links
-    before, rate = links.queue.bound, ASSUMED_RATE
+    before, rate = links.queue.window, ASSUMED_RATE
     assert before == pytest.approx(2 * compute_window(1024, 1, rate, 0.0))
     for onward in (0.06, 0.01, -1.0, float("nan"), float("inf")):
         worker.tell(0, peer.Ping(onward))
-        assert links.queue.bound == pytest.approx(before + DEPTH * rate * 0.06)
+        assert links.queue.window == pytest.approx(before + DEPTH * rate * 0.06)

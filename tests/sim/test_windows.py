@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.scheduler.transfer import links
+from gradsum.scheduler.transfer import flow_control
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 from gradsum.scheduler.transfer.window import Unanswered
 from tests.sim.cluster import Hang, run
@@ -29,7 +29,7 @@ def run_with_window(patch, job):
     """Run a job with shuffled orders and absent tensors, and check that its windows end empty."""
     rng = random.Random(job.seed ^ 0xF7)
     nbytes = rng.choice((1, 600, 2_000))
-    patch.setattr(links, "compute_window", lambda *_: nbytes)
+    patch.setattr(flow_control, "compute_window", lambda *_: nbytes)
     job = replace(job, skew=None, placed=False, level=rng.random() < 0.5)
     if not job.additions:
         job.pivot = "pivot"
@@ -61,7 +61,7 @@ def test_progress_needs_no_reminder(monkeypatch):
 
 
 def no_push_is_ever_overdue(patch):
-    patch.setattr(links, "OVERDUE", math.inf)
+    patch.setattr(flow_control, "OVERDUE", math.inf)
 
 
 def a_sum_does_not_answer_its_push(patch):

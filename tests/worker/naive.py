@@ -27,7 +27,7 @@ from gradsum.worker.exchange.exchange import Exchange
 from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
+from gradsum.worker.protocol.transfers import Outcome, Ready, Sink
 
 LIMIT = 280.0  # seconds; some ranks run torch.compile, also on a busy machine
 PIECE = 64

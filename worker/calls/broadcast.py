@@ -34,7 +34,7 @@ from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.calls.same_names import Signature, entries, require_same
 from gradsum.worker.compat.modules import EXTRA_STATE, plain_name
 from gradsum.worker.interfaces import Handle
-from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.protocol.transfers import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
 from gradsum.worker.tensors.bulk import defer_collection
 from gradsum.worker.tensors.foreign import is_foreign, prepare_broadcast

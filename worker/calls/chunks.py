@@ -11,7 +11,7 @@ import torch
 
 from gradsum.errors import GradsumError
 from gradsum.worker.interfaces import Result
-from gradsum.worker.protocol.rounds import Outcome
+from gradsum.worker.protocol.transfers import Outcome
 
 
 class HandleGroup:

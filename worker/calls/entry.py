@@ -9,7 +9,7 @@ import torch
 
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Handle, Result, Session
-from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.protocol.transfers import Ready, Sink
 from gradsum.worker.tensors.coder import Coder, coder_of
 from gradsum.worker.tensors.host_buffers import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink

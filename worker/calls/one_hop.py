@@ -16,7 +16,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.chunks import Chunks, HandleGroup, flatten, join_handles
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.interfaces import Handle
-from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.protocol.transfers import Ready, Sink
 from gradsum.worker.tensors.lanes import lanes_of
 from gradsum.worker.tensors.sinks import IdentitySink, TensorSink
 from gradsum.worker.tensors.staging import PushSource

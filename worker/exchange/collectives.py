@@ -22,7 +22,7 @@ from gradsum.worker.exchange.peers import Peers
 from gradsum.worker.exchange.reductions import combine, divide
 from gradsum.worker.exchange.transfers import DEVICE_PAUSE, Terms, Transfer, Transfers
 from gradsum.worker.polling import poll
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 
 SMALL_BYTES: Final = 64 << 10
 """Up to this size, the number of hops matters more than the bytes."""

@@ -20,7 +20,7 @@ from queue import Empty, SimpleQueue
 from gradsum.errors import GradsumError, ProtocolError, StallTimeout
 from gradsum.worker.interfaces import COMPLETION_THREAD
 from gradsum.worker.network.job_state import JobState
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 log = logging.getLogger("gradsum.worker")
 

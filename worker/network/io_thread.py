@@ -45,7 +45,7 @@ from gradsum.worker.network.watchdog import Watchdog
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import Future
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 DEVICE_POLL_MS: Final = 1
 """Milliseconds between checks of copies from devices, which cannot wake this thread."""

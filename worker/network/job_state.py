@@ -20,7 +20,7 @@ from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.events import Abandon
 from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 
 class DriftError(MismatchError):

@@ -30,7 +30,7 @@ from gradsum.worker.protocol.events import (
     Staged,
     Submit,
 )
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 RECORDS: Final = {peer.Stored: "stored", peer.Nack: "nack", peer.Resend: "resend"}
 PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}

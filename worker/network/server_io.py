@@ -30,7 +30,7 @@ from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol import events as protocol
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
-from gradsum.worker.protocol.rounds import Op, PartlyReady
+from gradsum.worker.protocol.transfers import Op, PartlyReady
 
 log = logging.getLogger("gradsum.worker")
 

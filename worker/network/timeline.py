@@ -22,7 +22,7 @@ from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Connected, Records
 from gradsum.worker.protocol.handle import NULL_TIMER, Handle, WaitTimer
-from gradsum.worker.protocol.rounds import Op, Outcome
+from gradsum.worker.protocol.transfers import Op, Outcome
 
 Slice = tuple[int, int, int]
 """Key, slice and version."""

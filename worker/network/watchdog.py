@@ -25,7 +25,7 @@ from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import describe_missing
 from gradsum.worker.protocol.operations import MAX_SCANNED, describe_long_wait
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 WARNING_BACKOFF: Final = (1.0, 6.0, 24.0, 120.0)
 """Intervals between warnings about the same wait, in units of the setting ``stall_warning``."""

@@ -13,10 +13,10 @@ from typing import Any
 from gradsum.proto import peer
 from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import STATE
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.push_audit import PushAudit
-from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
+from gradsum.worker.protocol.transfers import Flight, Stream, UnitRound
 
 
 class Backups:

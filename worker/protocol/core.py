@@ -53,8 +53,8 @@ from gradsum.worker.protocol.operations import Operations, gone_error
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.push_audit import PushAudit
 from gradsum.worker.protocol.receiver import Receiver
-from gradsum.worker.protocol.rounds import Allocate, Op, private
 from gradsum.worker.protocol.sender import PULL_FIRST, Sender
+from gradsum.worker.protocol.transfers import Allocate, Op, private
 from gradsum.worker.protocol.used_servers import UsedServers
 
 

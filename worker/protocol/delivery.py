@@ -12,7 +12,7 @@ from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.worker.protocol.events import Action, Deliver
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import Flight
+from gradsum.worker.protocol.transfers import Flight
 
 
 class Delivery:

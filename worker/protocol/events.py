@@ -9,7 +9,7 @@ from gradsum.errors import GradsumError, ProtocolError
 from gradsum.proto.condensing import NOTHING
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol.rounds import Op, Sink
+from gradsum.worker.protocol.transfers import Op, Sink
 
 
 @dataclass(slots=True)

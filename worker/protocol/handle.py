@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import Op, Outcome
+from gradsum.worker.protocol.transfers import Op, Outcome
 
 
 class Future:

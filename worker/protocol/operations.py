@@ -21,7 +21,7 @@ from gradsum.scheduler.plan.table import Table
 from gradsum.worker.protocol.events import Action, Complete, Fail
 from gradsum.worker.protocol.packed_op import PackedOp, PartOp
 from gradsum.worker.protocol.phases import Phase, Trigger
-from gradsum.worker.protocol.rounds import Op, Progress, Stream, UnitRound
+from gradsum.worker.protocol.transfers import Op, Progress, Stream, UnitRound
 
 LONG: Final = 1.0
 """Seconds after which an open operation is reported as a wait. Shorter ones are part of a step."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from gradsum.scheduler.plan.slicing import Layout, Slice, UnitMember
 from gradsum.scheduler.plan.table import Table
-from gradsum.worker.protocol.rounds import Op, Ready, Sink
+from gradsum.worker.protocol.transfers import Op, Ready, Sink
 
 
 class PackedOp(Op):

@@ -10,7 +10,7 @@ class Phase(enum.IntEnum):
     """The stage that a tensor slice has reached in being sent, summed and received."""
 
     HELD = 0  # not started, or still on the device; on a relay, not all of its ranks have pushed
-    QUEUED = 1  # waits for credit
+    QUEUED = 1  # waits for room in the window, or for credit
     SENT = 2  # waits for the sum, or at the root of a broadcast for Stored
     AWAIT = 3  # a reader of a broadcast waits for the value
     STORED = 4  # the root of a broadcast waits until all readers have it

@@ -27,7 +27,7 @@ from gradsum.worker.protocol.restorations import (
     join_mask,
     split_mask,
 )
-from gradsum.worker.protocol.rounds import Flight
+from gradsum.worker.protocol.transfers import Flight
 
 Place = tuple[int, int]
 """The key of a running value, and the number of a slice."""

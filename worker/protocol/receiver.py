@@ -21,8 +21,8 @@ from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnec
 from gradsum.worker.protocol.operations import Operations, gone_error, refusal_error
 from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.push_audit import PushAudit
-from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender
+from gradsum.worker.protocol.transfers import Flight, UnitRound
 
 _EMPTY: Final = memoryview(b"")
 

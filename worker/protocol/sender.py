@@ -11,12 +11,12 @@ from typing import Final
 from gradsum.proto import data, peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase, Trigger
-from gradsum.worker.protocol.rounds import Allocate, Flight, Op, ReturnedSum, Stream, UnitRound
 from gradsum.worker.protocol.stall_scan import StallScan
+from gradsum.worker.protocol.transfers import Allocate, Flight, Op, ReturnedSum, Stream, UnitRound
 
 MIN_PRIORITY: Final = -(1 << 62)  # lower than any tensor's: sums that a server waits for go first
 PULL_FIRST: Final = 0.25  # seconds without progress before asking who is missing (S5)
@@ -111,7 +111,7 @@ class Sender:
         tell. It therefore waits only behind more urgent slices.
         """
         queue = self.links.queue
-        if not self.links.is_clocked or (queue.idle and not queue.unanswered):
+        if not self.links.keeps_window or (queue.idle and not queue.unanswered):
             self._group = flight.round.stream.group
             return True
         heap = queue.lanes[flight.slice.server].heap

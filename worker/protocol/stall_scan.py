@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from gradsum.worker.protocol.operations import MAX_SCANNED, Operations
-from gradsum.worker.protocol.rounds import Stream
+from gradsum.worker.protocol.transfers import Stream
 
 _OLDEST: Final = 64  # which warnings and flight records describe
 _IN_TURN: Final = 256

@@ -13,7 +13,7 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import parse_shard_route
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.scheduler.plan.stripes import StripePolicy
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 
 
 class UsedServers:
@@ -28,7 +28,7 @@ class UsedServers:
     def follow(self, plan: Plan, before: Plan | None) -> set[int]:
         """Remove the links to servers that have left, and add those that every process needs.
 
-        Return the indices of the former, which a relay shard also leaves when it is renumbered.
+        Return the indices of the former, which a relay process also leaves when it is renumbered.
         """
         links, alive = self._links, {place: plan.servers[place] for place in plan.alive}
         left = set()

@@ -28,7 +28,7 @@ from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
 from gradsum.worker.hang_notes import HangNotes
 from gradsum.worker.interfaces import Handle, JobRanks, PackedHandle
-from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
+from gradsum.worker.protocol.transfers import Outcome, Ready, Sink
 
 
 class _LocalHandle:

@@ -47,7 +47,7 @@ from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.events import Abandon, Join
 from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import NO_KEY, Op, Ready, Sink
+from gradsum.worker.protocol.transfers import NO_KEY, Op, Ready, Sink
 from gradsum.worker.session.activity import ActivityMonitor
 from gradsum.worker.session.drain import Drain
 from gradsum.worker.session.exit_report import exit_report

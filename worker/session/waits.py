@@ -11,7 +11,7 @@ from gradsum.scheduler.plan.slicing import UnitMember
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Wait
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 
 class Waits:

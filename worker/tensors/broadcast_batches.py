@@ -11,7 +11,7 @@ from typing import Final
 
 import torch
 
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.flat_buffer import (
     FlatLayout,

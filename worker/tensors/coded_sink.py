@@ -13,7 +13,7 @@ from itertools import accumulate
 import torch
 
 from gradsum.proto.codings.coding import Coding
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import device_codings
 from gradsum.worker.tensors.host_buffers import Pinned, Staging, align_size
 from gradsum.worker.tensors.lanes import Lanes

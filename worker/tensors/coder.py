@@ -24,7 +24,7 @@ from gradsum.proto.codings.coding import CHUNK_ELEMENTS, Array, Coding
 from gradsum.proto.codings.names import CodingSpec, form_of
 from gradsum.proto.codings.topk import TopK
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import device_codings
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.coding_thread import Task, submit_task

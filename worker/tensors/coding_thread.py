@@ -17,7 +17,7 @@ import torch
 
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.system.allocator import raise_dynamic_thresholds
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import CODING_THREAD, Lanes
 
 TIMEOUT: Final = 600.0

@@ -13,7 +13,7 @@ import torch
 
 from gradsum.worker.compat.tensors import foreach_copy_, foreach_zero_, unflatten_like
 from gradsum.worker.interfaces import Session
-from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.protocol.transfers import Ready, Sink
 from gradsum.worker.tensors.host_buffers import align_size
 from gradsum.worker.tensors.lanes import Lanes
 

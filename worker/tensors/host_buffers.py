@@ -24,7 +24,7 @@ from typing import Final, Protocol
 
 import torch
 
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.host_cache import HostCache
 from gradsum.worker.tensors.lanes import Lanes

@@ -30,7 +30,7 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.worker.compat.tensors import toggle_negation
 from gradsum.worker.interfaces import COMPLETION_THREAD, IO_THREAD
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import accelerators
 
 CODING_THREAD: Final = "gradsum-coding"

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, cast
 
 import torch
 
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.host_buffers import DeviceDestination
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.pieces import Piece

@@ -22,7 +22,7 @@ import torch
 
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Session
-from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.protocol.transfers import Ready, Sink
 from gradsum.worker.tensors.flat_buffer import (
     FlatBuffer,
     FlatBufferPool,

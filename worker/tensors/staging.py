@@ -19,7 +19,7 @@ import torch
 from gradsum.proto import dtypes
 from gradsum.proto.codings.names import form_of
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.coded_sink import CodedSink
 from gradsum.worker.tensors.coder import Coder

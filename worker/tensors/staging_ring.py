@@ -19,7 +19,7 @@ from typing import Final
 
 import torch
 
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.host_buffers import (
     DeviceDestination,
     Pinned,

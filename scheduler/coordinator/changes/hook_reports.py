@@ -1,4 +1,4 @@
-"""Merges the ranks' reports on gradient hooks in the first accumulation window.
+"""Merges the ranks' reports on gradient hooks in the backward passes of the first step.
 
 A report says how often each hook fired (V4), and in which order (E8).
 

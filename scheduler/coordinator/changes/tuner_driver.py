@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.changes.fence import Change
-from gradsum.scheduler.transfer.credit import IN_WINDOW
+from gradsum.scheduler.transfer.credit import CREDIT_SLICES
 from gradsum.scheduler.tuning.step_time import Passed, StepTimes
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.scheduler.tuning.tuner import (
@@ -135,4 +135,4 @@ class TunerDriver:
 
 
 def _setting(plan: PlanMessage) -> Setting:
-    return Setting(plan.slice_bytes, plan.window or IN_WINDOW, plan.pack_bytes)
+    return Setting(plan.slice_bytes, plan.window or CREDIT_SLICES, plan.pack_bytes)

@@ -123,7 +123,7 @@ class HostedJob:
         """Return whether the job may get a server, given who has started that."""
         if server.owner:
             return self.core.members.owns(server)
-        if server.is_further_shard:
+        if server.is_further_process:
             return server.run in self.core.members.shards
         return server.launcher not in self.agents
 

@@ -60,7 +60,7 @@ def has_room(job: HostedJob, server: Hello, jobs: Sequence[HostedJob]) -> bool:
     place, nbytes = locate(server), _count_bytes(job)
     if not nbytes or not server.memory or job.core.config.max_job_bytes:
         return True
-    if server.is_further_shard:  # it takes a part of what its first process has
+    if server.is_further_process:  # it takes a part of what its first process has
         return True
     held = _measure_others(job, jobs).get(place, 0)
     servers = job.core.members.servers.values()

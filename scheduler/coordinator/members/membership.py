@@ -469,7 +469,7 @@ class Membership:
         for member in (*self.workers.values(), *self.relays.members.values()):
             self._record_change(member)
         for server in list(self.servers.values()):
-            if server.hello.is_further_shard:  # it exits, so the next job must not plan with it
+            if server.hello.is_further_process:  # it exits, so the next job must not plan with it
                 self.depart(server, MemberState.LOST)
         self.shards.clear()
         self.workers, self.left = {}, set()

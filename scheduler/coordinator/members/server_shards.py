@@ -38,7 +38,7 @@ class ServerShards:
             return
         for server in members.servers.values():
             hello = server.hello
-            if hello.node_size <= 1 or hello.is_further_shard or hello.run in members.shards:
+            if hello.node_size <= 1 or hello.is_further_process or hello.run in members.shards:
                 continue
             if server.closed is None and not server.is_draining:
                 members.shards[hello.run] = max(1, hello.node_size - self._count_neighbors(server))
@@ -65,7 +65,7 @@ class ServerShards:
 
     def turn_away(self, peer: bytes, hello: Hello) -> bool:
         """Answer a Hello and return True if it is that of a shard that the job does not want."""
-        if not hello.is_further_shard or self._members.known(peer, hello):
+        if not hello.is_further_process or self._members.known(peer, hello):
             return False
         if 0 < self._count_processes(hello.run) < self._members.shards.get(hello.run, 0):
             return False

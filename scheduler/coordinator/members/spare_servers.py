@@ -44,7 +44,7 @@ class SpareServers:
         unbound = {i for i in local if len(local) < len(servers) and homes != {servers[i].machine}}
         beside = {index for index, server in servers.items() if server.machine in homes} - unbound
         order = sorted(servers, key=lambda index: (index in unbound, index not in beside, index))
-        firsts = [index for index in order if not servers[index].hello.is_further_shard]
+        firsts = [index for index in order if not servers[index].hello.is_further_process]
         spares = (servers.keys() - firsts[: self._members.server_count] - beside) | unbound
         cut_off = {m.incarnation for p in early if p.server not in spares for m in p.members}
         cut_off |= {sender.incarnation for sender in senders if is_isolated(sender)}

@@ -14,7 +14,7 @@ from gradsum.proto.data import Frame, new_header
 from gradsum.proto.dtypes import CODES
 from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds
 from gradsum.scheduler.transfer.float32_rule import Times
-from gradsum.scheduler.transfer.links import Links
+from gradsum.scheduler.transfer.flow_control import Links
 from tests.scheduler.simulator.clock import VirtualClock
 from tests.scheduler.simulator.job import SimulatedJob, SliceVersion
 from tests.scheduler.simulator.network import Network, SimulatedMachine

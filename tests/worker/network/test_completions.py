@@ -14,7 +14,7 @@ from gradsum.worker.interfaces import COMPLETION_THREAD
 from gradsum.worker.network.completions import Completions
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.protocol.handle import Handle
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 
 LIMIT = 30.0
 

@@ -12,7 +12,7 @@ from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.step_gate import LEAVE_TIMEOUT, StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Handle
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.worker.network.messages import HELLO, PLAN, WELCOME
 
 

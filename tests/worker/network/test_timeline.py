@@ -13,7 +13,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.tracing.trace import Span, Trace
 from gradsum.worker.network.timeline import Timeline, TracedHandle
 from gradsum.worker.protocol.handle import Handle, WaitTimer
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.build import OneWorker, array, spec
 
 

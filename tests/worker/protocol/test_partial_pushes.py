@@ -9,7 +9,7 @@ from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.network.server_io import StagedOps
 from gradsum.worker.protocol import events as working
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.build import OneWorker, array, plan, spec, values
 from tests.sim.oracle import Box
 

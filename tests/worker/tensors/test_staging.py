@@ -8,7 +8,7 @@ import torch
 
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.protocol import events as working
-from gradsum.worker.protocol.rounds import Op
+from gradsum.worker.protocol.transfers import Op
 from tests.sim.build import OneWorker, array, spec, values
 from tests.worker.tensors.pushes import leaving, read
 

@@ -29,7 +29,7 @@ from gradsum.worker.data_parallel.sharded.meter import Meter
 from gradsum.worker.data_parallel.sharded.scatter_queue import AsyncScatter, Scatter
 from gradsum.worker.data_parallel.slow_paths import NESTED_PASS
 from gradsum.worker.polling import poll
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import Lanes
 
 log = logging.getLogger(__name__)

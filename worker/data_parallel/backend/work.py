@@ -25,7 +25,7 @@ from gradsum.worker.compat.stack import is_called_for_reducer
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
 from gradsum.worker.data_parallel.sharded.meter import Meter
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.accelerators import is_capturing
 from gradsum.worker.tensors.wire_bytes import is_zero_copy, wire_bytes

@@ -20,7 +20,7 @@ from torch import Tensor
 from gradsum.errors import UsageError
 from gradsum.worker.compat.fsdp import Part, get_local_shard
 from gradsum.worker.compat.tensors import get_version
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import lanes_of
 
 Redirect = Callable[[Callable[[int, Tensor], None]], int]

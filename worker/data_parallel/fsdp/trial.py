@@ -10,7 +10,7 @@ from torch import Tensor
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.compat.tensors import suspend_debugging
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum, store_values
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import lanes_of
 
 _SAMPLES: Final = 1024

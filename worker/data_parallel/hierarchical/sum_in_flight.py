@@ -16,7 +16,7 @@ from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.hang_notes import MACHINE_SUM
 from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.polling import poll
-from gradsum.worker.protocol.rounds import Outcome, Ready
+from gradsum.worker.protocol.transfers import Outcome, Ready
 from gradsum.worker.tensors.sinks import TensorSink
 
 _POLL_INTERVAL: Final = 0.5

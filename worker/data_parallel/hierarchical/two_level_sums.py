@@ -61,7 +61,7 @@ from gradsum.worker.hang_notes import MACHINE_SUM
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.polling import poll
 from gradsum.worker.protocol.handle import Handle as NetworkHandle
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import accelerators
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.lanes import lanes_of

@@ -40,7 +40,7 @@ from gradsum.worker.network.flows import choose_connections, count_nccl_sockets
 from gradsum.worker.network.timeline import make_handle
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.operations import gone_error
-from gradsum.worker.protocol.rounds import NO_KEY, Op, Ready, Sink
+from gradsum.worker.protocol.transfers import NO_KEY, Op, Ready, Sink
 from gradsum.worker.session.session import Session
 from gradsum.worker.tensors.lanes import SUM_THREAD
 from gradsum.worker.tensors.staging_ring import SegmentPool

@@ -19,7 +19,7 @@ import torch
 
 from gradsum.worker.compat.autograd import call_after_backward, get_backward_id
 from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.lanes import Lanes

@@ -32,7 +32,7 @@ from gradsum.worker.data_parallel.optimizer.parameters import (
 )
 from gradsum.worker.data_parallel.optimizer.window import WindowEnd
 from gradsum.worker.interfaces import Session
-from gradsum.worker.protocol.rounds import Sink
+from gradsum.worker.protocol.transfers import Sink
 from gradsum.worker.tensors.packed import TensorPush
 from gradsum.worker.tensors.sinks import Discard, IdentitySink, TensorSink
 from gradsum.worker.tensors.staging import (

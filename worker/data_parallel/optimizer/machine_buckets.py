@@ -23,7 +23,7 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     begin_sum,
 )
 from gradsum.worker.data_parallel.optimizer.parameters import Tracked
-from gradsum.worker.protocol.rounds import Outcome, Ready
+from gradsum.worker.protocol.transfers import Outcome, Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.flat_buffer import (
     FlatBuffer,

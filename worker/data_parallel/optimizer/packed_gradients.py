@@ -19,7 +19,7 @@ from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.data_parallel.optimizer.own_gradient import OwnGradient
 from gradsum.worker.data_parallel.optimizer.parameters import GradientRound, Tracked
 from gradsum.worker.interfaces import PackedHandle, Session
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.packed import DeviceTransfer, HostTransfer, PackedTensors
 from gradsum.worker.tensors.sinks import Discard

@@ -19,7 +19,7 @@ from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.channel_thread import ChannelThread
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.waits import wait_for_device
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import GATHER_THREAD, Lanes
 
 

@@ -32,7 +32,7 @@ from gradsum.worker.data_parallel.sharded.windows import (
     to_arrays,
     view_rows,
 )
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import Lanes
 
 

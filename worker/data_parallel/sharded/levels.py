@@ -29,7 +29,7 @@ from gradsum.worker.data_parallel.sharded.windows import (
     to_array,
     to_arrays,
 )
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import Lanes, lanes_of
 from gradsum.worker.tensors.wire_bytes import reals
 

@@ -22,7 +22,7 @@ from gradsum.worker.data_parallel.sharded.channel_thread import ChannelThread
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.data_parallel.sharded.waits import wait_for_device
 from gradsum.worker.data_parallel.sharded.windows import Rows, copy_rows, to_arrays, view_rows
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.host_buffers import Pinned, align_size
 from gradsum.worker.tensors.lanes import SCATTER_THREAD, Lanes
 from gradsum.worker.tensors.wire_bytes import reals

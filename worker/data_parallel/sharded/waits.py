@@ -9,7 +9,7 @@ from gradsum.errors import StallTimeout
 from gradsum.worker.data_parallel.sharded.channel import Channel
 from gradsum.worker.data_parallel.sharded.job import ShardedJob
 from gradsum.worker.polling import poll
-from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.protocol.transfers import Ready
 from gradsum.worker.tensors.lanes import Lanes
 
 

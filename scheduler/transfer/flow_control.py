@@ -36,7 +36,7 @@ STREAM_DELAY: Final = 0.25  # the most for both within a tensor, where frames ar
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
 ASSUMED_RATE: Final = 32e6  # bytes/s of a link that is not measured yet
-REFIT: Final = 0.1  # change of the condensing ratio from which the windows are sized again
+REFIT: Final = 0.1  # change of the condensing ratio from which the window is sized again
 PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
@@ -50,7 +50,7 @@ class Link[T]:
         self.condensing = condensing
         self.has_paused = False  # whether the peer's last large float32 has come uncondensed
         self.inflow = Inflow()
-        self.window = 0  # the credit window that the peer is given
+        self.credit = 0  # the bytes that the peer is granted beyond those that have arrived
         self.last_grant = (0, 0, 0)  # on a received frame; a burst of frames repeats it
         self.records: list[Any] = []
         self.releases: list[bytes] = []
@@ -92,7 +92,7 @@ class Links[T]:
         self._estimated: dict[tuple[int, int], Frame] = {}  # by peer and index in ``lane.frames``
         self.is_remote = False
         """Whether any peer is reached over TCP. Shared memory alone needs no window."""
-        self.is_clocked = False
+        self.keeps_window = False
         """Whether this process keeps a window of unanswered pushes (F7)."""
         self.onward_trip: float | None = None
         """If the peers are relays, the round trip to their servers, which a sum takes as well."""
@@ -125,34 +125,38 @@ class Links[T]:
         return plain
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
-        """Adapt to a new plan, whose credit window is ``slices`` slices, or as configured if 0."""
-        self._slice_bytes, self._slices = slice_bytes, slices
+        """Adapt to a new plan, which grants credit for ``slices`` slices, or as configured if 0."""
+        self._slice_bytes = slice_bytes
+        self._slices = slices
         self.savings.slice_bytes = slice_bytes
-        self._fit_windows()
+        self._fit_window()
         self._pending |= self.by_peer
 
-    def _fit_windows(self) -> None:
+    def _fit_window(self) -> None:
         """Size the window of unanswered pushes, and the credit for their sums."""
-        uplink, batcher, links = self.uplink, self.batcher, self.by_peer.values()
+        uplink = self.uplink
+        links = self.by_peer.values()
         self._local = {link.lane.number for link in links if link.local}
         self.is_remote = len(self._local) < len(links)
-        self.is_clocked = self.is_remote and not self._is_server and self._schedule.slices is None
+        self.keeps_window = self.is_remote and not self._is_server and self._schedule.slices is None
         self._fitted_rate = self._choose_rate()
         rate = uplink.rate or max(self._fitted_rate, ASSUMED_RATE)
         shares = [link.lane.share for link in links if link.lane.share]
-        self._fitted_ratio = ratio = self.savings.ratio
+        ratio = self.savings.ratio
+        self._fitted_ratio = ratio
         slice_bytes = round(ratio * self._slice_bytes)
         uplink.cycle = DEPTH * slice_bytes * len(shares)
-        delay = uplink.latency + batcher.gil_wait
+        delay = uplink.latency + self.batcher.gil_wait
         window = compute_window(slice_bytes, len(shares), rate, delay)
         if self.onward_trip is not None:
             window += compute_window(slice_bytes, len(shares), rate, self.onward_trip)
         self.queue.patience = OVERDUE + window / rate
-        self.queue.bound = self._schedule.bound(window if self.is_clocked else None, slice_bytes)
+        measured = window if self.keeps_window else None
+        self.queue.window = self._schedule.choose_window(measured, slice_bytes)
         part = window / ratio / (sum(shares) or 1)  # credit counts memory
         for link in links:
             self._fit_credit(link, part * link.lane.share)
-        self._credit = sum(link.window for link in links if link.lane.share)
+        self._credit = sum(link.credit for link in links if link.lane.share)
 
     def _choose_rate(self) -> float:
         """Return the measured rate for the window, or 0.
@@ -163,11 +167,11 @@ class Links[T]:
         return self.uplink.rate or (self.uplink.burst if self.batcher.contended_for else 0.0)
 
     def _fit_credit(self, link: Link[T], pipe: float = 0.0) -> None:
-        """Set a peer's credit window. A server grants as much as it has been granted for sums."""
+        """Size a peer's credit. A server grants as much as it has been granted for sums."""
         if self._is_server:
-            pipe = (link.lane.limit - link.lane.seen) / 2
+            pipe = (link.lane.credit_limit - link.lane.seen) / 2
         pipe = self._bounds.limit_pipe(pipe, len(self.by_peer))
-        link.window = self._bounds.window(self._slice_bytes, self._slices, pipe)
+        link.credit = self._bounds.size_credit(self._slice_bytes, self._slices, pipe)
 
     def describe(self) -> dict[str, float]:
         """Return the link statistics for a heartbeat."""
@@ -188,10 +192,10 @@ class Links[T]:
         While the peer is not connected, data can be queued for it, but control records are dropped.
         """
         self._open(number, connected=connected, local=local, condensing=condensing)
-        self._fit_windows()
+        self._fit_window()
 
     def add(self, number: int, share: float) -> None:
-        """Add a peer that is not connected yet. The windows are sized when it connects."""
+        """Add a peer that is not connected yet. The window is sized when it connects."""
         self._open(number, connected=False, local=False, condensing=NOTHING)
         self.by_peer[number].lane.share = share
 
@@ -199,7 +203,7 @@ class Links[T]:
         """Change the relative shares of the window that these peers have."""
         for number, share in shares.items():
             self.by_peer[number].lane.share = share
-        self._fit_windows()
+        self._fit_window()
         self._pending |= self.by_peer
 
     def _open(self, number: int, *, connected: bool, local: bool, condensing: int) -> None:
@@ -245,13 +249,13 @@ class Links[T]:
         """Record a relay's round trip to its farthest server. Only the longest counts."""
         if self.onward_trip is not None and self.onward_trip < seconds < MAX_TIMEOUT:
             self.onward_trip = seconds
-            self._fit_windows()
+            self._fit_window()
 
     def _update_latency(self) -> None:
         known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)
         self.uplink.latency = max(known, default=0.0)
         if not self._is_server:
-            self._fit_windows()
+            self._fit_window()
 
     def check_progress(self, number: int, now: float) -> None:
         """Check that data sent to a peer is still being acknowledged. Call it for each ping (C2).
@@ -329,9 +333,9 @@ class Links[T]:
 
     def _take_grant(self, link: Link[T], grant: Grant) -> None:
         lane = link.lane
-        before = lane.limit - lane.seen
+        before = lane.credit_limit - lane.seen
         self.queue.grant(lane, *grant)
-        if self._is_server and lane.limit - lane.seen != before:
+        if self._is_server and lane.credit_limit - lane.seen != before:
             self._fit_credit(link)
             self._pending[lane.number] = link
 
@@ -358,12 +362,12 @@ class Links[T]:
                     link.release_due = 0.0
 
     def transmit(self, now: float, paused: bool = False) -> list[Frame]:
-        """Return the frames that credit allows to send, in priority order; none if ``paused``."""
+        """Return the frames that window and credit allow, in priority order; none if ``paused``."""
         queue = self.queue
         if self._estimated:
             self._settle_estimates()
         if abs(self.savings.ratio - self._fitted_ratio) > REFIT * self._fitted_ratio:
-            self._fit_windows()
+            self._fit_window()
         if queue.arrived != self._measured:
             self._measure_link(now)
         if self._skewed:
@@ -379,7 +383,7 @@ class Links[T]:
             header = frame.header
             size = self._condense_frame(frame, sized)
             queue.charge(lane, priority, header.length + FRAME_COST, header.length - size)
-            if frame.awaits_sum and self.is_clocked:
+            if frame.awaits_sum and self.keeps_window:
                 lane.unanswered.add((header.key, header.slice), priority, size + FRAME_COST, now)
             if lane.number not in self._probes:
                 latency = self.by_peer[lane.number].latency
@@ -407,11 +411,11 @@ class Links[T]:
                 if queue.lanes[number].seen >= offset:
                     self.record_latency(number, now - sent_at)
                     del self._probes[number]
-        if self.is_clocked and (uplink.rate or self._choose_rate()) != self._fitted_rate:
-            self._fit_windows()
+        if self.keeps_window and (uplink.rate or self._choose_rate()) != self._fitted_rate:
+            self._fit_window()
 
     def _condense_frame(self, frame: Frame, sized: list[Frame]) -> int:
-        """Give a frame its condensed body, and return the bytes for which the windows count it.
+        """Give a frame its condensed body, and return the bytes for which the window counts it.
 
         The pump condenses most bodies only after this turn. Their size is estimated until
         ``_settle_estimates`` corrects it, and all other frames are appended to ``sized``.
@@ -447,7 +451,7 @@ class Links[T]:
             link = self.by_peer[frame.peer]
             if frame.peer not in served:
                 served[frame.peer] = link
-                link.inflow.told = link.inflow.grant(link.window, self._skew)
+                link.inflow.told = link.inflow.grant(link.credit, self._skew)
                 link.grant_due = math.inf
             frame.grant = link.inflow.told
             if link.releases:
@@ -491,24 +495,27 @@ class Links[T]:
         pending = self._pending
         self._pending = {}
         timers = self._timers
-        if now >= self.due or self._skewed:  # a hold also ends when another sender advances
+        if now >= self.due or self._skewed:  # a skew limit also moves when another sender advances
             pending |= {number: self.by_peer[number] for number in timers}
         for number, link in pending.items():
             timers.pop(number, None)
             if not link.connected:
                 continue
             inflow = link.inflow
-            told_seen, told_hold, told_limit = inflow.told
+            told_seen, told_skew_limit, told_credit_limit = inflow.told
             if (
-                told_hold == told_limit == inflow.seen + link.window
+                told_skew_limit == told_credit_limit == inflow.seen + link.credit
                 and told_seen == inflow.seen
                 and not (link.records or link.releases)
             ):
                 link.release_due = math.inf
                 continue  # data frames have carried everything
-            seen, hold, limit = grant = inflow.grant(link.window, self._skew)
-            usual = min(hold - seen, self._skew.slack) if self._skewed else hold - seen
-            if 2 * max(told_hold - seen, 0) < usual:  # the sender is running out of credit
+            grant = inflow.grant(link.credit, self._skew)
+            seen, skew_limit, credit_limit = grant
+            usual = skew_limit - seen
+            if self._skewed:
+                usual = min(usual, self._skew.slack)
+            if 2 * max(told_skew_limit - seen, 0) < usual:  # the sender is running out of credit
                 link.grant_due = now
             elif seen > told_seen:
                 is_expected = self._is_server or link.lane.heap or link.lane.unanswered.nbytes
@@ -522,7 +529,7 @@ class Links[T]:
             elif link.release_due == math.inf:
                 link.release_due = now + self._choose_delay(link)
             due = now if link.records else min(link.grant_due, link.release_due)
-            if hold < limit:  # the hold expires without any event (F2)
+            if skew_limit < credit_limit:  # a skew limit expires without any event (F2)
                 due = min(due, now + ACTIVE)
             if due < math.inf:
                 timers[number] = due
@@ -545,7 +552,7 @@ class Links[T]:
         frames = self._expected
         if not self._is_server:
             ahead = self._credit if self.batcher.contended_for else 0
-            if self.is_clocked:
+            if self.keeps_window:
                 ahead = min(int(self.queue.unanswered / self.savings.ratio), self._credit)
             frames = min(frames, BATCH_FRAMES, ahead // (2 * (self._slice_bytes + FRAME_COST)))
         return Batch(now + BATCH_SECONDS, self._priority, frames)

@@ -1,4 +1,4 @@
-"""ShardAdvice: notices that a server is busy while cores of its machine are idle. No I/O."""
+"""ProcessAdvice: notices that a server is busy while cores of its machine are idle. No I/O."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any, Final
 
 SECONDS: Final = 10.0  # over which the server's heartbeats are averaged
 BUSY: Final = 0.5  # fraction of all time; transfers take only a part of each step
-IDLE_CORES: Final = 1.0  # that another shard needs at least
+IDLE_CORES: Final = 1.0  # that another process needs at least
 
 
-class ShardAdvice:
-    """Recommends ``--shards auto`` once, which would start ``shards`` servers on ``cores``."""
+class ProcessAdvice:
+    """Recommends ``--shards auto`` once, which would start ``processes`` on ``cores``."""
 
-    def __init__(self, shards: int, cores: float) -> None:
-        self._shards = shards
+    def __init__(self, processes: int, cores: float) -> None:
+        self._processes = processes
         self._cores = cores
         self._start: tuple[float, float, int] | None = None  # time, busy seconds and bytes
         self._loads: list[float] = []
@@ -42,5 +42,5 @@ class ShardAdvice:
         return (
             f"this server is busy {min(busy / seconds, 1):.0%} of the time, while {idle:.0f} of "
             f"{self._cores:.0f} cores are idle; start it with --shards auto, which sums in "
-            f"{self._shards} processes"
+            f"{self._processes} processes"
         )

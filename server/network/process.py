@@ -1,4 +1,4 @@
-"""Shard: the thread that connects one Engine to its sockets.
+"""ServerProcess: the thread that connects one Engine to its sockets.
 
 This thread owns the data and control ROUTERs, the connection to the coordinator and the slots, so
 there are no locks. libzmq's I/O thread receives while this one adds, alone or with payload threads.
@@ -42,11 +42,11 @@ from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.float32_rule import Times
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.network.monitoring import Monitoring
+from gradsum.server.network.process_advice import ProcessAdvice
 from gradsum.server.network.recorder import Recorder
-from gradsum.server.network.shard_advice import ShardAdvice
 from gradsum.server.network.timeline import Timeline
 from gradsum.server.network.workers import Workers
-from gradsum.server.protocol.coordinator_protocol import ALONE, SHARDS, STATUS, ServerProtocol
+from gradsum.server.protocol.coordinator_protocol import ALONE, PROCESSES, STATUS, ServerProtocol
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt, Disconnect, FetchPlan, Reset
 from gradsum.server.protocol.level import Level
@@ -66,7 +66,7 @@ BUSY_BYTES: Final = 1 << 20  # of pushes, after which a relay starts its payload
 log = logging.getLogger("gradsum.server")
 
 
-class Shard:
+class ServerProcess:
     """The event loop of one server or relay process. It runs in the main thread."""
 
     def __init__(
@@ -77,7 +77,7 @@ class Shard:
         relay: bool = False,
         tell: Callable[[str], object] = lambda state: None,
         link: LinkShare | None = None,
-        advice: ShardAdvice | None = None,
+        advice: ProcessAdvice | None = None,
     ) -> None:
         """Set up a server or relay process: bind its sockets and create its protocol state machine.
 
@@ -87,7 +87,7 @@ class Shard:
             relay: Sum the pushes of this machine's workers and forward them to the servers.
             tell: Takes the reports for the agent, such as the server's state whenever it changes.
             link: Bandwidth arbiter shared with the servers of other jobs.
-            advice: Decides when to recommend more shards in the log.
+            advice: Decides when to recommend more processes in the log.
         """
         if settings.coordinator is None:
             raise ProtocolError("a server needs the coordinator's address")
@@ -119,7 +119,7 @@ class Shard:
         self._monitoring = Monitoring(settings, role)
         self._sending = SendingTime()
         self._tell, self._told, self._link = tell, "", link
-        self._told_shards = 0
+        self._told_processes = 0
         self._is_announced = False
         self._is_replaced = False  # its agent has another process for a service's next job
         self._advice = advice
@@ -213,13 +213,13 @@ class Shard:
         if self._servers is not None:
             self._servers.change_keys(keys)
 
-    def claim_relay_shard(self, shard: int, shards: int) -> None:
+    def claim_relay_place(self, index: int, count: int) -> None:
         """Be one of several processes of a relay. The plan tells it which slices it sums."""
-        self._protocol.claim_shard(shard, shards)
+        self._protocol.claim_relay_place(index, count)
 
-    def join_team(self, team: str, shard: int, shards: int) -> None:
-        """Be process ``shard`` of up to ``shards`` that an agent starts for one job (E22)."""
-        self._protocol.offer_shards(team, shard, shards)
+    def join_team(self, team: str, index: int, count: int) -> None:
+        """Be process ``index`` of up to ``count`` that an agent starts for one job (E22)."""
+        self._protocol.offer_processes(team, index, count)
         self._is_replaced = True
 
     def stop(self) -> None:
@@ -254,7 +254,7 @@ class Shard:
             Unreachable: If the coordinator cannot be reached.
             Refused: If the coordinator rejects this server.
         """
-        if not self._protocol.hello.is_further_shard:
+        if not self._protocol.hello.is_further_process:
             text = "listening on %s; connecting to the coordinator at %s"
             log.info(text, self.address, self._protocol.address)
         self._take_news(time.monotonic())
@@ -448,9 +448,9 @@ class Shard:
             self._tell(self._told)
             if self._link is not None and protocol.welcome is not None:
                 self._link.weight = protocol.welcome.share
-        if protocol.shards != self._told_shards:
-            self._told_shards = protocol.shards
-            self._tell(f"{SHARDS}{protocol.shards}")
+        if protocol.processes != self._told_processes:
+            self._told_processes = protocol.processes
+            self._tell(f"{PROCESSES}{protocol.processes}")
 
     def _write_trace(self) -> None:
         if self._timeline is not None:

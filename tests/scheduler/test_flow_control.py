@@ -14,7 +14,7 @@ from gradsum.proto.data import PUSH, RELEASE, Frame, Header
 from gradsum.proto.limits import MAX_CONTROL, MAX_INT, PROTOCOL
 from gradsum.scheduler.transfer.bandwidth import MAX_TIMEOUT, MIN_TIMEOUT
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds
-from gradsum.scheduler.transfer.links import (
+from gradsum.scheduler.transfer.flow_control import (
     GRANT_DELAY,
     PING_GAP,
     RECORDS_PER_ENVELOPE,
@@ -366,7 +366,7 @@ def test_everything_arrives_however_data_and_control_overtake_each_other(seed):
         streams[1 - end, "control"] += ends[end].drain(now).get(0, ())
 
     for end, links in enumerate(ends):
-        links.queue.bound = rng.choice((None, 0, 2 * COST))
+        links.queue.window = rng.choice((None, 0, 2 * COST))
         for payload in sent[end]:
             links.queue.push(0, 0, memoryview(payload))
         flush(end)

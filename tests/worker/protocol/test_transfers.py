@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Slice, Unit, UnitMember
-from gradsum.worker.protocol.rounds import (
+from gradsum.worker.protocol.transfers import (
     Op,
     Outcome,
     Phase,

@@ -3,6 +3,8 @@
 An Op is one version of one tensor, as submitted by a training thread. A unit is a tensor or a
 buffer of packed tensors, and a Stream is the sequence of its versions. A stream has at most one
 open round, so version v + 1 waits for the sum of v (V2). A Flight is one slice of a round.
+
+A UnitRound covers all slices of a unit. A server's round (server/protocol/rounds.py) covers one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Shard state: plan, tensor table, layout and slots of a shard, and the ranks that use them."""
+"""ServerState: the plan, tensor table, layout and slots of a process, and the ranks using them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SAMPLED_ROUNDS: Final = 100  # open rounds inspected for each heartbeat
 MAX_STRAGGLERS: Final = 8  # peers listed in a heartbeat
 
 
-class ShardState:
+class ServerState:
     """A server process's plan, tensor table and slots (per-slice sums, created on first use)."""
 
     def __init__(self) -> None:
@@ -233,7 +233,7 @@ class ShardState:
                 for peer in self.plan.peers
                 if any(
                     policy.writes(r)
-                    and absent_id(r, self.plan.shard_of(peer)) not in self.exhausted
+                    and absent_id(r, self.plan.relay_index_of(peer)) not in self.exhausted
                     for r in self.domain(policy, peer)
                 )
             )
