@@ -23,7 +23,7 @@ from gradsum.worker.network.timeline import make_handle
 from gradsum.worker.protocol.events import Abandon
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.packed_op import PackedOp
-from gradsum.worker.protocol.rounds import NO_KEY, Op, Ready, Sink
+from gradsum.worker.protocol.transfers import NO_KEY, Op, Ready, Sink
 from gradsum.worker.session.call_rules import CallRules
 from gradsum.worker.session.lifetime import Lifetime
 from gradsum.worker.session.message_sizes import split_items
