@@ -7,6 +7,10 @@ side. If their strides differ, it raises on a GPU, and on a CPU it updates the w
 Other optimizers may need row-major state, or compute norms whose last bits depend on the layout.
 So only the entries that torch itself creates in that layout are changed, and the gradients only of
 fused groups.
+
+Entries that a subclass of torch's optimizers adds keep their layout, and offloaded state stays on
+the host. If a model changes its layout between a load and the next step, the converted state of a
+fused optimizer follows again.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ and the others read it from torch's store:
 - The first rank that completes a block starts the next one, or gives the verdict from its times.
 
 On an accelerator, steps are timed by events, which are read only once they have completed.
+
+If the backend wins ``--compare-all``, the gather cache is freed, and so are the pinned memory and
+the NCCL communicators of gradsum's gathers and reduce-scatters.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A gather must have the bits of the ranks' shards. A sum depends on the order of its terms, so it may
 differ from the backend's by what rounding can do to terms of that magnitude.
+
+Large terms may overflow, as under a ``GradScaler``. If a term is infinite or NaN, the sum must
+not be finite.
 """
 
 from __future__ import annotations
