@@ -394,14 +394,14 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         type=checked(automatic(count(1))),
         default=0,
         metavar="S",
-        help="run S servers, or S shards of a relay; auto: choose from the core count (default: "
-        "one server, which starts processes as its jobs and cores allow)",
+        help="run S server processes, or S relay processes; auto: choose from the core count "
+        "(default: one server, which starts processes as its jobs and cores allow)",
     )
     parser.add_argument(
         "--shard",
         type=checked(count(0)),
         metavar="I",
-        help="with --relay: run only shard I of the S shards, from 0",
+        help="with --relay: run only process I of the S relay processes, from 0",
     )
     add_jobs(parser, "serve at most J jobs at once (default: any number; with --shards, one)")
     parser.add_argument(
