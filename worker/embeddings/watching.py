@@ -3,6 +3,10 @@
 Their values cannot show it: the anchor's gradient is 0, and no bound changes the anchor. Version
 counters miss ``.data``, and DDP's buckets share theirs. So a tensor has a subclass while the script
 has its turn. Its copies and pickles are plain tensors.
+
+This has limits. In a gradient hook, only a clamp is noticed, and only with ``register_hook``. A
+clamp of the parameters is noticed only as ``p.clamp_()`` or through ``p.data``, right after a step
+without ``cross_barrier``. A penalty on their squares is noticed from the second step on.
 """
 
 from __future__ import annotations
