@@ -51,7 +51,7 @@ help:
 	@echo "make test-e2e   jobs of real processes: scenarios, combinations of features, the launcher and tools"
 	@echo "make test-faults  the simulator, and real processes under faults and junk"
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
-	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT; programs written for 0.4.0"
+	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT"
 	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
 	@echo "make test-cuda  torch $(NEWEST)'s CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
 	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"

@@ -443,7 +443,7 @@ class _LocalMachine:
             public = reached[host - 1]  # as another machine has reached it
             options = "--keys DIR" if self._settings.keys else "--bind ADDRESS --insecure"
             command = f"gradsum server --coordinator {public} {options}"
-            _note(f"spare machines can join with {command}")
+            _note(f"CPU machines can join with {command}")
         return host, found or (self._coordinator if self._coordinator in offered else inner)
 
     def _host(
