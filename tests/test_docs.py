@@ -78,7 +78,6 @@ def title(page: Path) -> str:
 
 PROGRAMS = [p for p in PAGES if any(b.info.startswith(("bash", "python")) for b in blocks(p))]
 LONG = {"freezing.md", "moe.md"}  # every rank imports transformers
-LONG |= {"maintenance.md"}  # tests/e2e/test_maintenance.py runs its blocks against a service
 
 
 def choose_marks(page: Path) -> list[pytest.MarkDecorator]:
