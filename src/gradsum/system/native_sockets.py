@@ -9,6 +9,10 @@ that, and the library notices nothing of it. Accepted connections inherit it fro
 Linux counts unanswered probes against the 15 attempts (``tcp_retries2``) of a later send that
 cannot leave the machine, whatever TCP_USER_TIMEOUT says. A long TCP_KEEPINTVL is no remedy, since
 it also follows an answered probe. So a thread postpones probes during an outage.
+
+It sends none while there is no route, and ever fewer while packets vanish (``_RETRY_TIMES``). The
+15 attempts last about 15 minutes, and each probe that was lost takes two minutes off that time.
+Probes cannot be postponed beyond ``MAX_IDLE``, which is nine hours of silence.
 """
 
 from __future__ import annotations
