@@ -220,7 +220,10 @@ def test_every_block_is_run_or_says_why_not() -> None:
 
 def test_the_newest_entry_of_the_changelog_fits_a_page() -> None:
     newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
-    changes, _, upgrade = newest.partition("\n### Upgrading")
+    heading, upgrade, changes = newest.split("\n### ")
+    assert len(heading.splitlines()) == 1, "the entry must begin with its upgrade steps"
+    assert upgrade.startswith("Upgrading from")
+    assert changes.startswith("New")
     assert len(changes.split()) <= 600
     # Every break needs its step, so only the length of a step is limited.
     assert all(len(step.split()) <= 70 for step in re.split(r"\n- |\n\n", upgrade))
