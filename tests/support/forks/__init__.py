@@ -7,6 +7,22 @@ the server refuses (refusals.py), and the command runs in a new process.
 ``Process`` adopts the fork of its command, which is then an ordinary child. A Python process that
 another program starts, such as a launcher or a shell, becomes the *stand-in* of its fork: it passes
 on signals, and exits as the fork does (site/).
+
+A fork has its own random seeds, and the environment, directories, limits, namespaces, signals and
+exit of a new process. A test needs new processes if it depends on one of these differences:
+
+- Imports have already happened. A script cannot change their order, or set a variable before them.
+- A launcher's child is a stand-in. The fork has another PID, and neither it nor its children
+  descend from the launcher. SIGSTOP reaches it about 50 ms later, and a signal to all processes of
+  a namespace reaches it twice.
+- There are two hash seeds, between which the ranks are divided. NumPy's BLAS has one thread.
+- Preloaded libraries are not taken apart at the exit, except with an emulated GPU. The script's own
+  objects are finalized.
+
+With the variables ``WITHOUT_STAND_INS``, a forked launcher has new children. ``WITHOUT_TORCH``,
+``WITH_TRAINER`` and ``WITH_DEVICE`` choose other imports. A direct call of ``subprocess`` always
+starts a new process. pytest's ``--costs 10`` lists the ten slowest files with their forks, and the
+reasons for refusals.
 """
 
 import atexit
