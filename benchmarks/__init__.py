@@ -1,1 +1,1 @@
-"""Benchmarks for developers. To add one, write a class in workloads/ and a row in rows.py."""
+"""Benchmarks for developers. README.md has their method, and the steps to add one."""

@@ -1,1 +1,1 @@
-"""The commands that inspect a service or a machine, such as status, top, doctor and bench."""
+"""The commands for a running service or a machine, such as status, stop, top, doctor and bench."""

@@ -1,1 +1,1 @@
-"""``gradsum plan``: estimates the step time for a number of servers."""
+"""``gradsum plan``: estimates a job's step time beside NCCL's, and the CPU machines it needs."""

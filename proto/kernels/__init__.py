@@ -2,6 +2,21 @@
 
 Callers read ``kernels.native`` on each use. If it is None, they compute the same bits with numpy.
 The functions are documented in ``_native.pyi``.
+
+Beside a thread that runs Python, each release of the GIL costs the I/O thread Python's switch
+interval of 5 ms. So the core decides for a batch of frames, and the pump (pump.h) handles all of
+them in one call. A separate network process would cost CPU tensors two more copies, and small sums
+two more hops.
+
+Payload threads (threads.h) run the jobs of such a call side by side. They also split one large
+addition or copy, since a server often has only one sum in progress. Each number is still added in
+the same order. The protocol's thread waits meanwhile. Payloads below 64 KiB stay on that thread, as
+do lossy compression, checksums and dtypes without a C kernel.
+
+Condensing uses bit planes (planes.h), which adapt to any precision, and need neither a table of
+symbols nor a branch for each number. General compressors are several times slower, and save less on
+sums. The kernels use AVX2, since whole jobs took more CPU time with AVX-512 on a Skylake Xeon. A
+received payload stays condensed until it is expanded straight into its destination (payloads.h).
 """
 
 from __future__ import annotations

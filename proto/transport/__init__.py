@@ -1,1 +1,1 @@
-"""Transport: the only code that opens sockets, with explicit limits on each of them."""
+"""Transport: the sockets of the protocol, with explicit limits on each of them, and their keys."""

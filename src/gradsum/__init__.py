@@ -1,4 +1,4 @@
-"""gradsum sums the gradients of torch training jobs, on the training machines or on spare ones.
+"""gradsum sums the gradients of a torch training job, on its own machines or on CPU machines.
 
 Modules are loaded when they are first used: servers and the coordinator need no torch.
 """

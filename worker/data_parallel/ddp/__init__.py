@@ -1,1 +1,1 @@
-"""The communication hooks for DistributedDataParallel and FSDP."""
+"""The communication hooks for DistributedDataParallel, and gradsum's own class of that name."""

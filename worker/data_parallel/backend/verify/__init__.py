@@ -14,4 +14,8 @@ ranks have therefore sent their samples, and a rank can wait for them without a 
 
 Until the job ends, neither the host nor a stream waits for the backend. Such a wait would take away
 the overlap that is to be checked, and could hide a wait that gradsum lacks.
+
+Samples are a strided slice, with a new offset and stride for each call. Indices would need a copy
+to the device, and generators on different GPUs may disagree. The backend sums the samples in
+float64, so its own rounding hardly counts, and it cannot overflow where gradsum does not.
 """
