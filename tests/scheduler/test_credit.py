@@ -21,27 +21,27 @@ def make_inflow(progress=0, last=10.0):
     return inflow
 
 
-def test_f1_the_limit_is_a_window_beyond_what_has_arrived():
+def test_f1_the_limit_is_the_credit_beyond_what_has_arrived():
     inflow = make_inflow()
     assert inflow.grant(1_000, Skew(0)) == (700, 1_700, 1_700)
     assert inflow.grant(100, Skew(0)) == (700, 800, 800)
     assert inflow.granted == 1_700
 
 
-def test_f1_the_window_of_the_plan_takes_precedence_over_the_setting():
+def test_f1_the_credit_of_the_plan_takes_precedence_over_the_setting():
     assert Bounds().size_credit(100) == CREDIT_SLICES * (100 + FRAME_COST)
     assert Bounds(5_000).size_credit(100) == 5_000
     assert Bounds(5_000).size_credit(100, 2) == 2 * (100 + FRAME_COST)
 
 
-def test_only_default_windows_grow_to_fill_a_link():
+def test_only_the_default_credit_grows_to_fill_a_link():
     for pipe in (1 << 20, 20 << 20):
         assert Bounds().size_credit(100, 0, pipe) == 2 * pipe
         assert Bounds(7, 5).size_credit(100, 0, pipe) == 7
 
 
 @pytest.mark.parametrize("senders", [1, 4, 1000])
-def test_the_windows_of_all_senders_fit_the_receivers_memory(senders):
+def test_the_credit_of_all_senders_fits_the_receivers_memory(senders):
     bounds = Bounds(memory=1 << 30)
     assert bounds.limit_pipe(1_000, senders) == 1_000
     window = bounds.size_credit(100, 0, bounds.limit_pipe(1e12, senders))

@@ -109,7 +109,7 @@ def test_f1_a_frame_without_credit_is_a_fault():
         links.receive(build(0, PAYLOAD), 1.0)
 
 
-def test_f1_credit_that_was_granted_stays_valid_when_the_window_shrinks():
+def test_f1_credit_that_was_granted_stays_valid_when_later_grants_shrink():
     links = make_links()
     links.resize(len(PAYLOAD), 1)
     links.drain(1.0)

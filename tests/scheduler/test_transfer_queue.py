@@ -46,7 +46,7 @@ def test_a_lane_without_credit_does_not_hold_up_the_others() -> None:
     assert drain(one) == ["not urgent"]
 
 
-def test_f1_a_frame_may_exceed_the_window_by_itself_but_not_the_next_one() -> None:
+def test_f1_a_frame_may_exceed_the_credit_by_itself_but_not_the_next_one() -> None:
     one = queue(10)
     one.push(0, 1, (1_000, "large"))
     one.push(0, 1, (1, "small"))
@@ -83,7 +83,7 @@ def test_f1_an_overtaken_grant_is_ignored() -> None:
     assert drain(one) == []
 
 
-def test_f1_a_window_may_shrink_with_progress_and_never_holds_a_sender_for_good() -> None:
+def test_f1_credit_may_shrink_with_progress_and_never_holds_a_sender_for_good() -> None:
     one = queue(1_000)
     for number in range(4):
         one.push(0, number, (400, f"{number}"))
