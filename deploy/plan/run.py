@@ -1,6 +1,6 @@
 """``gradsum plan``: estimates a step with gradsum and with NCCL, and says which to use.
 
-inputs.py turns the options into a job, whose steps the formulas of scheduler/estimator calculate.
+inputs.py turns the options into a job, whose steps the formulas of estimator/ calculate.
 comparison.py collects the answer, which is printed as JSON or by report.py.
 """
 

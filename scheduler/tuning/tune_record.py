@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from gradsum.proto.limits import MAX_INT, MAX_SLICE
+from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.scheduler.tuning.tuner import WINDOWS, Setting
 
 VERSION: Final = 1  # of the file's format
+_BALLOT_NAME: Final = re.compile(r".+\.(rates|\d+ weights)( [0-9a-f]+)?")
+"""The names that worker/data_parallel/optimizer/step_checks.py gives its ballots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +32,20 @@ class TuneRecord:
     seconds: float
     state: str
     points: int  # settings that were tried
+
+
+def digest_tensors(table: Table) -> bytes:
+    """Return the digest of a job's own tensors, without the ballots by which ranks are compared.
+
+    Ballots do not change which settings are fastest, and stored keys do not include them.
+    """
+    own = Table()
+    own.extend(0, (spec for spec in table.since(0) if not _is_ballot(spec)))
+    return own.digest
+
+
+def _is_ballot(spec: TensorSpec) -> bool:
+    return spec.dtype == "float64" and _BALLOT_NAME.fullmatch(spec.name) is not None
 
 
 def fingerprint(digest: bytes, workers: int, servers: int) -> str:

@@ -69,11 +69,21 @@ POINTS: Final = {
     "server.proved": Point("server", "proto.handshake", "Endpoint.verify_proof", at="handshake"),
     "takeover": Point("server", "server.protocol.takeover", "Takeover.record_report", at="loss"),
     "told": Point(
-        "coordinator", "scheduler.changes.rollout", "Rollout.send", after=True, at="fence"
+        "coordinator",
+        "scheduler.coordinator.changes.rollout",
+        "Rollout.send",
+        after=True,
+        at="fence",
     ),
-    "acked": Point("coordinator", "scheduler.changes.rollout", "Rollout.ack", at="fence"),
+    "acked": Point(
+        "coordinator", "scheduler.coordinator.changes.rollout", "Rollout.ack", at="fence"
+    ),
     "registered": Point(
-        "coordinator", "scheduler.changes.registry", "Registry.register", after=True, at="new"
+        "coordinator",
+        "scheduler.coordinator.changes.registry",
+        "Registry.register",
+        after=True,
+        at="new",
     ),
 }
 

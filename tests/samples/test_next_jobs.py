@@ -54,7 +54,7 @@ def test_a_service_starts_with_the_journal_of_0_4_0_and_runs_the_next_job(daemon
     ("front_end", "key"),
     [
         ("ddp", "5e9e5db8cf7b0a330d88ff1fe614b983-2w-1s"),
-        pytest.param("optimizer", "b1d9209e35abd4ed2d7eb4a2987cbd23-2w-1s", marks=pytest.mark.long),
+        ("optimizer", "b1d9209e35abd4ed2d7eb4a2987cbd23-2w-1s"),
     ],
 )
 def test_a_job_has_the_key_under_which_0_4_0_has_stored_its_tuning(front_end, key, daemons):

@@ -21,7 +21,7 @@ from gradsum.scheduler.coordinator.members.outbox import Outbox
 from gradsum.scheduler.links.link_report import LinkReport
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.tuning.slice_controller import SliceController
-from gradsum.scheduler.tuning.tune_record import fingerprint
+from gradsum.scheduler.tuning.tune_record import digest_tensors, fingerprint
 
 
 class AutoReplan:
@@ -45,7 +45,10 @@ class AutoReplan:
         self._outbox = outbox
         self._slices = SliceController()
         self._report_links = report_links
-        self._probed_epoch, self._probed_rate = -1, 0.0
+        self._probed_epoch = -1
+        self._probed_rate = 0.0
+        self._digest = b""
+        self._digested = 0  # the entries of the table that ``_digest`` covers
 
     def advance(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
         """Request any worthwhile plan change. ``workers`` are those that are still training."""
@@ -118,7 +121,10 @@ class AutoReplan:
         if took is None:
             return
         measured = self._members.one_machine or all(speaker.send_rate for speaker in senders)
-        name = fingerprint(self._table.digest, len(senders), len(plan.servers))
+        if self._digested != len(self._table):
+            self._digested = len(self._table)
+            self._digest = digest_tensors(self._table)
+        name = fingerprint(self._digest, len(senders), len(plan.servers))
         ready = measured or not self._config.auto_slices
         change = tuning.propose(took, now, name, ready=ready)
         if change is not None:

@@ -44,7 +44,7 @@ VARIANTS = {"device": {"SIM_DEVICE": "cuda"}, "trainer": {"HF_HUB_OFFLINE": None
 OWN_SITE = str(Path(__file__).with_name("site"))
 SITES = {
     OWN_SITE: (),
-    str(ROOT / "deploy/launch/startup"): (),
+    str(ROOT / "deploy/service/startup"): (),
     str(ROOT / "tests/device/cluster/site"): (),
     str(ROOT / "tests/device/site"): ("device",),
 }
