@@ -77,7 +77,8 @@ def test_scaled_rows_share_processes_and_slow_the_link_only_for_timed_rounds(job
     monkeypatch.setattr("benchmarks.harness.series.Lab", lambda *_: lab)
     jobs.traits = Traits(warmup_rounds=3, repeats_nccl=True)
     jobs.read_results = list
-    (results,) = measure_rows([find_row("scale-4x40-ddp"), find_row("scale-8x25-ddp")], Options())
+    rows = [find_row("scale-4x40-ddp"), find_row("scale-8x25-ddp")]
+    (results,) = measure_rows(rows, Options(runs=1))
     assert jobs.started == [("gradsum", 2), ("nccl", 2)]
     assert rates == 2 * [16, 1000, 10, 1000]
     assert [result["seconds"] for result in results] == 2 * [{"gradsum": 5, "NCCL": 5}]

@@ -91,7 +91,7 @@ def _require_splits(tensor: torch.Tensor, splits: Any, ranks: int, label: str) -
                 hint="pass splits=",
             )
         return [len(tensor) // ranks] * ranks
-    given = torch.as_tensor(splits)
+    given = torch.as_tensor(splits, device="cpu")
     counts: list[int] = given.flatten().tolist()
     if given.is_floating_point() or len(counts) != ranks or min(counts) < 0:
         raise InvalidArgument(f"{label}: splits={counts} must be {ranks} non-negative integers")
