@@ -1128,7 +1128,7 @@ PLOTTED_HEADLINES: Final = (
 """The rows of the plot by link rate: two measured jobs on three links, and two modeled on four."""
 
 HEADLINES: Final = (*PLOTTED_HEADLINES, "real-2+0-5g", "real-2+0-10g")
-"""The rows of docs/performance.md. Each figure is the median of three runs."""
+"""The rows of docs/performance.md. Each is run three times, and its median counts."""
 
 
 def _list_rows() -> Iterator[Row]:
@@ -1170,7 +1170,7 @@ LABELS: Final = {
     "scale-8x100-zero3": "ZeRO-3, 100 Gbit/s",
     "scale-8x100-zero2": "ZeRO-2, 100 Gbit/s",
     "zero2-nccl-8x100": "ZeRO-2 with `--compare`, 100 Gbit/s",
-    "amp-4+4": "BytePS: DDP with autocast's gradients, 4 + 4, 200 Mbit/s, keys",
+    "ddp-4+4-200m-c10": "BytePS: DDP in plain float32, 4 + 4, 200 Mbit/s, keys",
     "vgg-fifo": "ByteScheduler: VGG-16's shape, 4 + 4, 200 Mbit/s, keys",
     "herring": "Herring: a sum of 16 MB, 2 machines of 4 ranks, 50 Mbit/s",
     "links-4-gloo": "Parallax: a hosted table, 4 machines, 200 Mbit/s, keys",
