@@ -277,10 +277,7 @@ def test_the_summary_fits_five_minutes_and_one_command_selects_its_rows():
 
 def test_each_row_stands_once():
     text = "".join(page.read_text("utf-8") for page in manual.PAGES)
-    shown = re.findall(r"\| `(\S+)` \|", text)
-    assert {name: shown.count(name) for name in manual.list_cited_rows()} == dict.fromkeys(
-        manual.list_cited_rows(), 1
-    )
+    assert [name for name in manual.list_cited_rows() if text.count(f"| `{name}` |") != 1] == []
 
 
 def test_the_headlines_were_measured_on_one_host_with_the_last_release(published):
