@@ -21,11 +21,12 @@ optimizer.step()
 model.bias.data += gradsum.rank()
 # The verdict must come after the last call, which would otherwise raise it on a slow rank.
 session, held = default.get().session, []
+report = session.report_fingerprints
 session.report_fingerprints = held.append
 optimizer.zero_grad()
 model(torch.ones(2)).sum().backward()
 optimizer.step()
-del session.report_fingerprints
+session.report_fingerprints = report
 assert held
 for message in held:
     session.report_fingerprints(message)

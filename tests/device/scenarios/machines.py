@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
@@ -101,9 +102,10 @@ def drop_in_groups(run):
     with (
         pair_ranks(run),
         mock.patch.object(job_start, "identify_place", lambda: bytes([run.rank // 2])),
-        mock.patch.object(session, "settings", replace(session.settings, drop_in=True)),
+        pytest.MonkeyPatch.context() as patch,
         mock.patch.object(c10d, "_new_process_group_helper", create),
     ):
+        patch.setattr(session, "settings", replace(session.settings, drop_in=True))
         run.init_process_group("nccl" if run.device.type == "cuda" else "gloo")
         for ranks, is_local in (([[0, 1], [2, 3]], True), ([[0, 2], [1, 3]], False)):
             group, _ = dist.new_subgroups_by_enumeration(ranks)

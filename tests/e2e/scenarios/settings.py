@@ -159,11 +159,12 @@ def check_job(stage, kind, settings, number):
         stack.callback(dist.destroy_process_group)
         shares = spy_on(stack, Tracked, "_open_shared")
         compares = spy_on(stack, DriftCheck, "__init__")
-        registers = spy_on(stack, type(stage.session), "register")
+        registers = mock.Mock(wraps=stage.session.register)
+        stack.enter_context(mock.patch.object(stage.session, "register", registers))
         assert gradsum.push_pull(torch.tensor(math.inf), name="metric").isinf()
         model, step = set_up(kind, stack)
         step(1.0), step(1.0), gradsum.flush()
-        specs = [spec for call in registers.call_args_list for spec in call.args[1]]
+        specs = [spec for call in registers.call_args_list for spec in call.args[0]]
         acts = {
             "compression": any(spec.wire == "bfloat16" for spec in specs),
             "drift": compares.called,
