@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gradsum import former_names as _former_names
 from gradsum.system import paths as _paths  # noqa: F401  (records the start directory)
 
-__version__: Final = "0.9.0"
+__version__: Final = "0.10.0"
 _former_names.install()
 
 if TYPE_CHECKING:
