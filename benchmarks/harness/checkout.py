@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -26,11 +27,19 @@ def check_out(commit: str) -> Iterator[Path]:
         try:
             files = subprocess.check_output(["git", "archive", commit], cwd=ROOT, timeout=WITHIN)
             subprocess.run(["tar", "-x", "-C", folder], input=files, timeout=WITHIN, check=True)
+            _free_thread_attribute(Path(folder, "worker/network/io_thread.py"))
             if Path(folder, "setup.py").exists():
                 _build_extension(Path(folder))
         except (OSError, subprocess.SubprocessError) as error:
             raise Failed(f"--before {commit}: {error}") from None
         yield Path(folder)
+
+
+def _free_thread_attribute(module: Path) -> None:
+    """Let the workers of 0.9.0 start. Their thread has an attribute that Python 3.14 uses too."""
+    if module.exists():
+        source = module.read_text("utf-8")
+        module.write_text(re.sub(r"self\._context\b", "self._zmq_context", source), "utf-8")
 
 
 def _build_extension(tree: Path) -> None:
