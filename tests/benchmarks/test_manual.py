@@ -280,15 +280,18 @@ def test_each_row_stands_once():
     assert [name for name in manual.list_cited_rows() if text.count(f"| `{name}` |") != 1] == []
 
 
-def test_the_headlines_were_measured_on_one_host_with_the_last_release(published):
-    rows = [row for row in published["rows"] if row["name"] in HEADLINES]
-    machines = [row.get("run", published)["machine"] for row in rows]
+def test_all_rows_were_measured_on_one_host_with_the_last_release(published):
+    firsts = [row.get("run", published) for row in published["rows"]]
+    machines = [run["machine"] for first in firsts for run in (first, *first.get("resumed", ()))]
     assert len({(each["processor"], each["kernel"], each["memory"]) for each in machines}) == 1
     assert {each["gradsum"] for each in machines} == {gradsum.__version__}
 
 
-def test_a_run_of_a_headline_has_three_jobs():
-    assert {find_row(name).runs for name in HEADLINES} == {3}
+def test_each_headline_is_the_median_of_three_jobs(published):
+    rows = {row["name"]: row for row in published["rows"]}
+    for name in HEADLINES:
+        _, median, _ = sorted(rows[name]["figures"])
+        assert rows[name]["figure"] == median
 
 
 @pytest.mark.parametrize(
