@@ -16,7 +16,7 @@ from gradsum.config import load
 from gradsum.deploy.cli import arguments
 from gradsum.deploy.plan.estimator import collective_times
 from gradsum.deploy.plan.estimator.collective_times import STRATEGIES
-from gradsum.deploy.plan.estimator.step_times import list_zero2_steps
+from gradsum.deploy.plan.estimator.step_times import list_zero2_steps, time_one_machine
 from tests.benchmarks.known_rows import KNOWN_ROWS
 from tests.deploy.plans import build_parsers_once as build_parsers_once
 from tests.deploy.plans import plan, print_plan, read_refusal
@@ -52,7 +52,10 @@ def describe_row(row, *, knows_rates=True):
         words += f" --bus {machine['bus']} --interconnect {local}"
         return f"{words} --compute-ms {machine['compute']}s"
     interconnect = "nvlink" if local > 64 else "pcie"
-    return f"{words} --interconnect {interconnect} --step-ms {machine['compute']}s"
+    # A user would time a step on one machine, which includes NCCL's calls within it.
+    inputs = plan(describe_row(row)).inputs
+    step = time_one_machine(inputs.machines, inputs.training, machine["compute"])
+    return f"{words} --interconnect {interconnect} --step-ms {step}s"
 
 
 def plan_row(row, **options):
