@@ -96,10 +96,8 @@ class EndWatch:
     def has_store(self) -> bool:
         """Return whether this process serves the store."""
         port = getattr(self._store, "port", None)
-        own = psutil.Process()
-        list_sockets = getattr(own, "net_connections", None) or own.connections  # of psutil 5
         try:
-            sockets = list_sockets("tcp")
+            sockets = psutil.Process().net_connections("tcp")
         except OSError, psutil.Error:  # a sandbox may hide them
             return False
         return any(it.status == psutil.CONN_LISTEN and it.laddr.port == port for it in sockets)
