@@ -62,7 +62,8 @@ def test_carried_calls_give_the_weights_of_stock_fsdp(tmp_path, mode):
 
     for rank in run_ranks(tmp_path, mode):
         assert rank["nccl"] and rank["memory"] <= STAGING_BYTES
-        assert (rank["memory"] > 0) == (GPUS > 1)  # a rank without neighbors needs no scratch
+        # A rank without neighbors needs scratch only for a reduce-scatter on the general path.
+        assert (rank["memory"] > 0) == (GPUS > 1 or mode == "gather")
         for policy, tolerance in TOLERANCES.items():
             assert rank[policy]["has_equal_bits"] or mode == "all"
             assert rank[policy]["error"] <= tolerance
