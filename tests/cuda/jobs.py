@@ -42,6 +42,7 @@ class Job(Cluster):
             "FAKE_GPUS": str(gpus),
             "MBIT": str(mbit),
             "HF_HUB_OFFLINE": "1",
+            "USE_HUB_KERNELS": "NO",  # transformers would fetch kernels for a real GPU
             "GRADSUM_LEASE": "120",  # the ranks share few cores
         }
         variables = usual | (variables or {})
