@@ -54,7 +54,8 @@ def _charge_all_to_alls(resources: Resources) -> None:
 
     wrap_calls(Routes, "all_to_all", run_call)
     wrap_calls(Payload, "read", read_batch)
-    precede_calls(Payload, "write", charge_batch)
+    for kind in Payload, *Payload.__subclasses__():  # each writes without calling another
+        precede_calls(kind, "write", charge_batch)
 
 
 def _charge_sends(resources: Resources) -> None:
