@@ -37,6 +37,12 @@ def wait_for_steps(team, name, launchers):
     team.wait_for_training(name, launchers)
 
 
+def are_servers_back(team):
+    """Return whether each server has sent a heartbeat, whose counters the journal lacks."""
+    servers = team.read_status("--job", "a")["servers"]
+    return bool(servers) and all(server["info"] for server in servers)
+
+
 @pytest.mark.parametrize(
     ("coordinator", "servers", "job", "jobs"),
     [
@@ -61,6 +67,8 @@ def test_jobs_survive_restarts_of_a_service(tmp_path, releases, coordinator, ser
         team.coordinator.kill()
         team.coordinator.wait()
         team.start_coordinator(*options, bind=team.address, **releases[coordinator])
+        # Steps need no coordinator, but a server can only drain once it has reached the new one.
+        until(lambda: are_servers_back(team), START, "the servers reconnect")
         wait_for_steps(team, "a", first)
         assert daemons[0].stop(LIMIT) == 0
         wait_for_steps(team, "a", first)
