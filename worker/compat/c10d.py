@@ -28,6 +28,17 @@ WORK_QUERIES: Final = tuple(
 )
 """The members of a Work that describe its call."""
 
+_HOOK_NAMES: Final = {
+    "all_gather_single": "ALLGATHER_BASE",
+    "all_gather_single_coalesced": "ALLGATHER_INTO_TENSOR_COALESCED",
+    "all_to_all_single": "ALLTOALL_BASE",
+    "gather_into_tensor": "GATHER",
+    "gather_single": "GATHER",
+    "reduce_scatter_single": "REDUCE_SCATTER_BASE",
+    "reduce_scatter_single_coalesced": "REDUCE_SCATTER_TENSOR_COALESCED",
+}
+"""The methods that hooks do not know by their own names."""
+
 FLAT_COLLECTIVES: Final = ("_allgather_base", "_reduce_scatter_base")
 get_all_gather, get_reduce_scatter = map(attrgetter, FLAT_COLLECTIVES)
 get_default_store = resolve_private(lambda: distributed_c10d._get_default_store)
@@ -111,8 +122,9 @@ def create_unregistered_group(
     return cast(ProcessGroup, group)
 
 
-def find_hook_operation(name: str) -> Any:
-    """Return the value by which the hooks of a process group know an operation."""
+def find_hook_operation(method: str) -> Any:
+    """Return the value by which the hooks of a process group know one of its methods."""
+    name = _HOOK_NAMES.get(method, method.lstrip("_").upper())
     return getattr(torch._C._distributed_c10d.HookOpName, name)  # noqa: TID251
 
 

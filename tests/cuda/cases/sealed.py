@@ -126,6 +126,8 @@ def hooks():
     dist.scatter(_own(), None if RANK else [_own() for _ in range(SIZE)])
     dist.all_to_all_single(_own(SIZE), _own(SIZE))
     dist.all_gather([_own() for _ in range(SIZE)], _own())
+    dist.all_gather_into_tensor(_own(4 * SIZE), _own())
+    dist.reduce_scatter_tensor(_own(), _own(4 * SIZE))
     (dist.send if RANK < FAR else dist.recv)(_own(), FAR)
     world.unregister_pre_hook(7)
     return seen

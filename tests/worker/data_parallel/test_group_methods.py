@@ -12,8 +12,10 @@ from torch.distributed import HashStore, ProcessGroup
 
 import gradsum.torch
 from gradsum.errors import PeerLost, UsageError
+from gradsum.worker.compat.c10d import find_hook_operation
 from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.open_calls import OpenCall
+from gradsum.worker.data_parallel.backend.sealed.requests import READERS
 from gradsum.worker.data_parallel.backend.work import CarriedWork, ChainedWork, HostWork
 from tests.support.process_groups import KEPT, process_group
 
@@ -173,3 +175,41 @@ def test_calls_overlap_exactly_if_they_share_an_element():
     for _ in range(500):
         (first, first_elements), (second, second_elements) = draw(), draw()
         assert bool(first.select_overlapping([second])) == bool(first_elements & second_elements)
+
+
+def one():
+    return torch.ones(4)
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("allreduce", ([one()],)),
+        ("allreduce_coalesced", ([one()],)),
+        ("allgather", ([[one()]], [one()])),
+        ("all_gather_single", (one(), one())),
+        ("allgather_coalesced", ([[one()]], [one()])),
+        ("all_gather_single_coalesced", ([one()], [one()])),
+        ("reduce_scatter_single", (one(), one())),
+        ("reduce_scatter_single_coalesced", ([one()], [one()])),
+        ("all_to_all_single", (one(), one(), [], [])),
+    ],
+)
+def test_hooks_know_a_method_by_the_name_that_gloo_gives_it(method, arguments):
+    names = []
+    with process_group("gloo", HashStore(), 0, 1):
+        group = dist.group.WORLD
+        group.register_pre_hook(1, lambda call: names.append(call.name))
+        getattr(group, method)(*arguments).wait()
+    assert names == [find_hook_operation(method)]
+
+
+def test_hooks_know_every_method_that_gradsum_can_run():
+    assert all(find_hook_operation(method).name != "UNKNOWN" for method in READERS)
+
+
+def test_a_coalesced_sum_on_the_servers_has_its_own_name(world):
+    names = []
+    world.register_pre_hook(1, lambda call: names.append(call.name.name))
+    world.allreduce_coalesced([one(), one()]).wait()
+    assert names == ["ALLREDUCE_COALESCED"]

@@ -107,7 +107,7 @@ class GroupBase(ProcessGroup):
 
     def run_with_hooks(
         self,
-        operation: str,
+        method: str,
         inputs: list[torch.Tensor],
         outputs: list[torch.Tensor],
         start: Callable[[], Any],
@@ -118,7 +118,7 @@ class GroupBase(ProcessGroup):
         """Start a call that neither Gloo nor NCCL runs, between the group's hooks."""
         if not self._pre_hooks and not self._post_hooks:
             return start()
-        name = find_hook_operation(operation)
+        name = find_hook_operation(method)
         both = {"name": name, "async_op": is_async, "op_id": next(self._hook_ids)}
         tensors = {"input_tensors": inputs, "output_tensors": outputs}
         for hook in list(self._pre_hooks.values()):

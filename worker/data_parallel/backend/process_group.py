@@ -176,6 +176,7 @@ class _Request(NamedTuple):
     timeout: timedelta | None
     is_async: bool
     after_division: list[Callable[[], None]] | None = None
+    method: str = "allreduce"
 
 
 def _read_all_reduce(
@@ -234,7 +235,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         if shards and is_shard_call and (carried := shards.choose_call(name, args, kwargs)):
             if self._shard_routes is not None and self._shard_routes.is_diverted(carried):
                 return self._divert(self._shard_routes, carried)
-            return self._carry(shards, carried)
+            return self._carry(shards, carried, name)
         call = self._open_call(name, arguments)
         start = partial(getattr(self, route), call, name)
         if name in TRANSFERS and sealed is not None:
@@ -245,7 +246,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
         if sealed is not None:
             request = self._read_request(sealed, name, list_arguments(args, kwargs), tensors)
             self._order.begin_call(call, tensors)
-            return self._order.add_call(call, sealed.start_call(self, call, request))
+            return self._order.add_call(call, sealed.start_call(self, call, request, name))
         self._order.begin_call(call, [args, kwargs], is_nccl=self.has_nccl)
         work = _call(start, name, args, kwargs)
         self._follow_nccl(call, work)
@@ -501,7 +502,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._inspect_gradients(tensors)
         traffic.count_all_reduce(tensors)
         self._order.begin_call(call, tensors)
-        request = _Request(opts.reduceOp, opts.timeout, getattr(opts, "asyncOp", True))
+        request = _Request(
+            opts.reduceOp, opts.timeout, getattr(opts, "asyncOp", True), method=method
+        )
         if (work := self._start_sums(call, tensors, request, None)) is not None:
             if self.parts.models is not None:
                 self.parts.models.explain_call(
@@ -612,7 +615,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             forward = partial(self._forward, call)
             return start_adapted_sum(forward, self.size(), call.uses_gloo, tensors, average)
         start = partial(self._push_sums, sums, call, tensors, request, caller)
-        return self.run_with_hooks("ALLREDUCE", tensors, [], start, is_async=request.is_async)
+        return self.run_with_hooks(request.method, tensors, [], start, is_async=request.is_async)
 
     @profiled("gradsum::all_reduce")
     def _push_sums(
@@ -696,7 +699,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """Forward an all-reduce. Gloo gets the sparse and bitwise ones, which NCCL rejects."""
         if self._seals_sum(call) and (sealed := self._find_sealed(tensors)) is not None:
             request = self._read_request(sealed, method, list_arguments(args, kwargs), tensors)
-            return sealed.start_call(self, call, request)
+            return sealed.start_call(self, call, request, method)
         start = partial(self._forward, call, method)
         is_rejected = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
         if is_rejected and method == "allreduce":
@@ -783,7 +786,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     # -- other collectives ---------------------------------------------------------------------
 
-    def _carry(self, shards: ShardedCalls, call: Call) -> Any:
+    def _carry(self, shards: ShardedCalls, call: Call, method: str) -> Any:
         """Start an all-gather or reduce-scatter on the exchange."""
         if call.op:
             self._inspect_gradients([tensor for pair in call.pairs for tensor in pair.full])
@@ -801,10 +804,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         )
         if self.parts.sampler is not None:
             start = partial(self._sample_shards, self.parts.sampler, call, start)
-        operation = "REDUCE_SCATTER" if call.op else "ALLGATHER"
-        work = self.run_with_hooks(
-            operation, call.inputs, call.outputs, start, is_async=call.is_async
-        )
+        work = self.run_with_hooks(method, call.inputs, call.outputs, start, is_async=call.is_async)
         if isinstance(work, CarriedWork) and call.device.type == "cpu":
             work.create_script_future = self._callbacks.create_future
         if self._sealed is None and self._calls.batch is None:  # or no later call needs NCCL

@@ -51,7 +51,7 @@ class Request(NamedTuple):
     """A collective whose arguments have been checked.
 
     Attributes:
-        operation: The name by which torch's hooks know it.
+        operation: Its kind, which is the same for all variants of a collective.
         what: Its description, which must be equal on all ranks.
         run: Runs it on aliases of the tensors, which autograd does not see being written.
         outputs: Empty if it writes to its inputs, as in torch's hooks.

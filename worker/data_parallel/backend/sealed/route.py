@@ -85,7 +85,7 @@ class SealedRoute:
             traffic.count_forwarded(method, (request.inputs, request.outputs), is_sealed=True)
         return request
 
-    def start_call(self, group: GroupBase, call: OpenCall, request: Request) -> Any:
+    def start_call(self, group: GroupBase, call: OpenCall, request: Request, method: str) -> Any:
         """Start a collective. In a batch, one on GPUs runs after NCCL's launch."""
         batch = self._calls.batch
         # An order does not track the calls within a batch, or those of DDP and FSDP2.
@@ -94,7 +94,7 @@ class SealedRoute:
         if batch is not None and not call.uses_gloo:
             start = partial(_defer_call, batch, start)
         work = group.run_with_hooks(
-            request.operation,
+            method,
             request.inputs,
             request.outputs,
             start,
@@ -164,8 +164,8 @@ class SealedRoute:
         peer = -1 if name == "recv_anysource" else values[1]
         start = partial(self._start_transfer, call, name, values)
         if name == "send":
-            return group.run_with_hooks("SEND", tensors, [], start, is_async=True, root=peer)
-        return group.run_with_hooks("RECV", [], tensors, start, is_async=True, root=peer)
+            return group.run_with_hooks("send", tensors, [], start, is_async=True, root=peer)
+        return group.run_with_hooks("recv", [], tensors, start, is_async=True, root=peer)
 
     def _start_transfer(self, call: OpenCall, name: str, values: list[Any]) -> Any:
         tensors, *member, tag = values
