@@ -6,8 +6,12 @@ import torch
 
 from tests.cuda.cases.common import DEVICE
 
-# megatron-core reads this name without using it, and torch 2.16 no longer has it.
-with mock.patch("torch.jit.script", lambda function: function, create=True):
+with (
+    # megatron-core reads this name without using it, and torch 2.16 no longer has it.
+    mock.patch("torch.jit.script", lambda function: function, create=True),
+    # It replaces this function with one that cannot unpickle tensors, which other cases need.
+    mock.patch("torch.storage._load_from_bytes"),
+):
     from megatron.core import parallel_state
     from megatron.core.distributed import (
         DistributedDataParallel,
