@@ -36,4 +36,5 @@ def test_zero_sends_one_copy_to_the_host_with_local_group(tmp_path):
     for case in cases:
         for rank in job.read(case):
             assert rank["error"] < 1e-5, case
-            assert rank["copies"] == pytest.approx(1, abs=0.05), case
+            # One copy of the gradients, and this machine's half of the weights for their gather.
+            assert rank["copies"] == pytest.approx(1.5, abs=0.05), case
