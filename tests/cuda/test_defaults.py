@@ -10,7 +10,6 @@ from tests.cuda import jobs
 pytestmark = pytest.mark.long
 
 UNEQUAL = ["training.ddp", "training.fsdp2", "training.fsdp1", "nonblocking.uneven_training"]
-FRAMEWORKS = ["zero.stage2", "zero.stage3", "trainer.fsdp2_bf16"]
 
 
 @pytest.fixture(scope="module")
@@ -30,13 +29,3 @@ def test_unequal_machines(unequal_stock, tmp_path, launcher):
     else:
         assert jobs.measure_nccl_share(unequal_stock, ours, "training.fsdp2") > 0.9
         assert "all_gather stays with Gloo or NCCL, because" in ours.log
-
-
-def test_frameworks_without_keys(tmp_path):
-    """test_frameworks.py has keys."""
-    stock = jobs.run_job(tmp_path / "torchrun", "torchrun", FRAMEWORKS)
-    ours = jobs.run_job(tmp_path / "gradsum", "keyless", FRAMEWORKS)
-    for case in FRAMEWORKS:
-        jobs.assert_same_values(stock, ours, case)
-        assert jobs.measure_nccl_share(stock, ours, case) < 0.5
-    jobs.assert_success(ours)

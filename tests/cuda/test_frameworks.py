@@ -7,6 +7,7 @@ from tests.cuda import jobs
 pytestmark = pytest.mark.long
 
 CASES = jobs.list_cases("trainer", "lightning", "zero", "megatron")
+KEYLESS = ["zero.stage2", "zero.stage3", "trainer.fsdp2_bf16"]
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -38,3 +39,12 @@ def test_zero_sends_one_copy_to_the_host_with_local_group(tmp_path):
             assert rank["error"] < 1e-5, case
             # One copy of the gradients, and this machine's half of the weights for their gather.
             assert rank["copies"] == pytest.approx(1.5, abs=0.05), case
+
+
+def test_frameworks_without_keys(tmp_path):
+    stock = jobs.run_job(tmp_path / "torchrun", "torchrun", KEYLESS)
+    ours = jobs.run_job(tmp_path / "gradsum", "keyless", KEYLESS)
+    for case in KEYLESS:
+        jobs.assert_same_values(stock, ours, case)
+        assert jobs.measure_nccl_share(stock, ours, case) < 0.5
+    jobs.assert_success(ours)
