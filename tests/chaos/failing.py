@@ -52,7 +52,7 @@ POINTS: Final = {
         "worker", "worker.network.coordinator_handler", "CoordinatorHandler._adopt", at="fence"
     ),
     "fence": Point("worker", "worker.protocol.fence", "FenceProgress.next_message", at="fence"),
-    "register": Point("worker", "worker.session.sums", "Sums.register", at="new"),
+    "register": Point("worker", "worker.session.requests", "Requests.call", at="new"),
     "broadcast": Point(
         "worker", "worker.protocol.receiver", "Receiver._complete_broadcast", at="root"
     ),
