@@ -7,7 +7,7 @@ import torch
 from tests.cuda.cases.common import DEVICE
 
 with (
-    # megatron-core reads this name without using it, and torch 2.16 no longer has it.
+    # megatron-core reads this name without using it, and torch 2.16 lacks it.
     mock.patch("torch.jit.script", lambda function: function, create=True),
     # It replaces this function with one that cannot unpickle tensors, which other cases need.
     mock.patch("torch.storage._load_from_bytes"),
