@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import logging
 import os
@@ -174,11 +173,13 @@ def unused_address() -> Iterator[str]:
 @pytest.fixture
 def no_leaks() -> Iterator[None]:
     """Opt in: the test must end with the threads and descriptors that it began with."""
-    gc.collect()
+    from gradsum.system.garbage import collect_garbage
+
+    collect_garbage()
     threads, files = set(threading.enumerate()), list_open_files()
 
     def left() -> list[str]:
-        gc.collect()
+        collect_garbage()
         names = [t.name for t in threading.enumerate() if t not in threads]
         return names + [where for fd, where in list_open_files().items() if files.get(fd) != where]
 

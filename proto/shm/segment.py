@@ -136,11 +136,13 @@ class Arena:
 
         Return None if the arena's limit is reached or the system is out of memory.
         """
-        if nbytes <= 0 or self._closed or os.getpid() != self._process:
+        if nbytes <= 0 or os.getpid() != self._process:
             return None
         step = max(PAGE, (1 << nbytes.bit_length()) // 8)  # four between two powers of two
         size = -(-nbytes // step) * step
         with self._lock:
+            if self._closed:
+                return None
             free = self._free.get(size)
             found = free.pop().position if free else self._cut(size)
             if found is None:
@@ -229,9 +231,14 @@ class Arena:
         return None if block is None else self.place(block)
 
     def close(self) -> None:
-        """Stop allocating. Memory in use stays readable in this process until it is released."""
-        if self._closed:
-            return
-        self._closed = True
-        for segment in self._segments:
-            segment.close()
+        """Stop allocating, and unmap each segment as soon as none of its blocks is in use.
+
+        The arena's owner may be part of a cycle, and so outlive this call until a collection.
+        """
+        with self._lock:
+            self._closed = True
+            for segment in self._segments:
+                segment.close()
+            self._segments = []
+            self._free = {}
+            self._leases = {}

@@ -197,6 +197,19 @@ def count_mappings(place: MemoryRef) -> int:
     return sum("memfd:" in line and line.split()[4] == str(place.inode) for line in lines)
 
 
+def test_a_closed_arena_unmaps_each_segment_with_its_last_block() -> None:
+    arena = Arena(1 << 20, SEGMENT)
+    kept, freed = block(arena, SEGMENT), block(arena, SEGMENT)
+    places = [place_of(arena, kept), place_of(arena, freed)]
+    kept[:] = 7
+    del freed
+    arena.close()
+    assert list(map(count_mappings, places)) == [1, 0]
+    assert (kept == 7).all()
+    del kept
+    assert list(map(count_mappings, places)) == [0, 0]
+
+
 def test_a_segment_that_is_no_longer_used_is_released_by_owner_and_reader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -1,7 +1,6 @@
 """Less common uses of DDP and HSDP on machines of GPUs, compared with one process on the CPU."""
 
 import copy
-import gc
 import os
 import signal
 import time
@@ -18,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import gradsum
+from gradsum.system.garbage import collect_garbage
 from gradsum.worker.calls.backward_calls import backward_calls
 from gradsum.worker.compat.autograd import call_after_backward
 from gradsum.worker.session.global_session import default
@@ -214,7 +214,7 @@ def a_barrier_after_a_failed_pass():
 def models_that_come_and_go():
     used = set()
     for _ in range(3):
-        gc.collect()
+        collect_garbage()
         check(Blocks(), attached)
         used.add(nccl.launches[-1].group)
     assert len(used) == 1, used
@@ -292,7 +292,7 @@ def unusual(place, last):
         print(case, flush=True)
         case()
         assert not simulator.faults, (case, dict(simulator.faults))
-        gc.collect()
+        collect_garbage()
     return {"cases": len(cases) + 1}
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import gc
 import itertools
 import math
 import weakref
@@ -19,6 +18,7 @@ import gradsum
 import gradsum.horovod as hvd
 import gradsum.torch
 from gradsum.errors import MismatchError
+from gradsum.system.garbage import collect_garbage
 from gradsum.worker.tensors import checksums
 from tests.e2e.stage import scenario
 from tests.support.polling import until
@@ -126,7 +126,7 @@ def drift_in_the_last_step_is_found_although_the_model_is_freed(stage):
             weight = weakref.ref(model.body.weight)
             del model, forward, optimizer
             if weight() is not None:
-                gc.collect()
+                collect_garbage()
             assert backend or weight() is None
 
 
@@ -146,7 +146,7 @@ def experts_of_a_freed_model_are_compared_only_with_their_replicas(stage):
             cycle = [model, forward, optimizer]
             cycle.append(cycle)  # the collector clears weak references before it runs finalizers
             del model, forward, optimizer, cycle
-            gc.collect()
+            collect_garbage()
 
 
 @scenario()
@@ -390,7 +390,7 @@ def rounding_of_unlike_processors_is_no_drift(stage):
                 train(stage, forward, [optimizer], 1)
                 model.body.weight.data.mul_(1 + 2**-23 * stage.rank)
             del model, forward, optimizer
-            gc.collect()
+            collect_garbage()
 
 
 @scenario(limit=60.0)

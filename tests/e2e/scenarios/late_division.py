@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import gc
 import math
 import pickle
 import weakref
@@ -20,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 import gradsum.torch
 from gradsum.errors import GradsumError
+from gradsum.system.garbage import collect_garbage
 from gradsum.worker.data_parallel.backend import same_scales
 from tests.e2e.scenarios.backend import group
 from tests.e2e.stage import Stage, close, equal, scenario
@@ -93,7 +93,7 @@ def divide_last_rounds_once_with_the_options_of_ddp(stage: Stage) -> None:
         equal(model.process_group.size(), 3)
         reference = weakref.ref(model)
         del model
-        gc.collect()
+        collect_garbage()
         assert reference() is None
 
 

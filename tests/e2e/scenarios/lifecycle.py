@@ -16,6 +16,7 @@ from torch import nn
 
 import gradsum
 from gradsum.errors import Refused, UsageError
+from gradsum.system.garbage import collect_garbage
 from tests.e2e.models import mlp, parameter, push, seeded, sgd, square_loss, train, wrapped
 from tests.e2e.scenarios.api_semantics import raises
 from tests.e2e.stage import PATIENCE, Stage, close, equal, scenario, within
@@ -84,11 +85,11 @@ def results_belong_to_the_caller(stage: Stage) -> None:
         given = torch.ones(50_000)
         for _ in range(150):  # until the allocator has what it needs
             gradsum.push_pull(given, name="memory")
-        gc.collect()
+        collect_garbage()
         before = psutil.Process().memory_info().rss
         for _ in range(300):
             gradsum.push_pull(given, name="memory")
-        gc.collect()
+        collect_garbage()
         grown = psutil.Process().memory_info().rss - before
         assert grown < 25e6, f"memory grew by {grown / 1e6:.0f} MB in 300 pulls of 200 KB"
         stage.again()
@@ -108,19 +109,22 @@ def init_and_shutdown_again_and_again(stage: Stage) -> None:
         return len(os.listdir("/proc/self/fd"))
 
     files = threads = 0
-    for cycle in range(25):
-        start = time.monotonic()
-        given = torch.tensor([float(cycle + stage.rank)])
-        total = gradsum.push_pull(given, average=False, name="x")
-        equal(total.item(), sum(float(cycle + r) for r in range(stage.size)))
-        stage.again()
-        seconds = time.monotonic() - start
-        assert seconds < 2.0, f"cycle {cycle} took {seconds:.2f} s"
-        if cycle == 10:
-            gc.collect()
-            files, threads = count_files(), threading.active_count()
-    gc.collect()
-    assert count_files() - files <= 5
+    gc.disable()  # shutdown() itself must release the files and the shared memory
+    try:
+        for cycle in range(25):
+            start = time.monotonic()
+            given = torch.tensor([float(cycle + stage.rank)])
+            total = gradsum.push_pull(given, average=False, name="x")
+            equal(total.item(), sum(float(cycle + r) for r in range(stage.size)))
+            stage.again()
+            seconds = time.monotonic() - start
+            assert seconds < 2.0, f"cycle {cycle} took {seconds:.2f} s"
+            if cycle == 10:
+                files, threads = count_files(), threading.active_count()
+        leaked = count_files() - files
+    finally:
+        gc.enable()
+    assert leaked <= 5, f"{leaked} more files are open than 14 jobs earlier"
     assert threading.active_count() - threads <= 5
     gradsum.shutdown()
     gradsum.shutdown()

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import gc
 import math
 import re
 import time
@@ -17,6 +16,7 @@ from torch.utils.data import DistributedSampler
 import gradsum
 import gradsum.torch
 from gradsum.errors import MismatchError, NonFinite, UsageError
+from gradsum.system.garbage import collect_garbage
 from tests.e2e.stage import scenario
 from tests.support.polling import until
 
@@ -259,7 +259,7 @@ def certain_mistakes_between_nodes_fail_the_job(stage):
             script.sampler = OwnSampler(range(8))
             script.train(range(2), same=True)
         del script
-        gc.collect()
+        collect_garbage()
         with expect_error(stage, "same data.* identical gradients"):
             Script(stage, way).train(range(2), same=True, opaque=True)
     with expect_error(stage, "learning rates differ"):
