@@ -79,12 +79,8 @@ def check_in_pass(end):
     data.check_scatter()
 
 
-def check_wait(during=None):
-    def wait(work, data):
-        with during or contextlib.nullcontext():
-            work.wait()
-
-    check_in_pass(wait)
+def check_wait():
+    check_in_pass(lambda work, data: work.wait())
 
 
 def _poll(work, data):

@@ -52,9 +52,17 @@ def sharded_async(place, name):
 
 def sharded_unawaited(place):
     """Let ``wait`` return without making its stream wait for the upload."""
-    careless = mock.patch.object(async_checks.get_lanes(), "wait_event")
-    with contextlib.suppress(AssertionError):
-        async_checks.check_wait(careless)
+    lanes = async_checks.get_lanes()
+
+    def wait(work, data):
+        # If a poll saw the upload end, the later read would be safe without the wait.
+        with lanes.upload_stream():
+            held.enter_context(simulator.hold_stream())
+        with mock.patch.object(lanes, "wait_event"):
+            work.wait()
+
+    with contextlib.ExitStack() as held, contextlib.suppress(AssertionError):
+        async_checks.check_in_pass(wait)
     torch.cuda.synchronize()
     found = dict(simulator.faults)
     simulator.faults.clear()
