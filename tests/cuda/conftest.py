@@ -25,7 +25,9 @@ def cases(request):
     return jobs.select_cases(request, request.module.CASES)
 
 
-@pytest.fixture(scope="module", params=FLAGS)
+@pytest.fixture(
+    scope="module", params=["default", pytest.param("forwarded", marks=pytest.mark.long)]
+)
 def flags(request):
     return FLAGS[request.param]
 

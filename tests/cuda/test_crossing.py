@@ -7,6 +7,8 @@ import pytest
 from tests.cuda import jobs
 from tests.support.polling import until
 
+pytestmark = pytest.mark.long
+
 FLAGS = "--local group --nonblocking"
 SLICES = {"GRADSUM_SLICE_BYTES": "1024"}  # several for each shard
 ALL = [True] * 3
@@ -88,7 +90,6 @@ def test_the_job_ends_cleanly(job):
     jobs.assert_finalized(job)
 
 
-@pytest.mark.long
 def test_without_the_setting_step_waits_and_names_it(tmp_path):
     job = run(tmp_path, ["without_the_setting"], "--local group")
     for rank in job.read("crossing.without_the_setting"):
@@ -98,7 +99,6 @@ def test_without_the_setting_step_waits_and_names_it(tmp_path):
         assert "pass --nonblocking" in reason
 
 
-@pytest.mark.long
 def test_a_lost_neighbor_ends_the_job(tmp_path):
     job = run(tmp_path, ["lost_neighbor"])
     assert all(job.exit_codes), job.tail
@@ -108,14 +108,12 @@ def test_a_lost_neighbor_ends_the_job(tmp_path):
     assert "rank 1" in job.logs[1], job.tail
 
 
-@pytest.mark.long
 def test_flush_raises_if_a_neighbor_has_not_gathered(tmp_path):
     job = run(tmp_path, ["flush_without_a_neighbor"])
     record = json.loads((tmp_path / "crossing.flush_without_a_neighbor.0.json").read_text())
     assert record.get("value") == "raised", f"{record}{job.tail}"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("crosses", "01")
 def test_shutdown_raises_if_it_aborts_a_gather(tmp_path, crosses):
     job = run(tmp_path, ["shutdown_without_a_neighbor"], CROSSES=crosses)
@@ -123,7 +121,6 @@ def test_shutdown_raises_if_it_aborts_a_gather(tmp_path, crosses):
     assert "rank 0 has aborted the last sum on its GPU" in record["error"], job.tail
 
 
-@pytest.mark.long
 def test_a_lost_server_changes_nothing(tmp_path):
     with jobs.Job(tmp_path, variables={"GRADSUM_LEASE": "20", "GRADSUM_KEYS": "keys"}) as job:
         head = job.machines[0].address

@@ -1,5 +1,7 @@
 """DDP has torchrun's values where it divides last, and where only one rank has a hook."""
 
+import pytest
+
 from tests.cuda import jobs
 
 HOOKS = jobs.list_cases("hooks")
@@ -17,6 +19,7 @@ def test_three_machines(tmp_path):
     check_cases(tmp_path, CASES, machines=3, gpus=1)
 
 
+@pytest.mark.long
 def test_one_rank_has_a_hook_where_the_gpus_sum_first(tmp_path):
     cases = [case for case in HOOKS if case != "hooks.late_waiting_hook"]
     check_cases(tmp_path, cases, machines=2, gpus=2)

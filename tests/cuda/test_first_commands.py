@@ -48,6 +48,7 @@ def test_the_doctor_finds_a_missing_stream_wait(variables, gpus, wait):
     assert (statuses["all-gather"], statuses["reduce-scatter"]) == ("differs", "ok"), done.stdout
 
 
+@pytest.mark.long
 def test_the_gpu_tests_that_the_simulated_device_skips_pass(variables, tmp_path):
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     command += [f"--basetemp={tmp_path}/tests", f"{ROOT}/tests/gpu", "-k", "uses_nccl or graph"]

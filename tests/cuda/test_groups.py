@@ -118,6 +118,7 @@ def test_variants_end_cleanly(variants):
     assert ours <= stock, variants[1].tail  # torch itself does not finalize an aborted group
 
 
+@pytest.mark.long
 def test_an_abort_frees_the_ranks_of_all_machines(tmp_path):
     job = jobs.run_job(tmp_path, "gradsum", ["aborts.every_wait"], backend=None)
     assert all(job.read("aborts.every_wait"))

@@ -6,7 +6,10 @@ from tests.cuda import jobs
 
 CASES = jobs.list_cases("habits")
 
-pytestmark = pytest.mark.fresh  # the contexts of imports and the exit are under test too
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.fresh,  # the contexts of imports and the exit are under test too
+]
 
 
 @pytest.fixture(scope="module")

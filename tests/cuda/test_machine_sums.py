@@ -6,6 +6,8 @@ import pytest
 
 from tests.cuda import jobs
 
+pytestmark = pytest.mark.long
+
 OWN = ["horovod", "byteps_ddp"]
 GROUP = ["large_all_reduce", "uneven_data"]
 REMEDY = "start all launchers with --local group, or with GRADSUM_LOCAL=group"
@@ -52,7 +54,6 @@ def test_the_job_ends_cleanly(job):
     assert "without a sum on the GPUs" not in job.log
 
 
-@pytest.mark.long
 def test_each_use_of_the_relay_names_the_setting(tmp_path):
     job = run(tmp_path, [*OWN, "manual_sum", *GROUP, "error_feedback"])
     for name in *OWN, "manual_sum", "large_all_reduce":
@@ -69,7 +70,6 @@ def test_each_use_of_the_relay_names_the_setting(tmp_path):
         assert REMEDY in record["error"]
 
 
-@pytest.mark.long
 def test_the_setting_is_not_recommended_for_asynchronous_sums(tmp_path):
     job = jobs.run_job(tmp_path, "gradsum", ["machine_sums.asynchronous_sum"])
     (line,) = re.findall("gradients take the relay.*", job.log)

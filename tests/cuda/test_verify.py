@@ -6,6 +6,8 @@ import pytest
 
 from tests.cuda import jobs
 
+pytestmark = pytest.mark.long
+
 CASES = jobs.list_cases("verify")
 FLAGS = "--verify"
 SMALL_WINDOWS = {"GRADSUM_STAGING_BYTES": "1M"}

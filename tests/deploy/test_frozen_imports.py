@@ -132,7 +132,9 @@ def test_a_plugin_is_undisturbed(tmp_path, run, group):
     assert_undisturbed(tmp_path)
 
 
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])  # fork is refused
+@pytest.mark.parametrize(  # fork is refused
+    "method", [pytest.param("spawn", marks=pytest.mark.long), "forkserver"]
+)
 def test_a_script_under_run_path_is_undisturbed(tmp_path, run, method):
     script = USER_CODE
     if method == "forkserver":  # its processes end with os._exit

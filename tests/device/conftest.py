@@ -7,5 +7,6 @@ collect_ignore = [] if "tests.device.simulator" in sys.modules else ["units"]
 
 def pytest_itemcollected(item):
     """Let a module choose its long tests by a combination of parameters."""
-    if (is_long := getattr(item.module, "is_long", None)) and is_long(**item.callspec.params):
+    is_long = getattr(item.module, "is_long", None)
+    if is_long and hasattr(item, "callspec") and is_long(**item.callspec.params):
         item.add_marker("long")

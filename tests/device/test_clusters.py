@@ -24,6 +24,10 @@ HALVES = ("bfloat16", "views", "scaler", "mixed", "cast")
 SEEDS = 3
 
 
+def is_long(launcher=None, **_):
+    return launcher in ("nodes", "group")
+
+
 def list_practices(launcher, wrapper, gpus):
     """Return the ways to train. The job of 8 GPUs has all, and CI only those that fit its time."""
     if gpus == 8:
@@ -246,6 +250,7 @@ def check_captured_pass(job):
     assert len(warnings) == 1 and "do not use the servers" in warnings[0]
 
 
+@pytest.mark.long
 def test_a_capture_on_nodes_is_refused_by_name(get_job):
     for rank in get_job("nodes").read("captured-ddp"):
         assert "capture of a CUDA graph" in rank["error"]

@@ -23,7 +23,7 @@ def run_doctor(*words, **variables):
     return run(command, 450, **{"PYTHONPATH": SITE} | variables)
 
 
-@pytest.mark.parametrize("device_type", ["cuda", "npu"])
+@pytest.mark.parametrize("device_type", ["cuda", pytest.param("npu", marks=pytest.mark.long)])
 def test_all_checks_agree(device_type, tmp_path):
     (faults := tmp_path / "faults").touch()
     ignored = {"GRADSUM_KEYS": str(tmp_path / "missing"), "RANK": "5", "WORLD_SIZE": "8"}

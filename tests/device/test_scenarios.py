@@ -9,11 +9,19 @@ from tests.device.runners import create_runner, group_habit
 from tests.device.scenarios import collect
 
 STOCK = {each.name for each in collect(*"backend checkpoints copies ddp fsdp node_sums".split())}
-"""What stock DDP and FSDP2 use. The other scenarios meet further habits in the long tests."""
+"""What stock DDP and FSDP2 use."""
+
+DDP = {each.name for each in collect("ddp")}
+IN_CI = {"side_stream": STOCK, "autocast": DDP, "npu": DDP}
+
+ALWAYS_LONG = {each.name for each in collect("comparison", "experts", "pipelines")}
+"""In CI, tests/cuda/test_systems.py trains experts and pipelines on GPUs."""
 
 
 def is_long(runner, scenario):
-    return runner != "plain" and scenario.name not in STOCK
+    if runner == "plain":
+        return scenario.name in ALWAYS_LONG
+    return scenario.name not in IN_CI[runner]
 
 
 @pytest.fixture(scope="module", params=[group_habit(it, forked=it != "plain") for it in HABITS])

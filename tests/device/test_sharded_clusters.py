@@ -24,6 +24,10 @@ pytestmark = [pytest.mark.timeout(2100), pytest.mark.xdist_group("sharded")]
 each_mode = pytest.mark.parametrize("mode", MODES)
 
 
+def is_long(mode=None, **_):
+    return mode == "gather"
+
+
 def list_cases(mode):
     return [
         "sharded_costs-call",
@@ -151,7 +155,7 @@ def test_a_checkpoint_is_saved_during_training(job):
         assert rank["training_error"] == rank["loading_error"] == 0 < rank["moved"]
 
 
-@pytest.mark.parametrize("mode", [pytest.param("gather", marks=pytest.mark.long), "all"])
+@each_mode
 def test_captured_calls_stay_with_nccl_and_the_summary_says_why(tmp_path, mode):
     job = run_job(tmp_path / "job", mode, 2, ["sharded_capture-call"], encrypts=False)
     size = 2 * job.gpus

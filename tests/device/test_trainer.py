@@ -42,6 +42,7 @@ def test_a_drain_and_a_join(tmp_path, words, size, arguments, tolerance):
     require_equal(ends, run.train_stock(2 * size, PYTHONPATH=WITHOUT_DEVICE), tolerance)
 
 
+@LONG
 @pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs transformers")
 def test_a_sharded_node_saves_and_uploads_without_the_coordinator(tmp_path):
     (faults := tmp_path / "faults").touch()

@@ -92,7 +92,9 @@ if __name__ == "__main__":
     globals()[sys.argv[1]]()
 """
 
-METHODS = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+METHODS = pytest.mark.parametrize(
+    "method", ["fork", pytest.param("spawn", marks=pytest.mark.long), "forkserver"]
+)
 
 
 def launch(folder, *arguments):

@@ -23,7 +23,10 @@ dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("start", ["forked", pytest.param("new", marks=pytest.mark.fresh)])
-@pytest.mark.parametrize(("launcher", "flags"), [("gradsum", ""), ("launch", "--override-backend")])
+@pytest.mark.parametrize(
+    ("launcher", "flags"),
+    [("gradsum", ""), pytest.param("launch", "--override-backend", marks=pytest.mark.long)],
+)
 def test_unseeded_ranks_train_like_one_process(tmp_path, start, launcher, flags):
     (tmp_path / "train.py").write_text(SCRIPT)
     with Cluster(tmp_path) as cluster:

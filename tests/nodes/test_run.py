@@ -68,7 +68,14 @@ def test_the_service_grows_with_a_range_of_nodes(machines, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "command", ["run", "launch --serve --override-backend --grace 60 --coordinator 127.0.0.1:{}"]
+    "command",
+    [
+        "run",
+        pytest.param(
+            "launch --serve --override-backend --grace 60 --coordinator 127.0.0.1:{}",
+            marks=pytest.mark.long,
+        ),
+    ],
 )
 @pytest.mark.fresh
 def test_sigterm_to_every_process_lets_all_ranks_finish(machines, tmp_path, command):

@@ -20,7 +20,7 @@ FOLLOWING = {"sync_ref_model": True, "ref_model_sync_steps": 2}
     ("words", "size", "arguments"),
     [
         ("habits", 1, {"include_num_input_tokens_seen": "all", "dataloader_num_workers": 1}),
-        ("sft lora", 2, {"gradient_accumulation_steps": 1}),
+        pytest.param("sft lora", 2, {"gradient_accumulation_steps": 1}, marks=LONG),
         pytest.param("dpo", 1, FOLLOWING, marks=LONG),
         pytest.param("early", 1, BY_STEPS | WORST, marks=LONG),
         pytest.param("dpo lora", 1, {"precompute_ref_log_probs": True}, marks=LONG),

@@ -26,6 +26,7 @@ from tests.sim.workload import Job, draw
 
 MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY | DRAIN | CONDENSING | SITES
 SEEDS = 1_000
+IN_CI = list(MUTANTS)[::5]
 
 FIRST = {
     "c1_a_server_ignores_a_failed_sum": 2,
@@ -178,7 +179,10 @@ def find_bug(name: str, seeds: Iterable[int]) -> tuple[int, Exception] | None:
     return None
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[] if name in IN_CI else pytest.mark.long) for name in MUTANTS],
+)
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if name in CONDENSING and kernels.native is None:
         pytest.skip("needs the C extension")
