@@ -157,7 +157,7 @@ def test_the_tests_of_the_cuda_build_are_collected_only_on_request():
     words = sys.executable, "-m", "pytest", "--collect-only", "-q"
     others.remove(f"--ignore={__file__}")  # pytest fails if it collects nothing
     assert "tests/cuda/" not in run(*words, *others)
-    assert "tests/cuda/" in run(*words, "tests/cuda/test_habits.py")
+    assert "tests/cuda/" in run(*words, "tests/cuda/test_torch.py")
 
 
 def test_paths_replace_the_quick_selection():
