@@ -52,7 +52,7 @@ help:
 	@echo "make test-faults  the simulator, and real processes under faults and junk"
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
 	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT"
-	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
+	@echo "make test-device  the front ends on a simulated GPU and NPU, except the long tests; needs a C++ compiler"
 	@echo "make test-cuda  torch $(NEWEST)'s CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
 	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
 	@echo
@@ -170,6 +170,7 @@ BY_PYTHON := tests/platforms/test_jobs.py tests/platforms/test_subclasses.py tes
 test-python:
 	tests/platforms/install_newest.sh .venv-python $(VERSION)
 	.venv-python/bin/python -m pytest -q $(or $(ARGS),$(BY_PYTHON))
+	$(if $(ARGS),,.venv-python/bin/python -m pytest -q -m long tests/nodes/test_loader_signals.py)
 
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
