@@ -8,15 +8,24 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
+from tests.support.polling import until
+
 ROOT = Path(__file__).parents[2]
 SECONDS = 500
 fake = ctypes.CDLL(None)
+
+
+@pytest.fixture(autouse=True)
+def _load_kernels():
+    """Launch the kernels that tests use beside a held stream, for which a first launch waits."""
+    torch.full((1,), 1.0, device="cuda").add_(2).mul(10)
 
 
 @contextlib.contextmanager
@@ -85,6 +94,28 @@ def test_a_queued_kernel_keeps_the_value_of_a_cpu_scalar():
         y = x * factor
         factor.zero_()
     assert y.item() == 3
+
+
+def test_a_first_launch_waits_for_all_streams_and_holds_up_copies():
+    x = torch.zeros(1, device="cuda")
+    host = torch.ones(1, pin_memory=True)
+    with ThreadPoolExecutor() as pool:
+        with held_stream():
+            launch = pool.submit(torch.sinh, x)
+            until(fake.fake_running_loads, SECONDS, "the kernel is being loaded")
+            download = pool.submit(host.copy_, x, non_blocking=True)
+            assert not wait([launch, download], 0.2).done
+        assert launch.result(SECONDS).item() == 0
+    with held_stream():
+        assert torch.sinh(x).item() == 0
+    assert host.item() == 0
+
+
+def test_eager_loading_waits_for_nothing(monkeypatch):
+    monkeypatch.setenv("CUDA_MODULE_LOADING", "EAGER")
+    x = torch.zeros(1, device="cuda")
+    with held_stream():
+        assert torch.cosh(x).item() == 1
 
 
 def step_fused(kind, **options):

@@ -7,6 +7,8 @@ Source FOLDER/activate to use it. It reads these variables:
     FAKE_DIR       a directory that all ranks share, for NCCL's sockets (/tmp)
     FAKE_DELAY_US  the delay before each task of a stream (200)
     MBIT           the rate of a link, for the time of collectives between machines (unlimited)
+
+Like the real one, it loads each kernel at its first launch, unless CUDA_MODULE_LOADING is EAGER.
 """
 
 import argparse

@@ -20,6 +20,7 @@ void ncclComm::launch(cudaStream_t stream, Task call) {
     stream->capture->nodes.push_back([this, call](cudaStream_t other) { launch(other, call); });
     return;
   }
+  wait_for_loads(device);
   std::lock_guard lock(mutex);
   last_call = stream->push([call, previous = last_call] {
     previous.wait();
@@ -46,6 +47,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id,
   if (initialize() != cudaSuccess || !take_memory(use_device(), COMMUNICATOR_BYTES)) {
     return ncclUnhandledCudaError;
   }
+  load_kernel(use_device(), "NCCL");  // its first communicator loads all of its kernels
   *comm = new ncclComm{std::string(id.internal, sizeof id), rank, size, use_device()};
   return start(*comm, !config || config->blocking);
 }

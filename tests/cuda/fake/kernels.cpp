@@ -36,6 +36,11 @@ void drain() {
   C10_CUDA_CHECK(cudaStreamSynchronize(get_stream()));
 }
 
+// Each dtype has a kernel of its own.
+void load(const std::string& name, at::ScalarType dtype) {
+  fake::load_kernel(get_stream()->device, name + " " + c10::toString(dtype));
+}
+
 void launch(fake::Task kernel) {
   if (get_stream()->is_idle()) {
     return kernel();
@@ -81,6 +86,7 @@ Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
     return at::native::copy_(to, from, non_blocking);
   }
   c10::DeviceGuard guard(to.device());
+  load("aten::copy_", to.scalar_type());
   launch([target = alias(prepare_write(to)), source = alias(from).expand(to.sizes())] { target.copy_(source); });
   return to;
 }
@@ -129,6 +135,7 @@ class KernelCall {
 
   Stack run() {
     c10::DeviceGuard guard(device.value());
+    load(op.schema().name(), operands.empty() ? at::kFloat : operands[0].cuda.scalar_type());
     if (auto index = op.schema().argumentIndexWithName("generator")) {
       arguments[*index] = derive_generator(arguments[*index]);
     }

@@ -34,6 +34,7 @@ cudaError_t cudaLaunchKernel(const void* kernel, dim3, dim3, void** arguments, s
     // torch does not check the status of every launch, and would go on with wrong values.
     throw std::runtime_error(std::string("fake CUDA: cannot launch ") + name);
   }
+  load_kernel(resolve(stream)->device, name);
   std::chrono::microseconds duration(*(int64_t*)arguments[0] / CYCLES_PER_MICROSECOND);
   resolve(stream)->push([=] { std::this_thread::sleep_for(duration); });
   return cudaSuccess;

@@ -113,6 +113,7 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind,
                             cudaStream_t stream) {
   INITIALIZE_OR_RETURN();
+  wait_for_loads(resolve(stream)->device);
   auto copy = [=] { memmove(to_host(to), to_host(from), size); };
   bool is_to_host = get_device(to) < 0;
   bool is_from_host = get_device(from) < 0;
@@ -140,6 +141,7 @@ cudaError_t cudaMemcpyPeerAsync(void* to, int, const void* from, int, size_t siz
 
 cudaError_t cudaMemsetAsync(void* pointer, int value, size_t size, cudaStream_t stream) {
   INITIALIZE_OR_RETURN();
+  wait_for_loads(resolve(stream)->device);
   resolve(stream)->push([=] { memset(to_host(pointer), value, size); });
   return cudaSuccess;
 }

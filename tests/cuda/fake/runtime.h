@@ -9,6 +9,7 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <string>
 #include <vector>
 
 namespace fake {
@@ -34,6 +35,9 @@ int identify_gpu(int device);         // unique among all emulated machines
 cudaError_t fail(cudaError_t error);  // keeps it for cudaGetLastError
 cudaStream_t resolve(cudaStream_t);   // replaces the handles of the default stream
 cudaError_t synchronize(int device);
+void wait_for_tasks(int device);  // unlike synchronize, this is no error during a capture
+void load_kernel(int device, const std::string& name);  // begins each launch
+void wait_for_loads(int device);                        // begins each copy
 bool take_memory(int device, size_t bytes);  // only counts them; false if they are not free
 void return_memory(int device, size_t bytes);
 cudaError_t initialize();  // fails in a child that was forked after the first call

@@ -139,6 +139,14 @@ cudaError_t fake::synchronize(int device) {
   return cudaSuccess;
 }
 
+void fake::wait_for_tasks(int device) {
+  for (cudaStream_t stream : snapshot(all_streams)) {
+    if (stream->device == device) {
+      stream->get_end().wait();
+    }
+  }
+}
+
 cudaError_t cudaDeviceSynchronize() {
   INITIALIZE_OR_RETURN();
   return synchronize(use_device());

@@ -63,6 +63,12 @@ static void accept_peers(ncclComm& comm, int listener) {
   }
 }
 
+// Ranks with different values of NCCL_HOSTID count as different machines, even on one GPU.
+static int read_host_offset() {
+  const char* host = getenv("NCCL_HOSTID");
+  return host ? std::hash<std::string>()(host) % 1000000 * MAX_GPUS : 0;
+}
+
 ncclResult_t ncclComm::connect() {
   const char* path = getenv("FAKE_DIR");
   int directory = check(open(path ? path : P_tmpdir, O_PATH | O_CLOEXEC));
@@ -81,7 +87,7 @@ ncclResult_t ncclComm::connect() {
   unlink(own.sun_path);
   close(listener);
   close(directory);
-  gpus = gather(SETUP, identify_gpu(device));
+  gpus = gather(SETUP, identify_gpu(device) + read_host_offset());
   if (std::set(gpus.begin(), gpus.end()).size() < gpus.size()) {
     fputs("fake NCCL: two ranks have one GPU\n", stderr);
     return ncclInvalidUsage;
