@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from gradsum.worker.exchange.pieces import copy_piece
-from gradsum.worker.tensors.lanes import lanes_of
+from gradsum.worker.tensors.lanes import Lanes, lanes_of
 from gradsum.worker.tensors.wire_bytes import view_bytes
 
 
@@ -127,3 +128,31 @@ class _DevicePayload(Payload):
             lanes.run_download(launch, start).wait()
         else:
             lanes.run_upload(launch).wait()
+
+
+class EarlyDownload(Payload):
+    """Sends a GPU's tensor, whose whole copy to the host is put on the current stream at once."""
+
+    def __init__(self, tensor: Tensor, lanes: Lanes) -> None:
+        staged = lanes.allocate_pinned(tensor.nbytes).view(tensor.dtype)
+        with torch.inference_mode():  # in this mode every tensor can be written
+            lanes.copy(staged, tensor)
+        super().__init__([staged], [view_bytes(staged)])
+        self._end = lanes.record_event()
+
+    def is_ready(self) -> bool:
+        return self._end.done()
+
+
+class QueuedUploads(_DevicePayload):
+    """Receives a GPU's tensor without waiting for its copies, which ``submit`` runs in order."""
+
+    def __init__(self, tensor: Tensor, submit: Callable[[Callable[[], None]], None]) -> None:
+        super().__init__([tensor])
+        self._submit = submit
+
+    def write(self, pieces: Sequence[Any]) -> None:
+        self._submit(partial(super().write, pieces))
+
+    def release(self) -> None:
+        self._submit(super().release)

@@ -48,6 +48,9 @@ GATHER_THREAD: Final = "gradsum-gathers"
 TRANSFER_THREAD: Final = "gradsum-transfers"
 """The name of the threads that continue the sends and receives of process groups."""
 
+UPLOAD_THREAD: Final = "gradsum-uploads"
+"""The name of the threads that copy asynchronous receives to a GPU."""
+
 SUM_THREAD: Final = "gradsum-sums"
 """The name of the thread that runs the sums in one hop."""
 
@@ -59,6 +62,7 @@ _OWN_THREADS: Final = (
     SCATTER_THREAD,
     GATHER_THREAD,
     TRANSFER_THREAD,
+    UPLOAD_THREAD,
     SUM_THREAD,
 )
 

@@ -1,12 +1,19 @@
-"""The sends and receives of a process group, which continue while its script does other things."""
+"""The sends and receives of a process group, which continue while its script does other things.
+
+CUDA loads a kernel at its first launch. That waits for the GPU's running kernels, and meanwhile
+holds up the copies of all other threads. One of the running kernels may be a call of NCCL whose
+neighbor waits for a transfer of this rank. So on a machine with several ranks, the other end of a
+transfer must not depend on a copy that starts after the call has returned. There, ``isend`` starts
+its whole download at once, and ``irecv`` accepts its data while another thread uploads it.
+"""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 import torch
@@ -15,16 +22,47 @@ from torch import Tensor
 from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
+from gradsum.worker.compat.stack import BLOCKING_RECEIVE, BLOCKING_SEND, find_argument
+from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.sealed.operations import flatten, write_back
 from gradsum.worker.data_parallel.backend.sealed.requests import alias, refuse_arguments
-from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, TransferWork
-from gradsum.worker.exchange.payload import create_payload
+from gradsum.worker.data_parallel.backend.work import NO_TIMEOUT, CarriedWork, TransferWork
+from gradsum.worker.exchange.payload import EarlyDownload, QueuedUploads, create_payload
 from gradsum.worker.exchange.peers import Peers
 from gradsum.worker.exchange.transfers import Terms, Transfer, Transfers
-from gradsum.worker.tensors.lanes import TRANSFER_THREAD, lanes_of
+from gradsum.worker.tensors.lanes import TRANSFER_THREAD, UPLOAD_THREAD, lanes_of
 
 _PATIENCE: Final = 0.002  # seconds in which the script may begin to wait, which saves a switch
+
+
+class _Uploads:
+    """Runs the copies of receives to their GPU in order, on a thread that starts with the first.
+
+    Attributes:
+        last: The Work of the latest one.
+    """
+
+    def __init__(self) -> None:
+        self.last: CarriedWork | None = None
+        self._queue: CallQueue | None = None
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The error of the first copy that has failed."""
+        return None if self._queue is None else self._queue.failure
+
+    def submit(self, upload: Callable[[], None]) -> None:
+        """Queue a copy. All callers hold the lock of the transfers."""
+        if self._queue is None:
+            self._queue = CallQueue(UPLOAD_THREAD)
+        self.last = CarriedWork("the copy of a receive to its GPU", [])
+        self._queue.submit_call(upload, self.last)
+
+    def close(self, timeout: float) -> None:
+        """End the thread after the queued copies."""
+        if self._queue is not None:
+            self._queue.close(timeout)
 
 
 class Sends:
@@ -33,6 +71,7 @@ class Sends:
     def __init__(self, peers: Peers, channel: str, terms: Terms) -> None:
         self.transfers = Transfers(peers, channel, terms)
         self.ranks = terms.members
+        self.uploads = _Uploads()
         self._peers = peers
         self._waiting: set[object] = set()
         self._has_work = threading.Event()
@@ -45,23 +84,40 @@ class Sends:
         """Start a call of a group's method ``send``, ``recv`` or ``recv_anysource``."""
         tensors, *member, tag = values
         rank = self._find_rank(name, member[0]) if member else None
-        tensor = alias(tensors[0])
-        flat = flatten(tensor)
         peer = "any rank" if rank is None else f"rank {rank}"
         what = f"send to {peer}" if name == "send" else f"recv from {peer}"
         self.transfers.check(what)
-        transfer = Transfer(create_payload([flat]), rank, tag)
-        if name == "send":
-            self.transfers.start_send(transfer)
-            if not self.transfers.is_idle:
-                self.transfers.advance()
-        else:
-            if flat.data_ptr() != tensor.data_ptr():
-                transfer.finish = partial(_write_strided, tensor, flat)
-            self.transfers.start_receive(transfer)
+        start = self._start_send if name == "send" else self._start_receive
+        transfer = start(alias(tensors[0]), rank, tag)
         if not transfer.is_done:
             self._wake_thread()
         return _Work(self, transfer, what, list(tensors), timeout)
+
+    def _may_wait_in_nccl(self, tensor: Tensor) -> bool:
+        """Return whether a tensor's GPU may run calls of NCCL that wait for a neighbor."""
+        return tensor.is_cuda and tensor.numel() > 0 and self._peers.session.local_size > 1
+
+    def _start_send(self, tensor: Tensor, rank: int | None, tag: int) -> Transfer:
+        flat = flatten(tensor)
+        is_early = self._may_wait_in_nccl(flat) and find_argument(BLOCKING_SEND) is None
+        lanes = lanes_of(flat.device) if is_early else None
+        payload = create_payload([flat]) if lanes is None else EarlyDownload(flat, lanes)
+        transfer = Transfer(payload, rank, tag)
+        self.transfers.start_send(transfer)
+        if not self.transfers.is_idle:
+            self.transfers.advance()
+        return transfer
+
+    def _start_receive(self, tensor: Tensor, rank: int | None, tag: int) -> Transfer:
+        flat = flatten(tensor)
+        is_queued = self._may_wait_in_nccl(flat) and find_argument(BLOCKING_RECEIVE) is None
+        payload = QueuedUploads(flat, self.uploads.submit) if is_queued else create_payload([flat])
+        transfer = Transfer(payload, rank, tag)
+        if flat.data_ptr() != tensor.data_ptr():
+            write = partial(_write_strided, tensor, flat)
+            transfer.finish = partial(self.uploads.submit, write) if is_queued else write
+        self.transfers.start_receive(transfer)
+        return transfer
 
     def _find_rank(self, name: str, member: int) -> int:
         if not 0 <= member < len(self.ranks):
@@ -118,6 +174,7 @@ class Sends:
             self._thread.join(timeout)
         hint = "wait() for each send and receive before the group or the job ends"
         self.transfers.abandon(UsageError("the process group has been closed", hint=hint))
+        self.uploads.close(timeout)
 
 
 def _write_strided(tensor: Tensor, flat: Tensor) -> None:
@@ -148,19 +205,33 @@ class _Work(TransferWork):
         self._tensors = tensors
         self._timeout = timeout
 
+    @cached_property
+    def _upload(self) -> CarriedWork | None:
+        """Once the transfer is done, an upload that follows its own and those of earlier ones."""
+        return self._sends.uploads.last
+
+    def _has_been_written(self) -> bool:
+        if not self._transfer.is_done:
+            return False
+        return self._upload is None or self._upload.is_completed()
+
     def has_ended(self) -> bool:
-        return self._transfer.is_done
+        return self._has_been_written() and self._sends.uploads.failure is None
 
     @raises_runtime_errors
     @hidden_from_modes
     def wait(self, timeout: timedelta = NO_TIMEOUT) -> bool:
+        seconds = timeout.total_seconds() if timeout > NO_TIMEOUT else self._timeout
         if not self._transfer.is_done:
-            seconds = timeout.total_seconds() if timeout > NO_TIMEOUT else self._timeout
             self._sends.wait([self._transfer], self._what, seconds)
+        if self._upload is not None:
+            self._upload.wait(timedelta(seconds=seconds))
+        if (failure := self._sends.uploads.failure) is not None:
+            raise failure
         return True
 
     def is_completed(self) -> bool:
-        if self._transfer.is_done:
+        if self._has_been_written():
             return True
         try:
             self._sends.transfers.check(self._what)
