@@ -69,7 +69,7 @@ help:
 	@echo "make coverage   branch coverage of the tests and their subprocesses, into build/coverage; ARGS= selects tests"
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: half an hour"
 	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum; TORCH= chooses a version"
-	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
+	@echo "make gpu        on a real GPU, against NCCL: ARGS=right, fast or rates, of at most 8 minutes each; needs root, and a PYTHON= with gradsum[test] and CUDA"
 	@echo
 	@echo "Benchmarks and tools:"
 	@echo "make bench      all measurements, into build/run.json; ARGS= selects rows; shaped links need root"
@@ -202,7 +202,7 @@ oracle: $(ORACLE)/.installed-test
 	$(ORACLE)/bin/python -m tests.oracle.run $(ARGS)
 
 gpu:
-	PYTHON=$(PYTHON) tests/gpu/run.sh
+	$(PYTHON) -m benchmarks.gpu $(ARGS)
 
 bench: $(VENV)/.installed-test
 	$(BIN)/python -m benchmarks run $(ARGS)

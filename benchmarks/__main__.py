@@ -27,9 +27,11 @@ from typing import Any, Final
 
 from benchmarks import manual
 from benchmarks.driver import Options, measure_rows
+from benchmarks.gpu.rows import shrink_row
 from benchmarks.guards import check_guards, name_processor, update_guards
 from benchmarks.harness.checkout import check_out
 from benchmarks.harness.errors import Failed, Unavailable
+from benchmarks.harness.gpus import describe_gpus
 from benchmarks.harness.results import (
     Result,
     describe_run,
@@ -40,7 +42,16 @@ from benchmarks.harness.results import (
 )
 from benchmarks.report import NAME_WIDTH, format_row
 from benchmarks.row import Row
-from benchmarks.rows import COST_ROWS, CUDA_ROWS, HEADLINES, ROWS, SCALE_ROWS, SHORT_ROWS
+from benchmarks.rows import (
+    COST_ROWS,
+    CUDA_ROWS,
+    GPU_RATE_ROWS,
+    GPU_SPEED_ROWS,
+    HEADLINES,
+    ROWS,
+    SCALE_ROWS,
+    SHORT_ROWS,
+)
 from benchmarks.scale.costs import KINDS
 from benchmarks.scale.machines import Machine, parse_machine
 from benchmarks.scale.rows import create_row
@@ -49,16 +60,20 @@ from tests.scheduler.simulator.costs import MEASURED
 SKIPPED: Final = 77  # the exit code of skipped tests in Automake and Meson
 _CITED: Final = manual.list_cited_rows()
 _EMULATED: Final = (*CUDA_ROWS, *SCALE_ROWS)
+_REAL: Final = (*GPU_SPEED_ROWS, *GPU_RATE_ROWS)
 _PAPER: Final = [
     row
     for row in ROWS
-    if (row.name in _CITED or row.target is not None or row.claim) and row not in _EMULATED
+    if (row.name in _CITED or row.target is not None or row.claim)
+    and row not in (*_EMULATED, *_REAL)
 ]
 SUITES: Final[dict[str, tuple[str, Sequence[Row]]]] = {
     "run": ("any rows; by default all", ROWS),
     "short": ("the data plane against its targets", SHORT_ROWS),
-    "paper": ("all figures and targets but those of cuda, with plots", _PAPER),
+    "paper": ("all figures and targets but those on GPUs, with plots", _PAPER),
     "cuda": ("steps on emulated GPUs against NCCL; use make bench-cuda", _EMULATED),
+    "gpu-fast": ("calls and steps on a real GPU against NCCL; use make gpu", GPU_SPEED_ROWS),
+    "gpu-rates": ("the rates that the models assume; use make gpu", GPU_RATE_ROWS),
     "costs": ("the simulator's CPU costs", list(COST_ROWS.values())),
 }
 
@@ -92,6 +107,8 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
             summary = "another machine for the scale model, such as 4x40,link=100,compute=2"
             add("--machine", type=_parse_machine, metavar="[NAME,]FIELD=VALUE,...", help=summary)
             add("--kind", action="append", choices=KINDS, help="what it trains (default fsdp)")
+        elif name.startswith("gpu-"):
+            add("--tiny", action="store_true", help="measure with little data, to rehearse")
         elif name == "costs":
             add("--out", type=Path, metavar="FILE", help="write the costs for --costs")
     add = commands.add_parser("show", help="print a result file again").add_argument
@@ -137,7 +154,8 @@ def select_rows(args: argparse.Namespace) -> list[Row]:
         kinds = args.kind or ["fsdp"]
         return [create_row("custom", machine, kind) for kind in KINDS if kind in kinds]
     selected = {name for names in args.rows for name in names}
-    return [row for row in SUITES[args.command][1] if not selected or row.name in selected]
+    rows = [row for row in SUITES[args.command][1] if not selected or row.name in selected]
+    return list(map(shrink_row, rows)) if vars(args).get("tiny") else rows
 
 
 def _run_suite(args: argparse.Namespace, words: Sequence[str]) -> None:
@@ -145,6 +163,8 @@ def _run_suite(args: argparse.Namespace, words: Sequence[str]) -> None:
     rows = select_rows(args)
     settings = tuple((k.upper(), v) for k, _, v in (text.partition("=") for text in args.set))
     run, results = describe_run(words), list[Result]()
+    if args.command.startswith("gpu-"):
+        run["machine"] |= describe_gpus()
     if args.resume and args.results.exists():
         earlier = read_results(args.results)
         if name_processor(earlier) != name_processor(run):

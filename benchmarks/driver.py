@@ -7,6 +7,7 @@ import math
 import shlex
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 
 from benchmarks.harness.errors import Failed, Unavailable
 from benchmarks.harness.job import preload_modules
+from benchmarks.harness.kept_jobs import KeptJobs
 from benchmarks.harness.results import Result, describe_job, list_peers
 from benchmarks.harness.series import time_in_series
 from benchmarks.harness.spec import Spec
@@ -38,16 +40,17 @@ class Options(NamedTuple):
 def measure_rows(rows: Sequence[Row], options: Options) -> Iterator[list[Result]]:
     """Yield the results of one group after the other. A group's failure does not end the run."""
     preload_modules(spec for row in rows for jobs in row.list_jobs().values() for spec in jobs)
-    for _, members in groupby(rows, lambda row: row.group or row.name):
-        group = list(members)
-        try:
-            count = options.runs or max(row.runs for row in group)
-            runs = [_measure_group(group, options) for _ in range(count)]
-            yield [_choose_median(results) for results in zip(*runs, strict=True)]
-        except Unavailable as why:
-            yield [_describe_row(row) | Result(skipped=str(why)) for row in group]
-        except Failed as error:
-            yield [_describe_row(row) | Result(failed=str(error)) for row in group]
+    with closing(KeptJobs()) as kept:
+        for _, members in groupby(rows, lambda row: row.group or row.name):
+            group = list(members)
+            try:
+                count = options.runs or max(row.runs for row in group)
+                runs = [_measure_group(group, options, kept) for _ in range(count)]
+                yield [_choose_median(results) for results in zip(*runs, strict=True)]
+            except Unavailable as why:
+                yield [_describe_row(row) | Result(skipped=str(why)) for row in group]
+            except Failed as error:
+                yield [_describe_row(row) | Result(failed=str(error)) for row in group]
 
 
 def _choose_median(runs: Sequence[Result]) -> Result:
@@ -59,12 +62,16 @@ def _choose_median(runs: Sequence[Result]) -> Result:
     return runs[figures.index(ranked[len(ranked) // 2])] | Result(figures=figures)
 
 
-def _measure_group(rows: Sequence[Row], options: Options) -> list[Result]:
+def _measure_group(rows: Sequence[Row], options: Options, kept: KeptJobs) -> list[Result]:
     turns = options.turns or max(row.turns for row in rows)
     specs = [spec for row in rows for jobs in _choose_jobs(row, options).values() for spec in jobs]
     specs.sort(key=lambda spec: spec.tree == options.before)
-    time_jobs = time_in_series if any(spec.fake_cuda for spec in specs) else time_in_turns
-    timings = time_jobs(specs, turns) if specs else {}
+    if any(spec.gpu for spec in specs):
+        timings = kept.time_jobs(specs, turns)
+    else:
+        kept.close()
+        time_jobs = time_in_series if any(spec.fake_cuda for spec in specs) else time_in_turns
+        timings = time_jobs(specs, turns) if specs else {}
     return [compute_result(row, timings, options) | Result(turns=turns) for row in rows]
 
 

@@ -10,6 +10,7 @@ from statistics import median
 from typing import Any, Final
 
 from benchmarks import claims, measures
+from benchmarks.gpu.rows import list_fast_rows, list_rate_rows
 from benchmarks.harness.spec import FrontEnd, Network, Spec, Tcp
 from benchmarks.measures import SPEEDUP, TIME, reduce_samples
 from benchmarks.row import Claim, Measure, Row
@@ -1094,6 +1095,8 @@ _SECTIONS: Final[dict[str, Iterable[Row]]] = {
     "Real rates": _list_real_rate_rows(),
     "Sharded training": (*_list_sharded_rows(), *_list_difference_rows()),
     "Other calls": (*_list_call_rows(), *_list_width_rows(2), *_list_width_rows(4)),
+    "Real GPUs": list_fast_rows(),
+    "Rates of a real GPU's machine": list_rate_rows(),
     "Emulated GPUs": _list_cuda_rows(),
     "A scale model of real machines": list_scale_rows(),
     "Unequal networks": (replace(row, runs=3) for row in _list_unequal_rows()),
@@ -1141,6 +1144,8 @@ def _list_rows() -> Iterator[Row]:
 ROWS: Final = tuple(_list_rows())
 SHORT_ROWS: Final = tuple(row for row in ROWS if row.section == "Throughput" and not row.claim)
 REAL_RATE_ROWS: Final = tuple(row for row in ROWS if row.section == "Real rates")
+GPU_SPEED_ROWS: Final = tuple(row for row in ROWS if row.section == "Real GPUs")
+GPU_RATE_ROWS: Final = tuple(row for row in ROWS if row.section == "Rates of a real GPU's machine")
 CUDA_ROWS: Final = tuple(row for row in ROWS if row.section == "Emulated GPUs")
 SCALE_ROWS: Final = tuple(row for row in ROWS if row.section == "A scale model of real machines")
 LABELS: Final = {

@@ -1,4 +1,4 @@
-"""Divides the cores between a busy training thread and the rest of its job."""
+"""Divides the cores between machines, or between a busy training thread and the rest of its job."""
 
 from __future__ import annotations
 
@@ -13,3 +13,11 @@ def choose_cores(pid: int = 0) -> tuple[int, int]:
     if len(cores) < 2:
         raise Unavailable("a busy training thread needs a second core")
     return cores[0], cores[1]
+
+
+def divide_cores(machine: int, machines: int) -> list[int]:
+    """Return a machine's share of this process's cores. If they are too few, machines share one."""
+    cores = sorted(os.sched_getaffinity(0))
+    start = machine * len(cores) // machines
+    stop = (machine + 1) * len(cores) // machines
+    return cores[start : max(stop, start + 1)]

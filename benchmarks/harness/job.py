@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import psutil
 
-from benchmarks.harness import launched, proxy
-from benchmarks.harness.cores import choose_cores
+from benchmarks.harness import gpus, launched, proxy
+from benchmarks.harness.cores import choose_cores, divide_cores
 from benchmarks.harness.errors import Failed
 from benchmarks.harness.links import Lab
 from benchmarks.harness.rank import run_rank
@@ -51,7 +51,6 @@ class Job:
         self.nbytes = 0
         self.traits = Traits()
         self._lab = lab
-        self._cores = choose_cores()[1:] if spec.reserves_core else os.sched_getaffinity(0)
         self._stack = stack
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradsum-")))
         self._env = self._create_environment()
@@ -60,7 +59,7 @@ class Job:
         self._ranks: list[Connection] = []
         self._launchers: list[subprocess.Popen[bytes]] = []
         if spec.launched:
-            if spec.fake_cuda and spec.servers:  # the launchers then use this service
+            if spec.uses_cuda and spec.servers:  # the launchers then use this service
                 self._start_service()
             self._start_launchers()
             return
@@ -96,6 +95,10 @@ class Job:
     def end_warm_up(self) -> None:
         """Tell the ranks that the next rounds count."""
         self._call_ranks("end_warm_up")
+
+    def tear_down(self) -> None:
+        """Let the ranks free what their workload holds."""
+        self._call_ranks("tear_down")
 
     def watch_io_threads(self) -> None:
         """Measure ZeroMQ's threads separately from now on."""
@@ -142,7 +145,7 @@ class Job:
     def _create_environment(self) -> dict[str, str]:
         spec = self.spec
         settings = {"LOG_LEVEL": "WARNING", "FLIGHT": str(self._folder)}
-        if not spec.fake_cuda:
+        if not spec.uses_cuda:
             settings |= {"TRANSPORT": "tcp", "LOCAL": "off"}
         if spec.relays:
             settings |= {"TRANSPORT": "auto", "LOCAL": "relay"}
@@ -154,6 +157,7 @@ class Job:
         settings.update(spec.settings)
         inherited = filter(None, [os.environ.get("PYTHONPATH")])  # may hold optional peers
         return {f"GRADSUM_{name}": value for name, value in settings.items()} | {
+            **dict(spec.variables),
             "OMP_NUM_THREADS": "1",
             "GLOO_SOCKET_IFNAME": "eth0" if self._lab else "lo",
             "PYTHONPATH": os.pathsep.join([str(spec.tree / "src"), str(ROOT), *inherited]),
@@ -200,6 +204,8 @@ class Job:
                 env |= {"FAKE_MACHINE": str(number), "FAKE_GPUS": str(spec.per_machine)}
                 env |= dict.fromkeys(("FAKE_DIR", "TRITON_CACHE_DIR"), str(self._folder))
                 env["MBIT"] = f"{spec.mbit:g}"
+            if spec.gpu:
+                env |= gpus.create_variables(number)
             self._launchers.append(self._start("servers", node, words, env))
             self._stack.callback(launched.kill_tree, self._launchers[-1])
 
@@ -215,16 +221,22 @@ class Job:
     def _host(self, node: str) -> str:
         return self._lab.address(node) if self._lab else "127.0.0.1"
 
+    def _choose_cores(self, node: str) -> Collection[int]:
+        if self.spec.gpu and self._lab:
+            return divide_cores(self._lab.nodes.index(node), len(self._lab.nodes))
+        return choose_cores()[1:] if self.spec.reserves_core else os.sched_getaffinity(0)
+
     def _start(
         self, role: str | None, node: str, module: list[str], env: Mapping[str, str] | None = None
     ) -> subprocess.Popen[bytes]:
         """Run a module on a node. Its CPU time counts for ``role``, if it has one."""
         words, parent = [sys.executable, "-m", *module], os.getpid()
         host = self._host(node) if self.spec.launched else node  # torchrun looks up its host name
+        cores = self._choose_cores(node)
 
         def prepare_child() -> None:
             end_with_parent(parent)
-            os.sched_setaffinity(0, self._cores)
+            os.sched_setaffinity(0, cores)
 
         with (self._folder / "log").open("ab") as log:
             process = subprocess.Popen(

@@ -9,6 +9,7 @@ tools ``ip`` and ``tc``, and ``nft`` to lose packets.
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 from collections.abc import Mapping, Sequence
@@ -160,8 +161,9 @@ class Lab:
         if words := [f"{name}={value}" for name, value in settings.items()]:
             space.run_script(shlex.join(["sysctl", "-qw", *words]))
         mbit = dict(self._network.rates).get(node, self.mbit)
-        limit_rate(space, "eth0", mbit, self._tcp.send_queue_ms, self._network.burst)
-        limit_rate(self.switch, port, mbit, size=self._network.switch_burst)
+        if math.isfinite(mbit):
+            limit_rate(space, "eth0", mbit, self._tcp.send_queue_ms, self._network.burst)
+            limit_rate(self.switch, port, mbit, size=self._network.switch_burst)
         if self._network.loss:
             _drop_packets(space, self._network.loss)
 

@@ -25,9 +25,7 @@ def time_in_series(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
     """
     series: dict[Spec, list[Spec]] = {}
     for spec in dict.fromkeys(specs):
-        processes = replace(spec, workload="", options=(), needs=(), compression="none")
-        processes = replace(processes, timed_mbit=0.0, front_end="optimizer")
-        series.setdefault(processes, []).append(spec)
+        series.setdefault(select_processes(spec), []).append(spec)
     timings, results = {}, {}
     for members in series.values():
         first = members[0]
@@ -37,12 +35,18 @@ def time_in_series(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
             job.wait_until_joined()
             for spec in members:
                 job.replace_workload(spec)
-                timings[spec], results[spec] = _time_rounds(job, lab, turns), job.read_results()
-                _compare_ranks(spec, results)
+                timings[spec], results[spec] = time_rounds(job, lab, turns), job.read_results()
+                compare_ranks(spec, results)
     return timings
 
 
-def _time_rounds(job: Job, lab: Lab, turns: int) -> Timing:
+def select_processes(spec: Spec) -> Spec:
+    """Return what jobs must have in common to share their processes."""
+    processes = replace(spec, nbytes=0, workload="", options=(), needs=(), compression="none")
+    return replace(processes, timed_mbit=0.0, front_end="optimizer")
+
+
+def time_rounds(job: Job, lab: Lab, turns: int) -> Timing:
     """Time the last rounds. One can be enough for NCCL, whose transfers take a calculated time."""
     spec = job.spec
     timed = 1 if spec.system == "nccl" and not job.traits.repeats_nccl else turns
@@ -61,7 +65,7 @@ def _time_rounds(job: Job, lab: Lab, turns: int) -> Timing:
     return timing
 
 
-def _compare_ranks(spec: Spec, results: Mapping[Spec, Sequence[Sequence[float]]]) -> None:
+def compare_ranks(spec: Spec, results: Mapping[Spec, Sequence[Sequence[float]]]) -> None:
     """Raise Failed unless each rank has the result that it had in the first job with this work."""
     work = spec.workload, spec.options
     first = next(other for other in results if (other.workload, other.options) == work)

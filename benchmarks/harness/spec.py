@@ -43,7 +43,7 @@ class Spec:
     """A job to benchmark: the system under test, its workload, its machines and their links.
 
     The systems are gradsum's service, a process group over ``gloo``, the bare sum of
-    workloads/floor.py, and ``local`` ranks that do not communicate. ``nccl`` needs ``fake_cuda``.
+    workloads/floor.py, and ``local`` ranks that do not communicate. ``nccl`` needs CUDA.
     """
 
     nbytes: int = 0  # of one rank's tensors; a real model has its own size
@@ -56,6 +56,7 @@ class Spec:
     keys: bool = False
     slice_bytes: int = 0  # 0 is automatic
     settings: tuple[tuple[str, str], ...] = ()  # GRADSUM_ variables without the prefix
+    variables: tuple[tuple[str, str], ...] = ()  # others, such as NCCL's
     tree: Path = ROOT  # the checkout whose gradsum runs
 
     workers: int = 2
@@ -69,9 +70,10 @@ class Spec:
     coordinator_flags: tuple[str, ...] = ()
     launched: bool = False  # whether ``gradsum run`` starts the ranks and the service; needs a lab
     fake_cuda: bool = False  # whether each rank has an emulated GPU; needs ``launched``
-    process_group: bool = True  # whether ranks with emulated GPUs create one
+    gpu: bool = False  # whether each machine has a real GPU and cores of its own; the same
+    process_group: bool = True  # whether ranks with GPUs create one
 
-    mbit: float = 0.0  # rate of the shaped links; 0 is loopback
+    mbit: float = 0.0  # rate of the shaped links, which may be infinite; 0 is loopback
     timed_mbit: float = 0.0  # a lower rate for the rounds after the warm-up; needs ``fake_cuda``
     latency: float = 0.0  # milliseconds that each of them adds in each direction
     tcp: Tcp = USUAL_TCP
@@ -108,6 +110,11 @@ class Spec:
         """Return the packages that the job needs and that are not installed."""
         needs = ("fake_cuda", *self.needs) if self.fake_cuda else self.needs
         return [name for name in needs if find_spec(name) is None]
+
+    @property
+    def uses_cuda(self) -> bool:
+        """Whether the ranks have GPUs, real or emulated."""
+        return self.gpu or self.fake_cuda
 
     @property
     def machines(self) -> int:

@@ -42,7 +42,7 @@ class Workload(ABC):
         """Create what all rounds use. No other job is active meanwhile."""
 
     def end_warm_up(self) -> None:  # noqa: B027
-        """Stop taking shortcuts, since the next rounds count. Called only on the fake CUDA."""
+        """Stop taking shortcuts, since the next rounds count. Called only on CUDA."""
 
     def prepare_round(self) -> None:  # noqa: B027
         """Create the inputs."""
@@ -66,6 +66,9 @@ class Workload(ABC):
     def read_result(self) -> list[float]:
         """Return numbers that must agree among all ranks of all jobs that return any."""
         return []
+
+    def tear_down(self) -> None:  # noqa: B027
+        """Free the GPU's memory for the next job. This is the last call, and only on real GPUs."""
 
     def read_status(self) -> dict[str, Any]:
         """Return the status of gradsum's coordinator."""
@@ -107,7 +110,7 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
 
 def join_job(spec: Spec, rank: int, folder: Path) -> None:
     """Connect to the other processes of the job."""
-    if spec.fake_cuda:
+    if spec.uses_cuda:
         device = torch.device("cuda", rank % spec.per_machine)
         torch.cuda.set_device(device)
         if spec.process_group:

@@ -12,7 +12,7 @@ from benchmarks.harness.job import preload_modules
 from benchmarks.harness.turns import time_in_turns
 from benchmarks.measures import BEST_GAIN
 from benchmarks.report import format_row
-from benchmarks.rows import CUDA_ROWS, ROWS, SCALE_ROWS
+from benchmarks.rows import CUDA_ROWS, GPU_RATE_ROWS, GPU_SPEED_ROWS, ROWS, SCALE_ROWS
 from tests.benchmarks.timings import find_row
 
 TINY = {
@@ -95,7 +95,8 @@ def list_workloads(rows):
 
 
 def test_the_tested_rows_cover_all_workloads():
-    tested = *map(find_row, NAMES + DOWNLOADING), *CUDA_ROWS, *SCALE_ROWS  # these in tests/cuda
+    on_cuda = *CUDA_ROWS, *SCALE_ROWS, *GPU_SPEED_ROWS, *GPU_RATE_ROWS  # in tests/cuda
+    tested = *map(find_row, NAMES + DOWNLOADING), *on_cuda
     assert list_workloads(tested) == list_workloads(ROWS)
 
 

@@ -1,4 +1,4 @@
-"""What a user with a GPU runs first: ``gradsum doctor --device`` and ``make gpu``."""
+"""What a user with a GPU runs first, such as ``gradsum doctor --device``."""
 
 import json
 import sys
@@ -11,7 +11,6 @@ from tests.support.launch import run
 
 TIME_FACTOR = 4  # the kernels of two GPUs share the machine's cores
 DOCTOR_SECONDS = 500
-ALL_SECONDS = TIME_FACTOR * 14 * 60
 
 
 @pytest.fixture
@@ -55,20 +54,6 @@ def test_the_gpu_tests_that_the_simulated_device_skips_pass(variables, tmp_path)
     done = run(command, PYTHONPATH=str(ROOT), **variables)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.splitlines()[-1].startswith("3 passed"), done.stdout
-
-
-@pytest.mark.long
-@pytest.mark.timeout(ALL_SECONDS + 60)
-def test_the_script_of_make_gpu_passes(variables, tmp_path):
-    results = tmp_path / "gpu.json"
-    command = [f"{ROOT}/tests/gpu/run.sh", "--out", str(results), "--bytes", str(4 << 20)]
-    done = run(command, ALL_SECONDS, PYTHON=sys.executable, **variables)
-    assert done.returncode == 0, done.stdout + done.stderr
-    found = json.loads(results.read_text())
-    assert found["doctor"]["agreed"]
-    assert found["tests"]["failed"] == []
-    assert found["tests"]["skipped"] == ["test_a_table_on_a_device_keeps_its_gradient_sparse"]
-    assert [each["ddp_backend"] for each in found["benchmarks"].values()] == ["nccl", "nccl"]
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,10 @@ NEED_A_REAL_GPU = {
     "test_the_backend_uses_nccl_if_each_rank_has_a_gpu": "NCCL and SyncBatchNorm's kernels",
     "test_the_exchange_uses_nccl_if_each_rank_has_a_gpu": "NCCL",
 }
-FAKE_CUDA_LACKS = {"test_a_table_on_a_device_keeps_its_gradient_sparse": "sparse kernels"}
+FAKE_CUDA_LACKS = {
+    "test_a_table_on_a_device_keeps_its_gradient_sparse": "sparse kernels",
+    "test_weights_with_expandable_segments": "expandable segments",
+}
 
 
 def pytest_runtest_setup(item):

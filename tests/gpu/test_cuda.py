@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import gradsum
-from tests.gpu.run import TIME_FACTOR
+from benchmarks.harness.gpus import TIME_FACTOR
 from tests.support.launch import result_of, run
 
 pytestmark = [

@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 import torch
 
+from benchmarks.harness.gpus import TIME_FACTOR
 from gradsum.proto.transport.keys import generate
 from gradsum.proto.transport.ports import find_lasting_port
-from tests.gpu.run import TIME_FACTOR
 from tests.support import ROOT
 from tests.support.processes import LIMIT, Processes
 

@@ -6,8 +6,8 @@ import os
 import pytest
 import torch
 
+from benchmarks.harness.gpus import TIME_FACTOR, create_variables
 from gradsum.proto.transport.ports import find_lasting_port
-from tests.gpu.run import TIME_FACTOR
 from tests.support import ROOT
 from tests.support.cluster import Cluster
 
@@ -25,31 +25,16 @@ pytestmark = [
 ]
 
 
-def choose_gpus():
-    """Return each launcher's CUDA_VISIBLE_DEVICES.
-
-    A single GPU gets two spellings, and NCCL gets two host names. So neither gradsum nor NCCL
-    notices that the ranks share it, and both behave as on two machines.
-    """
-    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
-    if torch.cuda.device_count() > 1:
-        return gpus[:2]
-    return [gpus[0], f"{gpus[0]},-1"]  # CUDA ends the list at -1
-
-
 def run_ranks(folder, settings):
     """Return each rank's result."""
     path = [*os.environ.get("PYTHONPATH", "").split(os.pathsep), ROOT]
-    variables = {
-        "PYTHONPATH": os.pathsep.join(map(os.path.abspath, path)),
-        "NCCL_SOCKET_IFNAME": "lo",
-    }
+    variables = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, path))}
     command = "gradsum run --keys keys --nnodes 2 --nproc-per-node 1 --master-addr 127.0.0.1"
     command += f" --master-port {find_lasting_port()}"
     with Cluster(folder, variables=variables | settings) as cluster:
-        for node, gpu in enumerate(choose_gpus()):
+        for node in range(2):
             words = f"{command} --node-rank {node} -m tests.gpu.two_machines_rank".split()
-            cluster.launch(node, words, CUDA_VISIBLE_DEVICES=gpu, NCCL_HOSTID=f"machine{node}")
+            cluster.launch(node, words, **create_variables(node) | {"NCCL_SOCKET_IFNAME": "lo"})
         assert cluster.wait(200 * TIME_FACTOR) == [0, 0], cluster.tail
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(2)]
 

@@ -1,0 +1,1 @@
+"""``make gpu``: everything that needs a real GPU."""
