@@ -201,9 +201,6 @@ def a_rank_saves_alone():
             super().after_step(step)
             if RANK == 0:
                 state = self.model.state_dict()
-                # torch.save holds the GIL while it waits for the device. Unlike a real GPU, the
-                # fake needs the GIL to free the arguments of a kernel.
-                torch.cuda.synchronize()
                 torch.save(state, io.BytesIO())
             gradsum.barrier()
 

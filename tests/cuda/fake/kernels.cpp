@@ -228,10 +228,18 @@ class KernelCall {
   }
 
   Stack run_later(Stack results) {
-    for (IValue& argument : arguments) {  // the host may change its own tensors after the launch
+    // The host may change its own tensors after the launch. And freeing one that Python knows takes
+    // the GIL, which a thread may hold while it waits for the stream.
+    for (IValue& argument : arguments) {
       argument = map_tensors(argument, [&](const Tensor& tensor) {
-        bool is_number = tensor.unsafeGetTensorImpl()->is_wrapped_number();
-        return find(tensor) || is_number ? tensor : tensor.clone();
+        if (find(tensor)) {
+          return tensor;
+        }
+        Tensor copy = tensor.clone();
+        if (tensor.unsafeGetTensorImpl()->is_wrapped_number()) {
+          copy.unsafeGetTensorImpl()->set_wrapped_number(true);
+        }
+        return copy;
       });
     }
     std::vector<Tensor> targets(results.size());

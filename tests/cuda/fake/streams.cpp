@@ -73,7 +73,7 @@ void CUstream_st::run() {
     lock.unlock();
     std::this_thread::sleep_for(delay);
     task();
-    task = nullptr;  // freeing a tensor may take the GIL, so not under the lock
+    task = nullptr;  // not under the lock, since freeing a tensor can call the runtime
     lock.lock();
     finished++;
     changed.notify_all();
