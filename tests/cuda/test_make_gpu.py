@@ -3,14 +3,10 @@
 import json
 import math
 import sys
-from dataclasses import replace
 
 import pytest
 
-from benchmarks.driver import Options, measure_rows
-from benchmarks.gpu.rows import shrink_row
 from benchmarks.rows import GPU_RATE_ROWS, GPU_SPEED_ROWS
-from tests.benchmarks.timings import find_row
 from tests.support import ROOT
 from tests.support.launch import run
 
@@ -24,6 +20,11 @@ SKIPPED = {  # the fake lacks their kernels, or they need a second GPU
 }
 
 
+@pytest.fixture
+def variables(tmp_path):
+    return {"FAKE_GPUS": "1", "FAKE_DIR": str(tmp_path), "GPU_TIME_FACTOR": str(TIME_FACTOR)}
+
+
 def read_rows(file):
     results = json.loads(file.read_text())
     assert results["machine"]["gpus"] == ["Fake A100"]
@@ -32,9 +33,8 @@ def read_rows(file):
 
 @pytest.mark.long
 @pytest.mark.timeout(ALL_SECONDS + 60)
-def test_all_three_parts_pass_at_a_tiny_size(tmp_path):
+def test_all_three_parts_pass_at_a_tiny_size(tmp_path, variables):
     command = ["make", "-C", ROOT, "gpu", f"PYTHON={sys.executable}"]
-    variables = {"FAKE_GPUS": "1", "FAKE_DIR": str(tmp_path), "GPU_TIME_FACTOR": str(TIME_FACTOR)}
     done = run([*command, f"ARGS=--tiny --out {tmp_path}"], ALL_SECONDS, **variables)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -50,16 +50,10 @@ def test_all_three_parts_pass_at_a_tiny_size(tmp_path):
         assert all(0 < row["figure"] < math.inf for row in rows.values())
 
 
-def test_a_step_and_a_call_get_the_values_of_nccl(tmp_path, monkeypatch):
-    monkeypatch.setenv("FAKE_GPUS", "1")
-    monkeypatch.setenv("FAKE_DIR", str(tmp_path))
-    monkeypatch.setenv("GPU_TIME_FACTOR", str(TIME_FACTOR))
-    monkeypatch.setattr("benchmarks.harness.gpus.list_gpus", lambda: ["0"])
-    rows = []
-    for name in "gpu-fsdp-lora-25g", "gpu-sum-25g":
-        row = shrink_row(find_row(name))
-        rows.append(replace(row, contenders={it: row.contenders[it] for it in ("gradsum", "NCCL")}))
-    (step,), (call,) = measure_rows(rows, Options())
-    for result in step, call:
-        assert "failed" not in result, result["failed"]
+def test_a_step_and_a_call_get_the_values_of_nccl(tmp_path, variables):
+    command = f"-m benchmarks gpu-fast gpu-fsdp-lora-25g gpu-sum-25g --tiny --results={tmp_path}/f"
+    done = run([sys.executable, *command.split()], ALL_SECONDS, PYTHONPATH=str(ROOT), **variables)
+    assert done.returncode == 0, done.stdout + done.stderr
+    step, call = read_rows(tmp_path / "f").values()
+    assert list(step["seconds"]) == ["gradsum", "NCCL", "NCCL, tuned"]
     assert 1 < call["values"]["mb"] < 3  # of 6 MB in float32, whose last 16 bits are zeros
