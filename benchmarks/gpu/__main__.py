@@ -11,6 +11,7 @@ The exit code is 1 if any has. One GPU is enough. The emulated machines need roo
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import signal
 import sys
@@ -23,7 +24,7 @@ from typing import Final
 from benchmarks.harness.errors import Unavailable
 from benchmarks.harness.gpus import TIME_FACTOR, list_gpus
 from benchmarks.harness.links import Lab
-from benchmarks.harness.spec import ROOT
+from benchmarks.harness.spec import ROOT, Tcp
 
 FILES: Final = {"right": "right.jsonl", "fast": "fast.json", "rates": "rates.json"}
 LIMIT: Final = 8 * 60 * TIME_FACTOR  # seconds for each part
@@ -46,7 +47,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(words)
 
 
-def check_machine() -> None:
+def check_machine(parts: Sequence[str]) -> None:
     """Raise Unavailable, with the remedy, if the parts cannot run here."""
     install = f"run {sys.executable} -m pip install -e '.[test]', or set PYTHON="
     if missing := [name for name in _PACKAGES if find_spec(name) is None]:
@@ -58,7 +59,9 @@ def check_machine() -> None:
     except Unavailable as error:
         remedy = "on a machine with a GPU, set PYTHON= to a Python whose torch has CUDA"
         raise Unavailable(f"{error}: {remedy}") from None
-    with Lab(["w0"], mbit=1000):  # it needs root, some tools and the kernel's token buckets
+    # The links need root and some tools. Only those with a rate need the kernel's token buckets.
+    mbit = math.inf if set(parts) == {"right"} else 1000
+    with Lab(["w0"], mbit, tcp=Tcp(small_buffers=False)):
         pass
 
 
@@ -102,9 +105,10 @@ def run_parts(parts: Sequence[str], folder: Path, *, is_tiny: bool) -> int:
 def main(words: Sequence[str]) -> int:
     """Run the command and return its exit code."""
     args = parse_arguments(words)
+    parts = args.parts or list(FILES)
     try:
-        check_machine()
-        return run_parts(args.parts or list(FILES), args.out, is_tiny=args.tiny)
+        check_machine(parts)
+        return run_parts(parts, args.out, is_tiny=args.tiny)
     except (Unavailable, OSError) as error:
         print(f"make gpu: {error}", file=sys.stderr)
         return 1

@@ -25,6 +25,8 @@ _TUNED: Final = (
     ("NCCL_BUFFSIZE", str(32 << 20)),
 )
 _JOB: Final = Spec(keys=True, servers=0, launched=True, gpu=True, tcp=Tcp("cubic", 20, False))
+_STEP: Final = "gpu_steps.GpuSteps"
+_ALONE: Final = "limit"  # the contender that computes without communicating
 _TINY_MODEL: Final = {"width": 128, "blocks": 2, "batch": 2, "length": 8}
 
 
@@ -34,7 +36,7 @@ def _call(call: str, nbytes: int = _NBYTES, **options: Any) -> Spec:
 
 
 def _step(kind: str, *, lora: bool = False) -> Spec:
-    return replace(_JOB, workload="gpu_steps.GpuSteps").with_options(kind=kind, lora=lora)
+    return replace(_JOB, workload=_STEP).with_options(kind=kind, lora=lora)
 
 
 _STEPS: Final = {
@@ -63,7 +65,11 @@ def _count_busy_cores(job: Timing) -> float:
 
 
 def _compare_with_nccl(jobs: Comparison) -> Figure:
-    """Return the speedup over the better NCCL, and over one that would fill the link."""
+    """Return the speedup over the better NCCL, and that over an ideal one beside it.
+
+    An ideal NCCL fills the link and overlaps all computation. A real one falls short of that also
+    because ranks share a GPU, which is no merit of gradsum.
+    """
     ours, peer = jobs.ours, jobs.peer
     sent = peer.compute_median("link_bytes")
     values = {
@@ -73,7 +79,10 @@ def _compare_with_nccl(jobs: Comparison) -> Figure:
         "peer_cores": _count_busy_cores(peer),
     }
     if math.isfinite(peer.spec.mbit):
-        values["peer_link_ms"] = 1e3 * sent / (peer.spec.mbit * 1e6 / 8 * GOODPUT)
+        on_link = sent / (peer.spec.mbit * 1e6 / 8 * GOODPUT)
+        computation = jobs.timings[_ALONE].seconds if _ALONE in jobs.timings else 0.0
+        values["peer_link_ms"] = 1e3 * on_link
+        values["over_ideal"] = max(on_link, computation) / ours.seconds
     return Figure(peer.seconds / ours.seconds, values=values)
 
 
@@ -103,6 +112,8 @@ def _compare(
     ours = {label: _connect(job, gbit) for label, job in jobs.items()}
     nccl = ours["gradsum"].with_nccl()
     contenders = ours | {"NCCL": nccl, "NCCL, tuned": replace(nccl, variables=_TUNED)}
+    if nccl.workload == _STEP:
+        contenders[_ALONE] = nccl.with_options(kind="alone")
     suffix, rate = _RATES[gbit]
     title = f"{title}, {rate}: speedup"
     return Row(f"gpu-{name}-{suffix}", title, contenders, _OVER_NCCL, goal, TURNS)
@@ -140,8 +151,7 @@ def list_rate_rows() -> Iterator[Row]:
     yield _vary("connections", f"{title} with connections", job, "connections", (1, 2, 4, 8))
     for gbit in 25, 10:
         for name, (title, job) in {"sum": _CALLS["sum"], "ddp": _STEPS["ddp"]}.items():
-            # Jobs that start side by side would probe each other's traffic.
-            job = replace(job, workers=3).with_settings(PROBE_LINKS="0")
+            job = replace(job, workers=3)
             served = replace(job, servers=2, colocated=True)
             jobs = {"gradsum": served, "gradsum, no CPU machines": job}
             yield _compare(f"3+2-{name}", f"{title}, 3 + 2 machines", jobs, gbit)
@@ -151,6 +161,6 @@ def shrink_row(row: Row) -> Row:
     """Return a row with little data and one turn, which only shows that it runs."""
     jobs = {}
     for label, (job,) in row.list_jobs().items():
-        options = _TINY_MODEL if job.workload == "gpu_steps.GpuSteps" else {}
+        options = _TINY_MODEL if job.workload == _STEP else {}
         jobs[label] = replace(job, nbytes=min(job.nbytes, 6_000_000)).with_options(**options)
     return replace(row, contenders=jobs, turns=1, target=None)

@@ -37,7 +37,8 @@ class KeptJobs:
 
         Raises Unavailable without a GPU or without root, and Failed if a job fails.
         """
-        distinct = list(dict.fromkeys(specs))
+        # NCCL goes first, so that a failure of gradsum still tells the peer's time.
+        distinct = sorted(dict.fromkeys(specs), key=lambda spec: spec.system == "gradsum")
         timings: dict[Spec, Timing] = {}
         results: dict[Spec, Any] = {}
         try:
@@ -65,9 +66,17 @@ class KeptJobs:
         first = specs[0]
         nodes = list(dict.fromkeys(node for spec in specs for node in spec.nodes))
         lab = self._stack.enter_context(Lab(nodes, first.mbit, 0.0, first.tcp, first.network))
-        for spec in specs:
-            self._jobs[select_processes(spec)] = Job(spec, lab, self._stack)
-        for job in self._jobs.values():
-            job.wait_until_joined()
+        starting: list[Job] = []
+        for spec in dict.fromkeys(map(select_processes, specs)):
+            self._jobs[spec] = Job(spec, lab, self._stack)
+            starting.append(self._jobs[spec])
+            if spec.system == "gradsum" and spec.machines > 2:  # it probes the links for its shares
+                _wait_until_joined(starting)
+        _wait_until_joined(starting)
         self._lab = lab
         return lab
+
+
+def _wait_until_joined(starting: list[Job]) -> None:
+    while starting:
+        starting.pop().wait_until_joined()

@@ -79,7 +79,7 @@ class GpuSteps(GpuWorkload):
 
     traits = GpuWorkload.traits._replace(warmup_rounds=3)
 
-    kind: str = "ddp"  # or fsdp
+    kind: str = "ddp"  # or: fsdp, alone (under autocast, without any communication)
     lora: bool = False
     width: int = 1536
     blocks: int = 12
@@ -109,6 +109,8 @@ class GpuSteps(GpuWorkload):
         return model
 
     def _wrap(self, model: nn.Sequential) -> nn.Module:
+        if self.kind == "alone":
+            return model
         if self.kind == "ddp":
             return nn.parallel.DistributedDataParallel(model)
         # The default of reduce_dtype depends on the version of torch.
@@ -123,7 +125,7 @@ class GpuSteps(GpuWorkload):
         self._tokens = windows[starts].long().cuda()
 
     def launch_round(self) -> None:
-        with torch.autocast("cuda", torch.bfloat16, enabled=self.kind == "ddp"):
+        with torch.autocast("cuda", torch.bfloat16, enabled=self.kind != "fsdp"):
             logits = self._model(self._tokens[:, :-1])
         targets = self._tokens[:, 1:].flatten()
         loss = nn.functional.cross_entropy(logits.flatten(0, 1).float(), targets)

@@ -108,6 +108,8 @@ def jobs(monkeypatch):
             if dict(self.spec.options).get("call") == self.broken:
                 raise Failed("rank 1 has exited")
             sample = {"workers_cpu": 6.0, "servers_cpu": 0.0, "coordinator_cpu": 0.0}
+            if dict(self.spec.options).get("kind") == "alone":
+                return sample | {"seconds": 0.5, "link_bytes": 0}
             if self.spec.system == "gradsum":
                 return sample | {"seconds": 1.0, "link_bytes": 1e9}
             return sample | {"seconds": 3.0 if self.spec.variables else 4.0, "link_bytes": 2.896e9}
@@ -129,7 +131,9 @@ def test_a_row_compares_with_the_better_nccl_and_with_the_link(jobs):
     limited, unlimited = measure("gpu-ddp-10g", "gpu-ddp-max")
     assert (limited["figure"], limited["target"], unlimited["target"]) == (3, 2, None)
     values = {"mb": 1000, "peer_mb": 2896, "cores": 3, "peer_cores": 1}
-    assert limited["values"] == pytest.approx(values | {"peer_link_ms": 2422.4})
+    assert limited["values"] == pytest.approx(
+        values | {"peer_link_ms": 2422.4, "over_ideal": 2.4224}
+    )
     assert unlimited["values"] == pytest.approx(values)
 
 
@@ -146,4 +150,4 @@ def test_one_other_bit_in_the_weights_fails_a_row_that_still_tells_its_times(job
     jobs.checksum += 1
     (result,) = measure("gpu-fsdp-25g")
     assert result["failed"].startswith("1 values differ on rank 1")
-    assert result["failed"].endswith("gradsum 1 s, nccl 4 s, nccl 3 s")
+    assert result["failed"].endswith("nccl 4 s, nccl 3 s, nccl 0.5 s, gradsum 1 s")

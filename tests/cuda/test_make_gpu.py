@@ -55,5 +55,5 @@ def test_a_step_and_a_call_get_the_values_of_nccl(tmp_path, variables):
     done = run([sys.executable, *command.split()], ALL_SECONDS, PYTHONPATH=str(ROOT), **variables)
     assert done.returncode == 0, done.stdout + done.stderr
     step, call = read_rows(tmp_path / "f").values()
-    assert list(step["seconds"]) == ["gradsum", "NCCL", "NCCL, tuned"]
+    assert list(step["seconds"]) == ["gradsum", "NCCL", "NCCL, tuned", "limit"]
     assert 1 < call["values"]["mb"] < 3  # of 6 MB in float32, whose last 16 bits are zeros

@@ -85,7 +85,6 @@ GROUP_DEVICE: Final = GROUP_BACKEND._replace(name="device_id")
 GROUP_TIMEOUT: Final = GROUP_BACKEND._replace(name="timeout")
 P2P_BATCH: Final = Variable(C10D, "batch_isend_irecv", "p2p_op_list")
 BLOCKING_SEND: Final = Variable(C10D, "send", "tensor")
-BLOCKING_RECEIVE: Final = Variable(C10D, "recv", "tensor")
 FSDP_GROUP: Final = Variable(_FSDP, "FSDPParamGroup.post_backward", "self")
 STEPPING_OPTIMIZER: Final = Variable(
     "torch.optim.optimizer", "Optimizer.profile_hook_step.<locals>.wrapper", "self"
@@ -97,11 +96,10 @@ _FEATURES: Final = {
     GROUP_TIMEOUT: 'a long timeout= with the backend "gradsum"',
     P2P_BATCH: 'send or recv with the backend "gradsum"',
     BLOCKING_SEND: "the bound on the pinned memory of send()",
-    BLOCKING_RECEIVE: "recv() without a second thread",
     FSDP_GROUP: "the drift check of FSDP2",
     STEPPING_OPTIMIZER: "an optimizer whose step() calls super().step() or has raised",
 }
-_DISPENSABLE: Final = (GROUP_DEVICE, GROUP_TIMEOUT, BLOCKING_SEND, BLOCKING_RECEIVE, FSDP_GROUP)
+_DISPENSABLE: Final = (GROUP_DEVICE, GROUP_TIMEOUT, BLOCKING_SEND, FSDP_GROUP)
 
 _DEPTH: Final = 13
 """Frames to search; decorators add a few between torch's function and the backend."""

@@ -137,7 +137,7 @@ class EarlyDownload(Payload):
         staged = lanes.allocate_pinned(tensor.nbytes).view(tensor.dtype)
         with torch.inference_mode():  # in this mode every tensor can be written
             lanes.copy(staged, tensor)
-        super().__init__([staged], [view_bytes(staged)])
+        super().__init__([staged, tensor], [view_bytes(staged)])
         self._end = lanes.record_event()
 
     def is_ready(self) -> bool:

@@ -118,6 +118,7 @@ class Lanes:
 
     def allocate_pinned(self, nbytes: int) -> torch.Tensor:
         """Allocate ``nbytes`` of uninitialized pinned host memory."""
+        set_thread_device(self._device)  # torch's allocator queries events
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
     def require_no_capture(self, name: str = "") -> None:

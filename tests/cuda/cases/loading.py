@@ -73,6 +73,18 @@ def a_wait_covers_earlier_receives():
     return [tensor.cpu().unique().tolist() for tensor in tensors]
 
 
+def a_blocking_receive_follows_an_earlier_one():
+    tensor = _fill(LARGE, RANK)
+    if RANK < 2:
+        dist.send(tensor, RANK + 2)
+        dist.send(tensor[-SMALL:] + 10, RANK + 2)
+    else:
+        work = dist.irecv(tensor, RANK - 2)
+        dist.recv(tensor[-SMALL:], RANK - 2)
+        work.wait()
+    return tensor[-2 * SMALL :].tolist()
+
+
 def _run_pipeline(create_schedule, indices, activations):
     """Train two stages on each rank. Each has an activation whose kernels no other has loaded."""
     stages = []

@@ -4,7 +4,7 @@ CUDA loads a kernel at its first launch. That waits for the GPU's running kernel
 holds up the copies of all other threads. One of the running kernels may be a call of NCCL whose
 neighbor waits for a transfer of this rank. So on a machine with several ranks, the other end of a
 transfer must not depend on a copy that starts after the call has returned. There, ``isend`` starts
-its whole download at once, and ``irecv`` accepts its data while another thread uploads it.
+its whole download at once, and a receive accepts its data while another thread uploads it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch import Tensor
 from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
-from gradsum.worker.compat.stack import BLOCKING_RECEIVE, BLOCKING_SEND, find_argument
+from gradsum.worker.compat.stack import BLOCKING_SEND, find_argument
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.sealed.operations import flatten, write_back
@@ -43,8 +43,9 @@ class _Uploads:
         last: The Work of the latest one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, peers: Peers) -> None:
         self.last: CarriedWork | None = None
+        self._peers = peers
         self._queue: CallQueue | None = None
 
     @property
@@ -57,7 +58,14 @@ class _Uploads:
         if self._queue is None:
             self._queue = CallQueue(UPLOAD_THREAD)
         self.last = CarriedWork("the copy of a receive to its GPU", [])
-        self._queue.submit_call(upload, self.last)
+        self._queue.submit_call(partial(self._run, upload), self.last)
+
+    def _run(self, upload: Callable[[], None]) -> None:
+        try:
+            upload()
+        except Exception as error:  # the sender has its confirmation, so the job must fail
+            self._peers.report(error)
+            raise
 
     def close(self, timeout: float) -> None:
         """End the thread after the queued copies."""
@@ -71,7 +79,7 @@ class Sends:
     def __init__(self, peers: Peers, channel: str, terms: Terms) -> None:
         self.transfers = Transfers(peers, channel, terms)
         self.ranks = terms.members
-        self.uploads = _Uploads()
+        self.uploads = _Uploads(peers)
         self._peers = peers
         self._waiting: set[object] = set()
         self._has_work = threading.Event()
@@ -110,7 +118,7 @@ class Sends:
 
     def _start_receive(self, tensor: Tensor, rank: int | None, tag: int) -> Transfer:
         flat = flatten(tensor)
-        is_queued = self._may_wait_in_nccl(flat) and find_argument(BLOCKING_RECEIVE) is None
+        is_queued = self._may_wait_in_nccl(flat)
         payload = QueuedUploads(flat, self.uploads.submit) if is_queued else create_payload([flat])
         transfer = Transfer(payload, rank, tag)
         if flat.data_ptr() != tensor.data_ptr():
