@@ -67,9 +67,9 @@ class KeptJobs:
         nodes = list(dict.fromkeys(node for spec in specs for node in spec.nodes))
         lab = self._stack.enter_context(Lab(nodes, first.mbit, 0.0, first.tcp, first.network))
         starting: list[Job] = []
-        for spec in dict.fromkeys(map(select_processes, specs)):
-            self._jobs[spec] = Job(spec, lab, self._stack)
-            starting.append(self._jobs[spec])
+        for processes, spec in {select_processes(spec): spec for spec in specs}.items():
+            self._jobs[processes] = Job(spec, lab, self._stack)
+            starting.append(self._jobs[processes])
             if spec.system == "gradsum" and spec.machines > 2:  # it probes the links for its shares
                 _wait_until_joined(starting)
         _wait_until_joined(starting)
