@@ -34,7 +34,7 @@ def read_rows(file):
 @pytest.mark.long
 @pytest.mark.timeout(ALL_SECONDS + 60)
 def test_all_three_parts_pass_at_a_tiny_size(tmp_path, variables):
-    command = ["make", "-C", ROOT, "gpu", f"PYTHON={sys.executable}"]
+    command = ["make", "-C", str(ROOT), "gpu", f"PYTHON={sys.executable}"]
     done = run([*command, f"ARGS=--tiny --out {tmp_path}"], ALL_SECONDS, **variables)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -22,7 +22,7 @@ from torch import Tensor
 from gradsum.errors import GradsumError, UsageError
 from gradsum.worker.compat.dispatch import hidden_from_modes
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
-from gradsum.worker.compat.stack import BLOCKING_SEND, find_argument
+from gradsum.worker.compat.stack import BLOCKING_SEND, read_variables
 from gradsum.worker.data_parallel.backend.call_queue import CallQueue
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.sealed.operations import flatten, write_back
@@ -107,7 +107,7 @@ class Sends:
 
     def _start_send(self, tensor: Tensor, rank: int | None, tag: int) -> Transfer:
         flat = flatten(tensor)
-        is_early = self._may_wait_in_nccl(flat) and find_argument(BLOCKING_SEND) is None
+        is_early = self._may_wait_in_nccl(flat) and not _is_in_blocking_send()
         lanes = lanes_of(flat.device) if is_early else None
         payload = create_payload([flat]) if lanes is None else EarlyDownload(flat, lanes)
         transfer = Transfer(payload, rank, tag)
@@ -183,6 +183,11 @@ class Sends:
         hint = "wait() for each send and receive before the group or the job ends"
         self.transfers.abandon(UsageError("the process group has been closed", hint=hint))
         self.uploads.close(timeout)
+
+
+def _is_in_blocking_send() -> bool:
+    """Return whether the script waits for this send at once, and so launches nothing meanwhile."""
+    return next(read_variables(BLOCKING_SEND), None) is not None
 
 
 def _write_strided(tensor: Tensor, flat: Tensor) -> None:
