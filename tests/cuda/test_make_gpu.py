@@ -19,6 +19,9 @@ SKIPPED = {  # the fake lacks their kernels, or they need a second GPU
     "test_carried_calls_give_the_weights_of_stock_fsdp",
 }
 
+# The harness kills a launcher's descendants, and a fork of the tests' servers would be none.
+pytestmark = pytest.mark.fresh
+
 
 @pytest.fixture
 def variables(tmp_path):
