@@ -49,7 +49,7 @@ TRANSFER_THREAD: Final = "gradsum-transfers"
 """The name of the threads that continue the sends and receives of process groups."""
 
 UPLOAD_THREAD: Final = "gradsum-uploads"
-"""The name of the threads that copy asynchronous receives to a GPU."""
+"""The name of the threads that copy what a process group receives to a GPU."""
 
 SUM_THREAD: Final = "gradsum-sums"
 """The name of the thread that runs the sums in one hop."""

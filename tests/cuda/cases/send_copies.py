@@ -7,9 +7,8 @@ import torch
 import torch.distributed as dist
 
 from gradsum.worker.tensors.lanes import Lanes
-from tests.cuda.cases.common import DEVICE, RANK, SIZE
-
-FAR = (RANK + SIZE // 2) % SIZE
+from tests.cuda.cases.common import DEVICE, RANK
+from tests.cuda.cases.sealed import FAR
 
 
 def largest_pinned_buffer():

@@ -53,11 +53,11 @@ class _Uploads:
         """The error of the first copy that has failed."""
         return None if self._queue is None else self._queue.failure
 
-    def submit(self, upload: Callable[[], None]) -> None:
-        """Queue a copy. All callers hold the lock of the transfers."""
+    def submit(self, what: str, upload: Callable[[], None]) -> None:
+        """Queue a copy for the call ``what``. All callers hold the lock of the transfers."""
         if self._queue is None:
             self._queue = CallQueue(UPLOAD_THREAD)
-        self.last = CarriedWork("the copy of a receive to its GPU", [])
+        self.last = CarriedWork(f"the copy to the GPU in {what}", [])
         self._queue.submit_call(partial(self._run, upload), self.last)
 
     def _run(self, upload: Callable[[], None]) -> None:
@@ -95,8 +95,10 @@ class Sends:
         peer = "any rank" if rank is None else f"rank {rank}"
         what = f"send to {peer}" if name == "send" else f"recv from {peer}"
         self.transfers.check(what)
-        start = self._start_send if name == "send" else self._start_receive
-        transfer = start(alias(tensors[0]), rank, tag)
+        if name == "send":
+            transfer = self._start_send(alias(tensors[0]), rank, tag)
+        else:
+            transfer = self._start_receive(alias(tensors[0]), rank, tag, what)
         if not transfer.is_done:
             self._wake_thread()
         return _Work(self, transfer, what, list(tensors), timeout)
@@ -116,14 +118,15 @@ class Sends:
             self.transfers.advance()
         return transfer
 
-    def _start_receive(self, tensor: Tensor, rank: int | None, tag: int) -> Transfer:
+    def _start_receive(self, tensor: Tensor, rank: int | None, tag: int, what: str) -> Transfer:
         flat = flatten(tensor)
         is_queued = self._may_wait_in_nccl(flat)
-        payload = QueuedUploads(flat, self.uploads.submit) if is_queued else create_payload([flat])
+        submit = partial(self.uploads.submit, what)
+        payload = QueuedUploads(flat, submit) if is_queued else create_payload([flat])
         transfer = Transfer(payload, rank, tag)
         if flat.data_ptr() != tensor.data_ptr():
             write = partial(_write_strided, tensor, flat)
-            transfer.finish = partial(self.uploads.submit, write) if is_queued else write
+            transfer.finish = partial(submit, write) if is_queued else write
         self.transfers.start_receive(transfer)
         return transfer
 
