@@ -12,14 +12,21 @@ SLICE, SLICES, ROUNDS = 64 << 10, 512, 4
 
 
 def count_calls(marker):
-    """marker: a function that is called once for each slice."""
+    """Count from the last slice of the first round to the last slice of a later one.
+
+    No rank begins a round before the last slice of the previous one, so exactly ``ROUNDS`` rounds
+    are counted, however far one rank is ahead of the other.
+
+    Args:
+        marker: A function that is called once for each slice.
+    """
     calls, slices = Counter(), 0
 
     def count(frame, event, _):
         nonlocal slices
         name = frame.f_code.co_qualname
         slices += name == marker
-        if SLICES < slices <= (ROUNDS + 1) * SLICES:
+        if SLICES <= slices < (ROUNDS + 1) * SLICES:
             calls[name] += 1 / (ROUNDS * SLICES)
 
     threading.settrace(count)

@@ -22,5 +22,5 @@ def test_a_slice_costs_at_most_50_calls_in_a_worker_and_80_in_a_server(tmp_path)
             assert process.wait(2 * START) == 0, process.err
             calls = json.loads(process.out.splitlines()[-1])
             print(f"{process.name}: {sum(calls.values()):.1f} calls for each slice")
-            assert calls["Channel.decode"] > 0.9
+            assert calls["Channel.decode"] == (2 if "server" in process.args else 1)
             assert sum(calls.values()) <= budget, calls
