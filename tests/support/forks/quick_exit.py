@@ -7,6 +7,7 @@ import atexit
 import ctypes
 import gc
 import sys
+import weakref
 
 FINALIZED = ("gradsum", "_gradsum", "torch.distributed.distributed_c10d", "__", "sitecustomize")
 
@@ -19,6 +20,10 @@ def shorten_exit():
         if name.partition(".")[0] not in sys.stdlib_module_names and not name.startswith(FINALIZED)
     }
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+
+    # Among these, torch would remove its operators one by one.
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False
 
     def hide_modules(phase, info):
         if phase == "stop" and sys.is_finalizing():  # no other thread can import them any more
