@@ -5,6 +5,7 @@ import os
 import pytest
 
 from tests.cuda import jobs
+from tests.support import forks
 
 FLAGS = {"default": "", "forwarded": "--collectives allreduce --no-encrypt"}
 
@@ -39,4 +40,6 @@ def stock(tmp_path_factory, cases):
 
 @pytest.fixture(scope="module")
 def ours(tmp_path_factory, cases, flags):
-    return jobs.run_job(tmp_path_factory.mktemp("gradsum"), "gradsum", cases, flags=flags)
+    return jobs.run_job(
+        tmp_path_factory.mktemp("gradsum"), "gradsum", cases, flags=flags, variables=forks.FULL_EXIT
+    )

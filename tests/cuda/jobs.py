@@ -1,7 +1,7 @@
 """Runs the same cases under torchrun and under ``gradsum run``, and compares their values.
 
-A case is a public function without arguments in a module of cases/, named as in "training.ddp".
-Every rank calls it, and it returns a JSON value. Cases share jobs, since torch's import is slow.
+A case is a public function in a module of cases/, named as in "training.ddp". Words after hyphens
+are its arguments. Every rank calls it, and it returns a JSON value. Cases share jobs.
 """
 
 import ast
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cuda.launch_order import Launch, find_conflicts
 from tests.support.cluster import LIMIT, Cluster
 
 CASES = Path(__file__).with_name("cases")
@@ -136,6 +137,15 @@ def assert_own_contexts(job, case):
     """Require that a case has created no CUDA context on another rank's GPU."""
     for rank, gpus in enumerate(job.read(case, "new_contexts")):
         assert set(gpus) <= {rank % job.gpus}, f"{case}, rank {rank}: contexts on the GPUs {gpus}"
+
+
+def assert_one_order(job, case):
+    """Require that all ranks launch NCCL in one order, and only from the program's threads."""
+    logs = job.read(case, "launches")
+    assert not find_conflicts(logs), f"{case}: these pairs of ranks launch in different orders"
+    threads = {Launch(*each).thread for log in logs for each in log}
+    threads.discard("gradsum-connect")  # the program waits for that one
+    assert not any(name.startswith("gradsum-") for name in threads), f"{case}: {threads}"
 
 
 def assert_success(job):

@@ -3,8 +3,6 @@
 import fake_cuda
 import torch
 
-FULL_EXIT = True  # tests check how NCCL is shut down
-
 fake_cuda.load()
 
 

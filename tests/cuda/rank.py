@@ -1,9 +1,8 @@
 """The script of every rank. It runs cases, and records each in the file CASE.RANK.json."""
 
 import argparse
-import atexit
 import faulthandler
-import gc
+import functools
 import json
 import os
 import time
@@ -11,13 +10,11 @@ import traceback
 from importlib import import_module
 from pathlib import Path
 
-from tests.support.frozen_heap import frozen_heap
+import torch
+import torch.distributed as dist
 
-with frozen_heap():
-    import torch
-    import torch.distributed as dist
-
-    from tests.cuda.cases.common import DEVICE, RANK, count_crossing_bytes, list_contexts
+from tests.cuda.cases import observations
+from tests.cuda.cases.common import DEVICE, RANK, count_crossing_bytes, list_contexts
 
 CASE_SECONDS = float(os.environ.get("CASE_SECONDS", 240))
 """After this time in one case, a rank prints its stacks and exits."""
@@ -25,14 +22,19 @@ TOLERANCE = 1e-4
 
 
 def import_case(name):
-    module, function = name.split(".")
-    return getattr(import_module(f"tests.cuda.cases.{module}"), function)
+    """Return the function of "MODULE.FUNCTION-WORD-WORD...", with the words as its arguments."""
+    path, *words = name.split("-")
+    module, function = path.split(".")
+    case = getattr(import_module(f"tests.cuda.cases.{module}"), function)
+    return functools.update_wrapper(functools.partial(case, *words), case)
 
 
 def run_case(case):
     if torch.__version__ < getattr(case, "oldest_torch", "0"):
         return {"skipped": f"needs torch {case.oldest_torch}"}
-    start, crossed = time.monotonic(), count_crossing_bytes()
+    start = time.monotonic()
+    crossed = count_crossing_bytes()
+    first = observations.count_launches()
     try:
         value = case()
     except Exception:
@@ -42,6 +44,7 @@ def run_case(case):
         "value": value,
         "tolerance": getattr(case, "tolerance", TOLERANCE),
         "crossing_bytes": count_crossing_bytes() - crossed,
+        "launches": observations.list_launches(first),
         "seconds": time.monotonic() - start,
     }
 
@@ -53,9 +56,7 @@ def main():
     parser.add_argument("--device-id", action="store_true")
     options = parser.parse_args()
     faulthandler.enable(all_threads=False)  # reading the stack of a running thread can crash
-    atexit.register(gc.unfreeze)  # so that the same destructors run as in any script
-    with frozen_heap():
-        cases = {name: import_case(name) for name in options.cases}
+    cases = {name: import_case(name) for name in options.cases}
     if options.backend:
         torch.cuda.set_device(DEVICE)
         backend = None if options.backend == "default" else options.backend

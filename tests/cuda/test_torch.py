@@ -19,6 +19,7 @@ SHARDED = ["training.fsdp2", "training.fsdp2_bf16", "training.fsdp2_offload", "t
 @pytest.mark.parametrize("case", CASES)
 def test_values(stock, ours, case):
     jobs.assert_same_values(stock, ours, case)
+    jobs.assert_one_order(ours, case)
     if case == LAST:
         assert ours.read(case, "new_contexts") == stock.read(case, "new_contexts")
     else:

@@ -3,8 +3,6 @@
 from tests.device import simulator
 from tests.device.simulator import nccl  # noqa: F401 (the device's collectives)
 
-FULL_EXIT = True  # the device's threads must not crash a rank's exit
-
 
 def after_fork():
     # A context is reported only when it is created, so one from an import would hide a fault.

@@ -62,6 +62,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
         for name, local in {"keys": "off", "keys group": "group", "keys relay": "relay"}.items()
         for elastic in (False, True)
     }
+    | {"keys auto": Service(1, both={"local": "auto", "transport": "tcp"}, keys=True)}
     | {"keys site": Service(1, both={"site": "east"}, relay=1, keys=True, table_servers=1)}
 )
 

@@ -15,6 +15,9 @@ MANY_MODULES = 20
 @contextlib.contextmanager
 def frozen_heap():
     """Pause the collector inside the block, then exempt all existing objects from collection."""
+    if gc.get_freeze_count():  # a fork, whose exit would be slow if its server's heap was unfrozen
+        yield
+        return
     gc.disable()
     try:
         yield

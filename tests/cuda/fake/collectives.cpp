@@ -10,6 +10,7 @@ using namespace fake;
 namespace {
 constexpr int ALL = -1;
 constexpr int NO_REDUCTION = -1;
+constexpr size_t ALIGNMENT = 16;  // NCCL's kernels are slow for other buffers
 constexpr double BYTES_PER_MEGABIT = 1e6 / 8 * 1448 / 1514;  // TCP's payload in Ethernet frames
 
 // Each sender gives each receiver `count` values: the same ones, unless it scatters.
@@ -37,6 +38,20 @@ bool includes(int chosen, int rank) {
   return chosen == ALL || chosen == rank;
 }
 
+const char* name_operation(const Call& call) {
+  bool reduces = call.op != NO_REDUCTION;
+  if (call.sender != ALL) {
+    return "broadcast";
+  }
+  if (call.receiver != ALL) {
+    return reduces ? "reduce" : "gather";
+  }
+  if (call.scatters) {
+    return reduces ? "reduce_scatter" : "all_to_all";
+  }
+  return reduces ? "all_reduce" : "all_gather";
+}
+
 // Return the time of an ideal NCCL on links of MBIT, if all groups of a machine share its link.
 std::chrono::duration<double> estimate_time(ncclComm_t comm, Call call) {
   double rate = read_number("MBIT", 0) * BYTES_PER_MEGABIT;
@@ -56,6 +71,8 @@ std::chrono::duration<double> estimate_time(ncclComm_t comm, Call call) {
 }
 
 void run(ncclComm_t comm, char* input, char* output, Call call, Factor factor) {
+  size_t bytes = call.count * TYPES[call.type].bytes;
+  observe_call(name_operation(call), input, call.scatters ? comm->size * bytes : bytes);
   for (const Call& other : comm->gather(COLLECTIVE, call)) {
     if (other != call) {
       fputs("fake NCCL: the ranks' calls differ\n", stderr);
@@ -63,7 +80,6 @@ void run(ncclComm_t comm, char* input, char* output, Call call, Factor factor) {
     }
   }
   auto due = std::chrono::steady_clock::now() + estimate_time(comm, call);
-  size_t bytes = call.count * TYPES[call.type].bytes;
   std::vector<char> parts(call.sender == ALL ? comm->size * bytes : bytes);
   std::vector<Transfer> transfers;
   for (int peer = 0; peer < comm->size; peer++) {
@@ -92,6 +108,9 @@ ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, const void* in, void* 
     return ncclInvalidArgument;
   }
   if (call.count > 0) {
+    size_t bytes = call.count * TYPES[call.type].bytes;
+    bool is_aligned = (bytes | uintptr_t(in) | uintptr_t(out)) % ALIGNMENT == 0;
+    record_launch(*comm, name_operation(call), bytes, is_aligned);
     comm->launch(resolve(stream), [=, factor = latest_factor] {
       run(comm, to_host(in), to_host(out), call, factor);
     });
@@ -103,6 +122,7 @@ ncclResult_t add_transfer(ncclComm_t comm, cudaStream_t stream, Transfer transfe
   if (comm->is_aborted || transfer.peer < 0 || transfer.peer >= comm->size) {
     return ncclInvalidArgument;
   }
+  record_launch(*comm, transfer.direction == SEND ? "send" : "receive", transfer.bytes, true);
   ncclGroupStart();
   grouped[{comm, resolve(stream)}].push_back(transfer);
   return ncclGroupEnd();

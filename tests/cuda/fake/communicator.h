@@ -21,6 +21,11 @@ struct Transfer {
   char* data;
   size_t bytes;
 };
+
+using CallObserver = void (*)(const char* operation, const char* input, size_t bytes);
+
+void record_launch(const ncclComm& comm, const char* operation, size_t bytes, bool is_aligned);
+void observe_call(const char* operation, const char* input, size_t bytes);  // before it runs
 }  // namespace fake
 
 struct ncclComm {

@@ -32,8 +32,10 @@ cudaStream_t get_stream() {
   return fake::resolve(c10::cuda::getCurrentCUDAStream());
 }
 
+// A real GPU would not wait here, so this does not count as a wait of the host.
 void drain() {
-  C10_CUDA_CHECK(cudaStreamSynchronize(get_stream()));
+  TORCH_CHECK(!get_stream()->capture, "fake CUDA: this kernel cannot be captured");
+  get_stream()->get_end().wait();
 }
 
 // Each dtype has a kernel of its own.

@@ -12,6 +12,8 @@ using namespace fake;
 constexpr size_t PAGE_BYTES = 4096;
 static std::mutex pinned_mutex;
 static auto& pinned_sizes = *new std::map<uintptr_t, size_t, std::greater<>>;
+static int64_t pinned_bytes;
+static int64_t pinned_peak;
 static std::atomic<int64_t> bus_bytes[2];
 static std::atomic<size_t> used_bytes[MAX_GPUS];
 
@@ -39,6 +41,11 @@ void fake::return_memory(int device, size_t bytes) {
 
 extern "C" int64_t fake_bus_bytes(int is_to_host) {
   return bus_bytes[is_to_host];
+}
+
+extern "C" int64_t fake_pinned_peak() {
+  std::lock_guard lock(pinned_mutex);
+  return pinned_peak;
 }
 
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
@@ -78,6 +85,8 @@ cudaError_t cudaHostRegister(void* pointer, size_t size, unsigned) {
   use_device();
   std::lock_guard lock(pinned_mutex);
   pinned_sizes[uintptr_t(pointer)] = size;
+  pinned_bytes += size;
+  pinned_peak = std::max(pinned_peak, pinned_bytes);
   return cudaSuccess;
 }
 
@@ -87,8 +96,12 @@ cudaError_t cudaHostUnregister(void* pointer) {
     synchronize(device);
   }
   std::lock_guard lock(pinned_mutex);
-  bool was_pinned = pinned_sizes.erase(uintptr_t(pointer));
-  return was_pinned ? cudaSuccess : fail(cudaErrorHostMemoryNotRegistered);
+  auto block = pinned_sizes.extract(uintptr_t(pointer));
+  if (!block) {
+    return fail(cudaErrorHostMemoryNotRegistered);
+  }
+  pinned_bytes -= block.mapped();
+  return cudaSuccess;
 }
 
 cudaError_t cudaHostAlloc(void** pointer, size_t size, unsigned) {

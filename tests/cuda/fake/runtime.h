@@ -40,6 +40,7 @@ void load_kernel(int device, const std::string& name);  // begins each launch
 void wait_for_loads(int device);                        // begins each copy
 bool take_memory(int device, size_t bytes);  // only counts them; false if they are not free
 void return_memory(int device, size_t bytes);
+void record_wait(bool is_for_event);  // begins each call in which the host waits for the device
 cudaError_t initialize();  // fails in a child that was forked after the first call
 
 // Begins each call of the runtime that needs the driver's state, which a fork does not inherit.

@@ -126,6 +126,7 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   if (resolve(stream)->capture) {
     return fail(cudaErrorStreamCaptureUnsupported);
   }
+  record_wait(/*is_for_event=*/false);
   resolve(stream)->get_end().wait();
   return cudaSuccess;
 }
@@ -204,6 +205,7 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   INITIALIZE_OR_RETURN();
+  record_wait(/*is_for_event=*/true);
   snapshot(event->position).wait();
   return snapshot(event->capture) ? fail(cudaErrorCapturedEvent) : cudaSuccess;
 }

@@ -7,7 +7,7 @@ import torch
 
 from gradsum.worker.tensors import host_buffers, host_cache
 from gradsum.worker.tensors.host_buffers import Staging, release_unused, shared_staging
-from tests.device.simulator import costs
+from tests.device import simulator
 
 PERIOD, LARGE = 8, 1 << 16
 
@@ -120,6 +120,6 @@ def test_torch_no_longer_pins_what_was_released(lanes, monkeypatch):
     monkeypatch.setattr(host_buffers, "_cache", host_cache.HostCache())
     pool = shared_staging()
     use(pool, lanes, [host_cache.LEAST_BYTES, 100])
-    before = costs.read().pinned
+    before = simulator.lib.sim_pinned()
     use(pool, lanes, [100], 2 * host_cache.FIRST_PERIOD)
-    assert before - costs.read().pinned >= host_cache.LEAST_BYTES
+    assert before - simulator.lib.sim_pinned() >= host_cache.LEAST_BYTES

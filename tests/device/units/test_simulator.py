@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from tests.device import simulator
-from tests.device.simulator import costs, nccl
+from tests.device.simulator import nccl
 
 
 @pytest.fixture
@@ -27,24 +27,14 @@ def gate():
     nccl.before_call.clear()
 
 
-def test_copies_are_counted_by_direction_but_not_those_of_nccl(backend):
-    start = costs.read()
-    tensor = torch.ones(100).cuda()
-    backend.allreduce([tensor]).wait()
-    tensor.clone()[:10].cpu()
-    end = costs.read()
-    assert (end.to_device - start.to_device, end.to_host - start.to_host) == (400, 40)
-
-
 def test_pinned_memory_is_rounded_up_and_kept_until_the_cache_is_emptied():
     torch.accelerator.empty_host_cache()
-    costs.reset_peaks()
-    before = costs.read().pinned
+    before = simulator.lib.sim_pinned()
     for nbytes in 600, 1024, 1025:
         torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
-    assert costs.read().pinned - before == 1024 + 2048
+    assert simulator.lib.sim_pinned() - before == 1024 + 2048
     torch.accelerator.empty_host_cache()
-    assert (costs.read().pinned, costs.read().pinned_peak) == (before, before + 3072)
+    assert simulator.lib.sim_pinned() == before
 
 
 def test_nccl_blocks_neither_the_host_nor_what_is_launched_behind_it(backend, gate):

@@ -16,8 +16,8 @@ exit of a new process. A test needs new processes if it depends on one of these 
   descend from the launcher. SIGSTOP reaches it about 50 ms later, and a signal to all processes of
   a namespace reaches it twice.
 - There are two hash seeds, between which the ranks are divided. NumPy's BLAS has one thread.
-- Preloaded libraries are not taken apart at the exit, except with an emulated GPU. The script's own
-  objects are finalized.
+- Preloaded libraries are not taken apart at the exit, except with the variables ``FULL_EXIT``. The
+  script's own objects are finalized.
 
 With the variables ``WITHOUT_STAND_INS``, a forked launcher has new children. ``WITHOUT_TORCH``,
 ``WITH_TRAINER`` and ``WITH_DEVICE`` choose other imports. A direct call of ``subprocess`` always
@@ -39,7 +39,7 @@ import threading
 from pathlib import Path
 
 from tests.support import ROOT, clean_environment
-from tests.support.forks import preloads
+from tests.support.forks import preloads, quick_exit
 from tests.support.forks.site import fork_client
 
 SWITCH = fork_client.SWITCH
@@ -48,6 +48,7 @@ PRELOAD = "TEST_PRELOAD"
 # Variables for a process or a job. The marker `fresh` sets the first one for a whole test.
 FRESH = {SWITCH: "0"}
 WITHOUT_STAND_INS = {SWITCH: "direct"}  # for launchers that look at the PIDs of their children
+FULL_EXIT = {quick_exit.FULL_EXIT: "1"}
 WITHOUT_TORCH = {PRELOAD: "plain"}
 WITH_TRAINER = {PRELOAD: "trainer", "HF_HUB_OFFLINE": "1"}
 WITH_DEVICE = {PRELOAD: "device"}

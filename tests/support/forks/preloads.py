@@ -36,7 +36,7 @@ SETS = {  # in the order of their import
         "trl.trainer.sft_trainer",
     ),
 }
-"""A module may define ``after_fork()``, and ``FULL_EXIT`` if forks must take its library apart."""
+"""A module may define ``after_fork()``."""
 
 VARIANTS = {"device": {"SIM_DEVICE": "cuda"}, "trainer": {"HF_HUB_OFFLINE": None}}
 """Variables of which each value has its own servers, with their defaults."""
@@ -45,7 +45,6 @@ OWN_SITE = str(Path(__file__).with_name("site"))
 SITES = {
     OWN_SITE: (),
     str(ROOT / "deploy/service/startup"): (),
-    str(ROOT / "tests/device/cluster/site"): (),
     str(ROOT / "tests/device/site"): ("device",),
 }
 """Folders whose sitecustomize.py may run after the imports, with the sets that it needs."""

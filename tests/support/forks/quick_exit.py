@@ -9,11 +9,14 @@ import gc
 import sys
 import weakref
 
+FULL_EXIT = "TEST_FULL_EXIT"
+"""With this variable, a fork exits like a new process."""
+
 FINALIZED = ("gradsum", "_gradsum", "torch.distributed.distributed_c10d", "__", "sitecustomize")
 
 
 def shorten_exit():
-    """Exempt the libraries that are loaded now from the exit of this process and its forks."""
+    """Exempt the libraries that are loaded now from the exit of this process."""
     kept = {
         name: module
         for name, module in sys.modules.items()

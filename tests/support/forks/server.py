@@ -1,5 +1,6 @@
 """Imports sets of modules, and forks for each request. Arguments: FOLDER SET..."""
 
+import atexit
 import fcntl
 import gc
 import marshal
@@ -16,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 
 from tests.support.forks import child, preloads, refusals
-from tests.support.forks.quick_exit import shorten_exit
+from tests.support.forks.quick_exit import FULL_EXIT, shorten_exit
 
 AT_IMPORT = {
     "OMP_NUM_THREADS": "1",
@@ -183,18 +184,20 @@ def main(folder, *names):
     os.environ.update(AT_IMPORT)
     for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
         del sys.modules[name]  # a script must find them on its own path
-    if "cuda" not in names and not os.path.exists("/dev/nvidiactl"):
+    if not os.path.exists("/dev/nvidiactl"):
         sys.modules["triton"] = None  # it needs a GPU, and reports its frozen objects as leaks
     gc.disable()  # collections would take a quarter of the time of the imports
     with refusals.record_read_variables() as read_variables:
         modules = import_sets(names)
     hooks = [module.after_fork for module in modules if hasattr(module, "after_fork")]
     hooks += child.load_torch_entry_points()
-    if not any(getattr(module, "FULL_EXIT", False) for module in modules):
-        shorten_exit()
     gc.freeze()  # or the collector of each fork would copy the whole heap
     gc.enable()
     request = ForkServer(folder, own_env, read_variables).serve()
+    if FULL_EXIT in request["env"]:
+        atexit.register(gc.unfreeze)
+    else:
+        shorten_exit()
     child.become_process(request)
     for hook in hooks:
         hook()

@@ -9,10 +9,11 @@ from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks as hooks
 from torch.utils.checkpoint import checkpoint
 
-from tests.device.cluster import WIDTH, cases
-from tests.device.cluster.blocks import Blocks, compare_step, compute_loss, draw
-from tests.device.cluster.models import GPUS, get_mesh, make_large
-from tests.device.simulator import costs, nccl
+from tests.cuda.cases import models, observations
+from tests.cuda.cases.common import RANK
+from tests.cuda.cases.models import GPUS, get_mesh, make_large, wrap
+from tests.cuda.sizes import WIDTH
+from tests.gpu.blocks import Blocks, compare_step, compute_loss, draw
 from tests.support.backward_hooks import tensor_hook
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
@@ -26,15 +27,15 @@ def _call_nested(blocks, x):
 
 
 def _read_gradients(model):
-    cases._record_gradients(model)
-    trained = (each for each in model.parameters() if each.grad is not None)
-    return torch.cat([cases._get_local(each.grad).cpu().flatten() for each in trained])
+    gradients = [each.grad for each in model.parameters() if each.grad is not None]
+    shards = [each.to_local() if hasattr(each, "to_local") else each for each in gradients]
+    return torch.cat([each.detach().cpu().flatten() for each in shards])
 
 
 # -- HSDP ----------------------------------------------------------------------------------------
 
 
-def _run_sharded_step(place, model, step, habit):
+def _run_sharded_step(model, step, habit, *, is_late):
     """Return the gradients, any that a hook has read, and whether the late machine was released."""
     seen, late, passes = [], {}, 2 if habit in ("no_sync", "no_all_reduce", "adds") else 1
 
@@ -52,32 +53,32 @@ def _run_sharded_step(place, model, step, habit):
             model.set_requires_all_reduce(is_last or habit == "adds")
             inputs = draw(step + 10 * index, dist.get_rank()).cuda().requires_grad_()
             loss = compute_loss(model(inputs).float())
-            if is_last and place is not None and habit not in ("first", "reads"):
-                late = cases._run_late_pass(place._replace(case=place.case + habit), inputs, loss)
+            if is_last and is_late and habit not in ("first", "reads"):
+                late = models.run_late_pass(inputs, loss)
             else:
                 loss.backward()
     return torch.cat([_read_gradients(model), *seen]), late.get("is_released", True)
 
 
-def cast_shards(place, kind):
+def cast_shards(kind):
     """Compare a model with a twin that blocks for each sum, and with one process."""
     policy = fsdp.MixedPrecisionPolicy(DTYPES[kind], DTYPES[kind])
     reference, result = Blocks(), {"differences": {}, "released": {}}
-    model, twin = (place.wrap(Blocks().cuda(), mp_policy=policy) for _ in range(2))
+    model, twin = (wrap(Blocks().cuda(), "fsdp", mp_policy=policy) for _ in range(2))
     for parameter in twin.parameters():
         parameter.register_post_accumulate_grad_hook(lambda parameter: None)
     habits = ["first", "no_sync", "no_all_reduce", "reads", "adds", "plain"]
-    if place.attaches:
+    if models.ATTACHES:
         habits.remove("no_all_reduce")  # only HSDP has it
     for step, habit in enumerate(habits):
-        found, result["released"][habit] = _run_sharded_step(place, model, step, habit)
-        wanted, _ = _run_sharded_step(None, twin, step, habit)
+        found, result["released"][habit] = _run_sharded_step(model, step, habit, is_late=True)
+        wanted, _ = _run_sharded_step(twin, step, habit, is_late=False)
         result["differences"][habit] = int(
             (found.view(torch.int32) != wanted.view(torch.int32)).sum()
         )
     for rank in range(dist.get_world_size()):
         (compute_loss(reference(draw(step, rank))) / dist.get_world_size()).backward()
-    shards = [each.grad.chunk(GPUS)[place.rank % GPUS] for each in reference.parameters()]
+    shards = [each.grad.chunk(GPUS)[RANK % GPUS] for each in reference.parameters()]
     wanted = torch.cat([each.flatten() for each in shards])
     return result | {"error": float((found - wanted).abs().max() / wanted.abs().max())}
 
@@ -92,12 +93,10 @@ def waiting_hook(state, bucket):
 
 
 def _register_hook(model, kind, form):
-    torch.version.cuda = "12.8"  # DDP asks for it
     hook, wrapper = (getattr(hooks, f"{kind}_compress_{each}") for each in ("hook", "wrapper"))
     forms = {"wrapper": wrapper(hooks.allreduce_hook), "both": wrapper(hook), "own": waiting_hook}
     forms["mixed"] = hook if dist.get_rank() else lambda state, bucket: hook(state, bucket)
     model.register_comm_hook(dist.new_group() if form == "group" else None, forms.get(form, hook))
-    torch.version.cuda = None
 
 
 OPTIONS = {
@@ -107,14 +106,14 @@ OPTIONS = {
 }
 
 
-def hooked_buckets(place, kind, form):
+def hooked_buckets(kind, form):
     """Compare with one process that adds in float32, and rounds once for each level."""
     dtype, size = DTYPES[kind], dist.get_world_size()
     plain = (Blocks(_call_nested) if form == "nested" else Blocks()).cuda()
-    model = place.wrap(copy.deepcopy(plain), bucket_cap_mb=0.004, **OPTIONS.get(form, {}))
+    model = wrap(copy.deepcopy(plain), "ddp", bucket_cap_mb=0.004, **OPTIONS.get(form, {}))
     _register_hook(model, kind, form)
     launched, errors = [], []
-    tensor_hook(model.module.blocks[0], lambda: launched.append(len(nccl.launches)))
+    tensor_hook(model.module.blocks[0], lambda: launched.append(observations.count_launches()))
 
     def run_step(wrapped, step, rank):
         if form == "unused":
@@ -133,47 +132,48 @@ def hooked_buckets(place, kind, form):
         for step in range(3):
             parts = torch.stack([run_step(plain, step, rank) for rank in range(size)])
             machines = (parts.to(dtype) / size).float().view(2, GPUS, -1).sum(1).to(dtype)
-            wanted, first = machines.float().sum(0).to(dtype).float(), len(nccl.launches)
-            found = run_step(model, step, place.rank)
+            wanted, first = machines.float().sum(0).to(dtype).float(), observations.count_launches()
+            found = run_step(model, step, RANK)
             errors.append(float((found - wanted).abs().max() / wanted.abs().max()))
-    reduced = [each.nbytes for each in nccl.launches[first:] if "reduce" in each.operation]
-    early = [each for each in nccl.launches[first : launched[-1]] if "reduce" in each.operation]
+    launches = observations.list_launches(first)
+    reduced = sum(each.nbytes for each in launches if each.operation == "all_reduce")
+    reduced += sum(each.nbytes * GPUS for each in launches if each.operation == "reduce_scatter")
+    early = [each for each in launches[: launched[-1] - first] if "reduce" in each.operation]
     return {
         "errors": errors,
         "early": len(early),
-        "element_bytes": sum(reduced) / len(found),
-        "gradients": found.tolist(),
+        "element_bytes": reduced / len(found),
     }
 
 
-def hooked_large(place, form):
+def hooked_large(form):
     """Measure the large model in float32, whose buckets have GRADIENT_BYTES after the hook."""
-    model = place.wrap(make_large().float(), bucket_cap_mb=4)
+    model = wrap(make_large().float(), "ddp", bucket_cap_mb=4)
     _register_hook(model, "bf16", form)
-    for step in range(2):
-        start = costs.read()
-        model(place.draw(step, 1, WIDTH)).sum().backward()
-    end = costs.read()
-    return {"to_host": end.to_host - start.to_host, "held": end.pinned_peak + end.shared_peak}
+
+    def take_step():
+        model(models.draw(0, 1, WIDTH)).sum().backward()
+
+    take_step()
+    return observations.measure_costs(take_step)
 
 
 # -- the remaining limits ------------------------------------------------------------------------
 
 
-def slow_models(place):
+def slow_models():
     """Train models that take the relay or block, each for another reason."""
     shape, names = (dist.get_world_size(), 1), ("copies", "shards")
     mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
     replicated = fsdp.fully_shard(Blocks().cuda(), mesh=mesh)
-    nested = place.wrap(Blocks(_call_nested).cuda())
-    offloaded = place.wrap(Blocks().cuda(), offload_policy=fsdp.CPUOffloadPolicy())
+    nested = wrap(Blocks(_call_nested).cuda(), "fsdp")
+    offloaded = wrap(Blocks().cuda(), "fsdp", offload_policy=fsdp.CPUOffloadPolicy())
     hybrid = fsdp.ShardingStrategy.HYBRID_SHARD
     flat = fsdp.FullyShardedDataParallel(Blocks().cuda(), None, hybrid, device_mesh=get_mesh())
     for step in range(2):
         for model in replicated, nested:
             compare_step(Blocks(), model, step)
-            cases._record_gradients(model)
         for model in offloaded, flat:
-            compute_loss(model(draw(step, place.rank).cuda())).backward()
+            compute_loss(model(draw(step, RANK).cuda())).backward()
             torch.cuda.synchronize()
     return {}

@@ -1,13 +1,10 @@
 """Less common uses of DDP and HSDP on machines of GPUs, compared with one process on the CPU."""
 
 import copy
-import os
-import signal
-import time
 from contextlib import suppress
 from functools import partial
 from itertools import product
-from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -19,27 +16,19 @@ from torch.utils.checkpoint import checkpoint
 import gradsum
 from gradsum.system.garbage import collect_garbage
 from gradsum.worker.calls.backward_calls import backward_calls
-from gradsum.worker.compat.autograd import call_after_backward
-from gradsum.worker.session.global_session import default
-from tests.device import simulator
-from tests.device.cluster.blocks import WIDTH, Blocks, compare_step, compute_loss, draw, shard
-from tests.device.cluster.changed_reduction import hsdp_whose_reduction_changes
-from tests.device.cluster.hooks import hooks
-from tests.device.simulator import nccl
+from gradsum.worker.data_parallel.backend import same_hooks
+from tests.cuda.cases.observations import count_launches, count_scatters, list_launches
+from tests.gpu.blocks import WIDTH, Blocks, compare_step, draw, shard
 
 DDP = partial(DistributedDataParallel, bucket_cap_mb=0.004)
-
-
-def count_scatters():
-    return sum(launch.operation == "reduce_scatter_base" for launch in nccl.launches)
 
 
 def check(reference, wrap, sums_on_gpus=True):
     wrapped = wrap(copy.deepcopy(reference).cuda())
     for step in range(3):
-        before = count_scatters()
+        first = count_launches()
         compare_step(reference, wrapped, step)
-        assert (count_scatters() > before) == sums_on_gpus, step
+        assert (count_scatters(first) > 0) == sums_on_gpus, step
 
 
 def attached(model, **options):
@@ -74,7 +63,10 @@ def skipped_buckets(wrap):
 def fewer_elements_than_gpus(wrap):
     wrapped = wrap(nn.PReLU().cuda())
     compare_step(nn.PReLU(), wrapped, 0)
-    assert [launch.operation for launch in nccl.launches[-2:]] == ["allreduce", "broadcast"]
+    assert [launch.operation for launch in list_launches(count_launches() - 2)] == [
+        "all_reduce",
+        "broadcast",
+    ]
 
 
 def complex_parameters(wrap):
@@ -98,22 +90,7 @@ def the_join_of_torch(wrap):
             compare_step(reference, wrapped, step, range(step - 1, dist.get_world_size()))
 
 
-def a_captured_step(wrap):
-    reference = Blocks()
-    wrapped = wrap(copy.deepcopy(reference).cuda())
-    for step in range(3):
-        compare_step(reference, wrapped, step)
-    expected = [p.grad.cpu() for p in wrapped.parameters()]
-    wrapped.zero_grad()
-    inputs, first = draw(2, dist.get_rank()).cuda(), len(nccl.launches)
-    with torch.cuda.graph(torch.cuda.CUDAGraph()):
-        compute_loss(wrapped(inputs)).backward()
-    torch.cuda.synchronize()
-    assert {launch.operation for launch in nccl.launches[first:]} == {"allreduce"}
-    torch.testing.assert_close([p.grad.cpu() for p in wrapped.parameters()], expected)
-    compare_step(reference, wrapped, 3)
-
-
+@mock.patch.object(same_hooks, "_PATIENCE", 0.5)  # some ranks cannot answer in a first pass
 def a_head_that_some_ranks_use_beside_a_collective(wrap):
     """Ranks without the head start its bucket before the backward pass's other collective.
 
@@ -138,8 +115,8 @@ def a_head_that_some_ranks_use_beside_a_collective(wrap):
         step, rank = places[x[0, 0].item()]
         hidden = blocks[0](x) + (blocks[3](x) if rank % 2 else 0)
         if x.is_cuda and step == 0:  # a model's first pass shows its collectives before NCCL runs
-            before = count_scatters()
-            hidden.register_hook(lambda grad: early.append(count_scatters() - before))
+            before = count_launches()
+            hidden.register_hook(lambda grad: early.append(count_scatters(before)))
         return blocks[1](Synchronize.apply(hidden) if step >= first else hidden) + blocks[2](x)
 
     wrap, reference = partial(wrap, find_unused_parameters=True), Blocks()
@@ -163,20 +140,6 @@ def a_head_that_some_ranks_use_beside_a_collective(wrap):
         outputs = [wrapped(x) for _, wrapped in pairs]
         for pair, output in zip(pairs, outputs, strict=True):
             compare_step(*pair, step, output=output)
-
-
-WRAPPED = (
-    static_graph,
-    nested_passes,
-    two_models,
-    skipped_buckets,
-    fewer_elements_than_gpus,
-    complex_parameters,
-    the_mean_of_the_largest_halves,
-    the_join_of_torch,
-    a_captured_step,
-    a_head_that_some_ranks_use_beside_a_collective,
-)
 
 
 def a_communication_hook():
@@ -216,45 +179,8 @@ def models_that_come_and_go():
     for _ in range(3):
         collect_garbage()
         check(Blocks(), attached)
-        used.add(nccl.launches[-1].group)
+        used.add(list_launches(count_launches() - 1)[0].group)
     assert len(used) == 1, used
-
-
-def hsdp_that_changes_its_habits():
-    """Each change comes after passes whose waits were deferred."""
-    is_repeated = []
-    reference = Blocks(lambda blocks, x: blocks(blocks(x)) if is_repeated else blocks(x))
-    model = shard(copy.deepcopy(reference).cuda())
-    for step in range(8):
-        is_repeated[:] = [True] * (step == 2)
-        for block in model.blocks:
-            block.set_force_sum_reduction_for_comms(step == 4)
-        seen = []
-        if step == 6:
-            model.blocks[1].set_all_reduce_hook(lambda sums, seen=seen: seen.append(sums.clone()))
-        compare_step(reference, model, step)
-        if step == 6:
-            local = model.blocks[1].weight.grad.to_local().flatten()
-            assert torch.equal(seen[0][: len(local)], local)
-
-
-def hsdp_with_a_callback_that_scales_the_gradients():
-    def scale():
-        for parameter in model.parameters():
-            parameter.grad.mul_(2)
-            parameter.grad.to_local().record_stream(torch.cuda.current_stream())
-
-    def queue_callback(module, inputs, output):
-        output.register_hook(lambda grad: call_after_backward(scale))
-
-    reference = Blocks()
-    model = shard(copy.deepcopy(reference).cuda())
-    for step in range(2):
-        compare_step(reference, model, step)
-    model.blocks[3].register_forward_hook(queue_callback)
-    for parameter in reference.parameters():
-        parameter.register_hook(lambda grad: 2 * grad)
-    compare_step(reference, model, 2)
 
 
 def a_few_trained_parameters():
@@ -278,44 +204,7 @@ def the_join_of_gradsum(wrap):
     assert gradsum.join(wrapped.module) == steps.index(max(steps))
 
 
-def unusual(place, last):
-    """Run all cases under ``gradsum run``, and end with ``gradsum.join()`` for one wrapper."""
-    wrappers = {"backend": DDP, "attach": attached}
-    encrypts = default.get().session.settings.encrypts  # and so refuses a capture
-    wrapped = [case for case in WRAPPED if not (encrypts and case is a_captured_step)]
-    cases = [partial(case, wrap) for case in wrapped for wrap in wrappers.values()]
-    cases += [a_parameter_that_torch_fails_to_ignore, a_barrier_after_a_failed_pass]
-    cases += [hsdp_that_changes_its_habits, hsdp_with_a_callback_that_scales_the_gradients]
-    cases += [hsdp_whose_reduction_changes, partial(hooks, place), a_few_trained_parameters]
-    cases += [models_that_come_and_go, a_communication_hook]
-    for case in *cases, partial(the_join_of_gradsum, wrappers[last]):
-        print(case, flush=True)
-        case()
-        assert not simulator.faults, (case, dict(simulator.faults))
-        collect_garbage()
-    return {"cases": len(cases) + 1}
-
-
-def churn(place):
-    """Lose the second node within a step, and train on until it is back. Gradients are rank + 1."""
-    model = attached(nn.Linear(WIDTH, 1, bias=False).cuda())
-    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    state, means = gradsum.State(model=model, optimizer=optimizer, together=0), []
-    for step in state.steps(100_000):
-        is_whole = gradsum.size() == 2 * torch.cuda.device_count()
-        if step == 3 and place.machine == 1 and not Path("lost").exists():
-            Path("lost").touch()
-            os.kill(os.getpid(), signal.SIGKILL)
-        optimizer.zero_grad()
-        first = count_scatters()
-        model(torch.full((1, WIDTH), place.rank + 1.0).cuda()).sum().backward()
-        assert count_scatters() > first
-        means += model.module.weight.grad.unique().tolist() if step != 3 else []
-        optimizer.step()
-        if step > 3 and not is_whole:
-            Path("alone").touch()  # the second node waits for this in init_node
-        state.together += is_whole and step > 3
-        if state.together == 3:
-            break
-        time.sleep(0.2 * (not is_whole))
-    return {"means": means, "weights": model.module.weight.flatten().tolist()}
+def with_wrapper(name, wrapper):
+    """Run one of the functions above that take a wrapper, with "backend" or "attach"."""
+    collect_garbage()
+    globals()[name]({"backend": DDP, "attach": attached}[wrapper])
