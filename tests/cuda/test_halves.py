@@ -36,7 +36,7 @@ def check_cast(job, case):
 
 def check_reasons(job, *parts):
     """Require one line for each of these reasons, and none for another."""
-    lines = re.findall(r"(?:gradients take the relay|sums block the backward pass).*", job.log)
+    lines = re.findall(r"INFO.* (?:gradients take the relay|sums block the backward).*", job.log)
     assert [sum(part in line for line in lines) for part in parts] == [1] * len(parts), lines
     assert len(lines) == len(parts), lines
 

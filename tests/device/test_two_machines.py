@@ -19,7 +19,7 @@ def ranks(tmp_path_factory):
         forked=True,
         script=Path(__file__).with_name("play_two_machines.py"),
         variables={"SIM_HABIT": "plain"} | forks.WITH_DEVICE,
-        override="1",
+        override_backend="1",
         drop_in="1",
         staging_bytes="4M",
     )
