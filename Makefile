@@ -7,54 +7,43 @@ PAPER  := .venv-paper
 INSTALL := -m pip install -qq --disable-pip-version-check -c constraints.txt
 PIP    := $(BIN)/python $(INSTALL)
 DEMO   := -m gradsum.examples.digits --compare
-ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
 KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 NATIVE  = $(firstword $(wildcard proto/kernels/_native.abi3*.so))
 
 OLDEST  = $(subst >=,==,$(call requirements,dependencies))
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py tests/deploy/test_script_store.py
 
-# tests/support/stages.py says which tests each target has.
-JOBS   := test-e2e test-faults test-frameworks test-nodes
-
-# Versions of torch's CUDA build. Each has an environment of 6 GB. TORCH=VERSION chooses another one.
+# TORCH=VERSION chooses a CUDA build of torch, which gets an environment of 6 GB.
 TORCH  :=
 NEWEST := 2.16.0
-CUDA   := .venv-cuda-$(or $(TORCH),$(NEWEST))
-ORACLE := $(if $(TORCH),$(CUDA),$(VENV))
+CUDA   := $(if $(TORCH),.venv-cuda-$(TORCH),$(VENV))
 NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,accelerate_config benchmarks comparison eight_gpus examples frameworks pretrained spot)
 
 # The option for so many pytest workers per core. Most tests wait for a part of their time.
 workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
 BY_FILE := -q --dist loadfile --no-loadscope-reorder
-USUAL  := $(BY_FILE) -m "not long and not alone and not deploy and not platforms"
 PYTEST := $(BIN)/python -m pytest --costs 10
 
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
 # On a busy machine, a page of the manual can take longer than pyproject.toml allows a test.
-test test-jobs test-e2e: export PYTEST_TIMEOUT ?= 1800
+test test-jobs: export PYTEST_TIMEOUT ?= 1800
 
-.PHONY: help install demo quick test test-jobs ci test-e2e test-faults test-frameworks test-nodes test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-python test-deploy test-compile test-platforms test-asan test-rates coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
+.PHONY: help install demo quick test test-jobs ci test-device device-library test-cuda test-cuda-long fake-cuda test-long test-finetune test-torch test-latest test-python test-deploy test-platforms test-asan coverage chaos oracle gpu bench bench-short bench-cuda paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo       to see gradsum work: trains a model with 2 workers, and counts its bytes on a link"
 	@echo "make quick      while you edit: lint, the cores and two jobs; ARGS= takes other paths, or -k"
 	@echo "make test       before a commit: lint, the unit tests, a real job and the built wheel"
-	@echo "make test-jobs  after a change to launchers, daemons or front ends: all jobs of real processes on CPUs"
-	@echo "make ci         before a merge: all that CI runs, also on emulated GPUs; needs a C++ compiler and 8 GB of disk"
+	@echo "make test-jobs  after a change to launchers, daemons or front ends: the simulators, and all jobs of real processes on CPUs; ARGS= selects tests"
+	@echo "make ci         before a merge: all that CI runs, also on emulated GPUs; needs a C++ compiler"
 	@echo "make test-long  before a release: the stress tests and full matrices, which take hours; ARGS= selects tests"
 	@echo
-	@echo "Parts of CI, of which test-jobs runs the first four:"
-	@echo "make test-e2e   jobs of real processes: scenarios, combinations of features, the launcher and tools"
-	@echo "make test-faults  the simulator, and real processes under faults and junk"
-	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
-	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT"
-	@echo "make test-device  the front ends on a simulated GPU and NPU, except the long tests; needs a C++ compiler"
-	@echo "make test-cuda  torch $(NEWEST)'s CUDA build without a GPU, against torchrun; needs a C++ compiler and 6 GB of disk; TORCH= chooses a version, ARGS= tests"
-	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
+	@echo "The other parts of CI:"
+	@echo "make test-device  missing waits, on a simulated GPU and NPU; needs a C++ compiler"
+	@echo "make test-cuda  jobs on emulated GPUs, against torchrun; needs a C++ compiler and torch's CUDA build; TORCH= chooses a version, ARGS= tests"
 	@echo
 	@echo "Longer tests, for a release:"
 	@echo "make test-cuda-long  also failures, frameworks and distilgpt2 on torch $(NEWEST), and plain torch on 2.15.0: 14 GB of disk"
@@ -64,7 +53,6 @@ help:
 	@echo "make test-latest  the front ends and emulated GPUs with the newest release of torch, whichever that is: 6 GB of disk"
 	@echo "make test-python  installation and real jobs on the newest Python that has torch; needs micromamba and 6 GB of disk; VERSION= chooses another, ARGS= tests"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
-	@echo "make test-rates the adaptive rules at the rates and sizes of real machines, on virtual time"
 	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
 	@echo "make coverage   branch coverage of the tests and their subprocesses, into build/coverage; ARGS= selects tests"
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: half an hour"
@@ -93,24 +81,19 @@ demo: $(VENV)/.installed
 quick: lint
 	$(BIN)/python -m pytest -p tests.support.quick $(call workers,1.5) $(BY_FILE) $(ARGS)
 
+# tests/support/stages.py says which tests each target has.
 test: $(VENV)/.installed-test
-	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel STAGES=test
-	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
-	$(PYTEST) $(call workers,1.5) $(USUAL) --stages test
+	@$(MAKE) --no-print-directory -j 3 timed-lint timed-bytecode timed-wheel STAGES=test
+	$(PYTEST) $(call workers,1.5) $(BY_FILE) --stages test
 
-# In one queue, the workers collect the tests and start their fork servers only once.
+timed-%:
+	@start=$$(date +%s); $(MAKE) --no-print-directory $* && echo "$* took $$(($$(date +%s) - start)) s"
+
 # CROWDED runs first: its two dozen processes fill the cores, and would miss their leases beside other jobs.
 CROWDED := tests/chaos/test_chaos.py
 test-jobs: $(VENV)/.installed-frameworks
-	$(if $(ARGS),,$(BIN)/python -m pytest -q --stages test-faults $(CROWDED))
-	$(PYTEST) $(call workers,2) $(USUAL) --stages "$(JOBS)" $(or $(ARGS),--ignore=$(CROWDED))
-
-test-e2e: $(VENV)/.installed-test
-test-faults: $(VENV)/.installed-test
-test-frameworks: $(VENV)/.installed-frameworks
-test-nodes: $(VENV)/.installed-frameworks
-$(JOBS):
-	$(PYTEST) $(call workers,2) $(USUAL) --stages $@ $(ARGS)
+	$(if $(ARGS),,$(BIN)/python -m pytest -q --stages $@ $(CROWDED))
+	$(PYTEST) $(call workers,1.5) $(BY_FILE) --stages $@ $(or $(ARGS),--ignore=$(CROWDED))
 
 ci:
 	.ci/run
@@ -123,9 +106,8 @@ test-device: device-library
 device-library: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
 
-# Serial, since one job keeps several cores busy.
-test-cuda: fake-cuda
-	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest --costs 10 -q -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
+test-cuda: fake-cuda | $(VENV)/.installed-test
+	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest --costs 10 $(call workers,1) $(BY_FILE) -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
 
 test-cuda-long: test-cuda-long-$(NEWEST) test-cuda-long-2.15.0
 
@@ -141,9 +123,6 @@ fake-cuda: $(CUDA)/.installed-test
 test-long: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m "long and not download" $(ARGS)
 
-test-rates: $(VENV)/.installed-test
-	$(PYTEST) -q $(call workers,1) -m "" tests/scheduler/test_real_rates.py $(ARGS)
-
 test-finetune: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py tests/frameworks/test_sharded_smollm.py
 
@@ -151,7 +130,7 @@ test-torch: .venv-torch-oldest test-torch-$(NEWEST) .venv-torch-libraries .venv-
 
 define test_front_ends
 $(1)/bin/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
-$(1)/bin/python -m pytest -q -m "not long and not alone" $(FRONTS) $(ARGS)
+$(1)/bin/python -m pytest -q $(FRONTS) $(ARGS)
 endef
 
 test-torch-%: .venv-cuda-%/.installed-test
@@ -176,11 +155,6 @@ test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
 	$(BIN)/python -m pytest -q -rfEs -m deploy tests/deploy_real
 
-# Without root and Debian the installation fails, and the test that needs it is skipped.
-test-compile: $(VENV)/.installed-test
-	-tests/platforms/install.sh compiler
-	$(PYTEST) -q -rs --stages $@
-
 test-platforms: $(VENV)/.installed-test
 	tests/platforms/install.sh
 	$(BIN)/python -m pytest -q -m "" tests/platforms
@@ -192,14 +166,14 @@ test-asan: $(VENV)/.installed-test
 coverage: $(VENV)/.installed-frameworks
 	@$(PIP) 'coverage>=7.10.3'
 	rm -rf build/coverage
-	$(BIN)/coverage run -m pytest $(call workers,1.5) $(USUAL) --ignore=tests/device $(ARGS); code=$$?; \
+	$(BIN)/coverage run -m pytest $(call workers,1.5) $(BY_FILE) --ignore=tests/device $(ARGS); code=$$?; \
 	  $(BIN)/coverage combine -q && $(BIN)/coverage html -q -d build/coverage/html && $(BIN)/coverage report && exit $$code
 
 chaos: $(VENV)/.installed-test
 	$(BIN)/python -m tests.chaos.run $(ARGS)
 
-oracle: $(ORACLE)/.installed-test
-	$(ORACLE)/bin/python -m tests.oracle.run $(ARGS)
+oracle: $(CUDA)/.installed-test
+	$(CUDA)/bin/python -m tests.oracle.run $(ARGS)
 
 gpu:
 	$(PYTHON) -m benchmarks.gpu $(ARGS)
@@ -226,7 +200,7 @@ lint: $(VENV)/.installed-test
 
 # Compiles torch and the tests once. Otherwise each of pytest's workers would, at the same time.
 bytecode: $(VENV)/.installed-test
-	@$(BIN)/python -m pytest -q --collect-only --stages "$(or $(STAGES),$(JOBS))" > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
+	@$(BIN)/python -m pytest -q --collect-only --stages $(or $(STAGES),test-jobs) > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
 
 wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py

@@ -22,12 +22,13 @@ INSTALL_TOOLS = (
 STEPS: Sequence[Sequence[Lane]] = (
     (["make test"],),
     (
-        ["make .venv/.installed-frameworks bytecode device-library"],
-        ["make fake-cuda"],
+        ["make .venv/.installed-frameworks bytecode"],
+        ["make device-library fake-cuda"],
         [INSTALL_TOOLS],
     ),
     (["make test-jobs"],),
-    (["make test-device"], ["make test-cuda", "make test-compile"]),
+    (["make test-device"],),
+    (["make test-cuda"],),
 )
 """The lanes of a step run side by side, and the commands of a lane one after the other."""
 

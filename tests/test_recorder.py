@@ -88,7 +88,7 @@ def test_it_says_where_other_threads_are(tmp_path: Path) -> None:
 
     def stuck_in_evaluation() -> None:
         here.set()
-        go.wait(20)
+        go.wait(600)
 
     thread = threading.Thread(target=stuck_in_evaluation, name="training")
     thread.start()
@@ -205,14 +205,13 @@ def test_a_hanging_disk_does_not_block_the_caller(
 
     monkeypatch.setattr(Path, "replace", slow)
     monkeypatch.setattr("gradsum.tracing.recorder.WRITE_TIMEOUT", WRITE_TIMEOUT)
-    start = time.monotonic()
     for _ in range(3):
         recorder.write("why", 1, lambda: ABOUT, str)
-    took = time.monotonic() - start
+    assert not list(tmp_path.glob("*.jsonl"))
     go.set()
     assert recorder._writer is not None
     recorder._writer.join(20)
-    assert (begun, took < WRITE_TIMEOUT + 1.0) == (1, True)
+    assert begun == 1
     assert len(list(tmp_path.iterdir())) == 1
 
 

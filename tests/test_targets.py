@@ -30,9 +30,7 @@ def read_matrix(workflow):
 
 def test_the_workflow_has_a_job_for_each_target_of_ci_run():
     commands = [command for step in CI.STEPS for lane in step for command in lane]
-    jobs = re.search(r"^JOBS *:= (.*)", MAKEFILE, re.MULTILINE)[1]
-    goals = " ".join(re.findall(r"^make (.*)", "\n".join(commands), re.MULTILINE))
-    goals = goals.replace("test-jobs", jobs).split()
+    goals = " ".join(re.findall(r"^make (.*)", "\n".join(commands), re.MULTILINE)).split()
     preparations = {"bytecode", "device-library", "fake-cuda", ".venv/.installed-frameworks"}
     targets = read_matrix("ci.yml")["target"]
     assert targets == [goal for goal in goals if goal not in preparations]
@@ -43,7 +41,6 @@ def test_the_workflow_has_a_job_for_each_target_of_ci_run():
 def test_the_weekly_workflow_runs_all_other_tests():
     weekly = {job["target"] for job in read_matrix("weekly.yml")["include"]}
     tests = {target for target in TARGETS if target.startswith("test")} | {"chaos", "oracle"}
-    tests.remove("test-jobs")  # it only combines other targets
     assert weekly == tests.difference(read_matrix("ci.yml")["target"])
     assert weekly <= TARGETS
 
@@ -79,7 +76,7 @@ def test_the_readme_of_the_tests_gives_the_target_of_each_folder():
 
 
 def test_the_stages_name_only_tests_that_exist():
-    for start in [*sum(stages.STAGES.values(), []), *stages.LONGEST]:
+    for start in [*sum(stages.STAGES.values(), []), *stages.LONGEST, *stages.WITH_PAYLOAD_THREADS]:
         path, _, name = start.partition("::")
         assert (ROOT / path).exists(), start
         assert not name or f"def {name}(" in (ROOT / path).read_text(), start
@@ -129,7 +126,7 @@ def test_make_quick_passes_on_its_arguments_and_the_number_of_workers():
 @pytest.mark.parametrize(
     ("words", "versions"),
     [
-        ("test-cuda", ["2.16.0"]),
+        ("test-cuda", []),
         ("test-cuda TORCH=2.15.0", ["2.15.0"]),
         ("test-cuda-long", ["2.16.0", "2.15.0"]),
         ("test-torch", ["2.16.0"]),

@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-e2e, test-faults, test-frameworks, test-nodes, test-device, test-cuda, test-compile]
+        target: [test, test-jobs, test-device, test-cuda]
     uses: ./.github/workflows/target.yml
     with:
       target: ${{ matrix.target }}

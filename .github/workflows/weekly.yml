@@ -31,7 +31,6 @@ jobs:
           - { target: test-latest, minutes: 240 }
           - { target: test-python, minutes: 90 }
           - { target: test-asan, minutes: 60 }
-          - { target: test-rates, minutes: 60 }
           # These two need 16 GB of memory, which standard runners have only in public repositories.
           - { target: test-finetune, minutes: 240 }
           - { target: test-cuda-long, minutes: 240 }

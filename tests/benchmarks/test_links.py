@@ -26,12 +26,12 @@ from tests.support import ROOT
 from tests.support.polling import until
 from tests.support.processes import LIMIT, Processes
 
-pytestmark = [pytest.mark.alone, pytest.mark.netns]
+pytestmark = pytest.mark.netns
 
 KNOCK = """
 import socket, sys, timeit
 knock = lambda: socket.socket().connect_ex((sys.argv[1], 1))
-print(min(timeit.repeat(knock, number=1, repeat=10)))
+print(min(timeit.repeat(knock, number=1, repeat=25)))
 """
 """Prints the shortest time in which a node of the lab refuses a connection."""
 

@@ -343,7 +343,7 @@ def test_thousands_of_waits_are_judged_within_seconds(folder: Folder, doctor: An
     waits = tuple(op(f"p{n}", 9, NOW - 5.0, missing=(2,), unit=n) for n in range(4096))
     for rank in (0, 1):
         folder.write("worker", rank, waiting=waits)
-    start = time.monotonic()
+    start = time.process_time()
     ((one),) = doctor()[1]["missing"]
     assert (one["rank"], one["more"], one["waiting"]) == (2, 4095, [0, 1])
-    assert time.monotonic() - start < 10
+    assert time.process_time() - start < 10

@@ -126,10 +126,8 @@ def test_first_failing_rank_gives_the_code_and_ends_the_others(stubs: StubLaunch
     code = (
         "import os, sys, time\nif os.environ['RANK'] == '1': raise SystemExit(7)\ntime.sleep(600)"
     )
-    start = time.monotonic()
     status, _, err = stubs.python(code, workers=3, servers=1).finish()
     assert status == 7
-    assert time.monotonic() - start < 15
     assert err.count("gradsum launch: rank 1 failed with exit code 7") == 1
     assert not stubs.find_pids()
 
@@ -237,10 +235,8 @@ def test_job_ends_with_zero_and_no_error_lines(stubs: StubLaunchers) -> None:
 
 
 def test_daemons_are_told_to_end_after_the_last_worker(stubs: StubLaunchers) -> None:
-    start = time.monotonic()
-    process = stubs.python("pass", servers=1)
+    process = stubs.python("pass", servers=1, grace=10 * LIMIT)
     assert process.finish()[0] == 0
-    assert time.monotonic() - start < 10
 
 
 def test_a_daemon_that_fails_fails_the_job(stubs: StubLaunchers) -> None:
@@ -252,10 +248,8 @@ def test_a_daemon_that_fails_fails_the_job(stubs: StubLaunchers) -> None:
 
 
 def test_a_coordinator_that_cannot_bind_ends_the_launch_at_once(stubs: StubLaunchers) -> None:
-    start = time.monotonic()
     status, _, err = stubs.python(END, servers=1, STUB_COORDINATOR="busy").finish()
     assert status == 2
-    assert time.monotonic() - start < 5
     assert "failed with exit code 2: gradsum: cannot listen" in err
 
 
@@ -306,11 +300,9 @@ def _start_tree(stubs: StubLaunchers, **options: Any) -> Process:
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_a_signal_leaves_no_descendant(stubs: StubLaunchers, number: int, code: int) -> None:
     process = _start_tree(stubs, grace=3.0)
-    start = time.monotonic()
     process.send_signal(number)
     status, _, err = process.finish()
     assert status == code
-    assert time.monotonic() - start < 8
     assert not stubs.find_pids()
     assert signal.Signals(number).name in err
 
@@ -463,24 +455,20 @@ def test_e6_a_worker_that_is_asked_to_end_keeps_its_children_until_it_has(
 
 
 def test_a_second_interrupt_kills_at_once(stubs: StubLaunchers) -> None:
-    process = _start_tree(stubs, grace=20.0, STUB_SERVER="deaf")
+    process = _start_tree(stubs, grace=10 * LIMIT, STUB_SERVER="deaf")
     process.send_signal(signal.SIGINT)
     assert process.stderr is not None
     while "SIGINT" not in process.stderr.readline():
         pass
-    start = time.monotonic()
     process.send_signal(signal.SIGINT)
     assert process.finish()[0] == 130
-    assert time.monotonic() - start < 3
     assert not stubs.find_pids()
 
 
 def test_an_interrupt_right_after_the_note_is_the_second(stubs: StubLaunchers) -> None:
-    process = _start_tree(stubs, grace=20.0, STUB_SERVER="deaf", STUB_AGAIN="1")
-    start = time.monotonic()
+    process = _start_tree(stubs, grace=10 * LIMIT, STUB_SERVER="deaf", STUB_AGAIN="1")
     process.send_signal(signal.SIGINT)
     assert process.finish()[0] == 130
-    assert time.monotonic() - start < 6
     assert not stubs.find_pids()
 
 

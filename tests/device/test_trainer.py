@@ -18,7 +18,7 @@ LONG = pytest.mark.long
 pytestmark = pytest.mark.xdist_group("trainer")
 
 
-@pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs TRL")
+@pytest.mark.skipif(not find_spec("trl"), reason="make test-jobs installs TRL")
 @pytest.mark.parametrize(
     ("words", "size", "arguments", "tolerance"),
     [
@@ -43,7 +43,7 @@ def test_a_drain_and_a_join(tmp_path, words, size, arguments, tolerance):
 
 
 @LONG
-@pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs transformers")
+@pytest.mark.skipif(not find_spec("trl"), reason="make test-jobs installs transformers")
 def test_a_sharded_node_saves_and_uploads_without_the_coordinator(tmp_path):
     (faults := tmp_path / "faults").touch()
     env = {"PYTHONPATH": SITE, "SIM_FAULTS": str(faults)}

@@ -13,7 +13,7 @@ SITE = os.pathsep.join(map(str, [Path(__file__).with_name("site"), ROOT, ROOT / 
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not find_spec("trl"), reason="make test-frameworks installs TRL")
+@pytest.mark.skipif(not find_spec("trl"), reason="make test-jobs installs TRL")
 @pytest.mark.parametrize(
     ("kind", "file"),
     [("FULL_STATE_DICT", "optimizer.bin"), ("SHARDED_STATE_DICT", "optimizer_0/__1_0.distcp")],

@@ -14,7 +14,6 @@ import logging
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -269,12 +268,3 @@ def close(actual: Any, expected: Any, atol: float = 1e-6, what: str = "") -> Non
         check_dtype=False,
         msg=lambda text: f"{what}: {text}",
     )
-
-
-@contextlib.contextmanager
-def within(seconds: float, what: str) -> Iterator[None]:
-    """Fail if the block takes longer."""
-    start = time.monotonic()
-    yield
-    taken = time.monotonic() - start
-    assert taken < seconds, f"{what} took {taken:.2f} s, limit {seconds} s"

@@ -1,4 +1,4 @@
-"""These tests need the packages that ``make test-frameworks`` installs."""
+"""These tests need the packages that ``make test-jobs`` installs."""
 
 import os
 from importlib.util import find_spec

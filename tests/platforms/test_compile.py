@@ -12,7 +12,7 @@ from tests.support.launch import run
 pytestmark = needs_kernels
 
 
-@pytest.mark.skipif(not shutil.which(CROSS_COMPILER), reason="see make test-compile")
+@pytest.mark.skipif(not shutil.which(CROSS_COMPILER), reason="see install.sh")
 def test_aarch64_has_no_warning(tmp_path):
     library = build_extension(CROSS_COMPILER, tmp_path)
     assert library.read_bytes()[18] == 183  # EM_AARCH64

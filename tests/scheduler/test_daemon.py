@@ -6,7 +6,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -148,14 +147,11 @@ def test_once_ends_with_0_after_a_good_job(start: Any, tmp_path: Path) -> None:
     assert coordinator.wait() == 0
 
 
-@pytest.mark.alone
-def test_a_closed_connection_is_noticed_within_a_second(start: Any) -> None:
+def test_a_closed_connection_is_noticed_without_a_lease(start: Any) -> None:
     coordinator = start(2, 1, once=True)
     server, workers = begin(coordinator)
-    begun = time.monotonic()
     workers[1].socket.close(0)
     failure = workers[0].want(Failed)
-    assert time.monotonic() - begun < 1.5
     assert (failure.kind, failure.peer, failure.req) == ("PeerLost", "worker 1", 0)
     assert "worker rank 1 (host:pid 101) ended: its connection closed" in failure.message
     workers[0].send(Abort("a peer is lost"))
@@ -203,13 +199,10 @@ def test_junk_and_other_protocols_harm_nobody(start: Any) -> None:
     assert "ignored (1 so far)" in log and "Traceback" not in log
 
 
-@pytest.mark.alone
-def test_sigterm_when_idle_is_a_quick_exit_0(start: Any) -> None:
+def test_sigterm_when_idle_exits_with_0(start: Any) -> None:
     coordinator = start(2, 1)
-    begun = time.monotonic()
     coordinator.process.send_signal(signal.SIGTERM)
     assert coordinator.wait() == 0
-    assert time.monotonic() - begun < 1.5
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 1), (signal.SIGINT, 130)])

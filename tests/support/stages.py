@@ -11,34 +11,36 @@ STAGES = {
         "tests/",
         "tests/e2e/test_examples.py::test_digits_two_workers_equal_one_process_bit_for_bit",
     ],
-    "test-e2e": [
-        "tests/e2e/",
+    "test-jobs": [
+        "tests/chaos/",
         "tests/combinations/",
         "tests/deploy/",
+        "tests/e2e/",
+        "tests/frameworks/",
         "tests/harness/",
+        "tests/nodes/",
         "tests/platforms/",
         "tests/promises/test_results.py",
         "tests/samples/",
+        "tests/sim/",
         "tests/test_docs.py::test_every_block_of_the_page_runs",
     ],
-    "test-faults": [
-        "tests/sim/",
-        "tests/chaos/",
-        "tests/e2e/test_bad_input.py",
-        "tests/e2e/test_capture.py",
-        "tests/e2e/test_junk.py",
-        "tests/e2e/test_lost_members.py",
-        "tests/e2e/test_restarts.py",
-    ],
-    "test-frameworks": ["tests/frameworks/"],
-    "test-nodes": ["tests/nodes/"],
     "test-device": ["tests/device/"],
     "test-cuda": ["tests/cuda/"],
-    "test-compile": ["tests/platforms/test_compile.py"],
 }
 """The beginnings of test IDs. The longest match decides, so each test is in exactly one stage."""
 
-WITH_PAYLOAD_THREADS = ("test-faults", "test-frameworks", "test-nodes")
+WITH_PAYLOAD_THREADS = (
+    "tests/chaos/",
+    "tests/e2e/test_bad_input.py",
+    "tests/e2e/test_capture.py",
+    "tests/e2e/test_junk.py",
+    "tests/e2e/test_lost_members.py",
+    "tests/e2e/test_restarts.py",
+    "tests/frameworks/",
+    "tests/nodes/",
+    "tests/sim/",
+)
 """Users' machines have payload threads, which two cores would not start."""
 
 LONGEST = (
@@ -50,7 +52,11 @@ LONGEST = (
     "tests/sim/test_mutants.py",
     "tests/oracle/",
     "tests/worker/model_parallel/test_moe_shard.py",
-    "tests/device/test_clusters.py",
+    "tests/device/test_two_machines.py",
+    "tests/cuda/test_replicas.py",
+    "tests/cuda/test_groups.py",
+    "tests/cuda/test_rules.py",
+    "tests/cuda/test_torch.py",
 )
 """Started first under xdist, so that no worker is left with a long file at the end."""
 
@@ -95,6 +101,6 @@ def pytest_collection_modifyitems(config, items):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
-        if item.config.option.stages and find_stage(item.nodeid) in WITH_PAYLOAD_THREADS:
+        if item.config.option.stages and item.nodeid.startswith(WITH_PAYLOAD_THREADS):
             patch.setenv("TEST_PAYLOAD_THREADS", os.environ.get("TEST_PAYLOAD_THREADS", "3"))
         return (yield)

@@ -19,6 +19,10 @@ def _fill(length, value):
     return torch.full((length,), float(value), device=DEVICE)
 
 
+def _find_range(tensor):
+    return [each.item() for each in tensor.cpu().aminmax()]
+
+
 def _pass_around(length, first_kernel, *, is_sent, neighbors=None):
     """Let rank 0 wait in NCCL for rank 1, which waits until rank 2 has ended a transfer with 0."""
     tensor, token = _fill(length, RANK), _fill(1, RANK)
@@ -43,7 +47,7 @@ def _pass_around(length, first_kernel, *, is_sent, neighbors=None):
         dist.recv(token, 2)
         dist.send(token, 0, neighbors)
     dist.barrier()
-    return [each.cpu().unique().tolist() for each in (tensor, token)]
+    return [_find_range(tensor), _find_range(token)]
 
 
 def small_send():
@@ -70,7 +74,7 @@ def a_wait_covers_earlier_receives():
     start = dist.isend if RANK < 2 else dist.irecv
     works = [start(tensor, (RANK + 2) % SIZE) for tensor in tensors]
     works[-1].wait()
-    return [tensor.cpu().unique().tolist() for tensor in tensors]
+    return list(map(_find_range, tensors))
 
 
 def a_blocking_receive_follows_an_earlier_one():

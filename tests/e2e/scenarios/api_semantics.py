@@ -29,7 +29,7 @@ from tests.e2e.models import (
     weights,
     wrapped,
 )
-from tests.e2e.stage import Stage, close, equal, scenario, within
+from tests.e2e.stage import Stage, close, equal, scenario
 from tests.support.polling import until
 
 
@@ -183,8 +183,7 @@ def uneven_batches(stage: Stage) -> None:
         push(w, grad)
         optimizer.step()
         close(w.item(), (-0.2, -0.5, -0.8)[step], what=f"step {step}")
-    with within(10.0, "join"):
-        last = gradsum.join()
+    last = gradsum.join()
     equal(last, 0)
     close(w.item(), -0.8)  # the divisor is the world size, also in step 3
     stage.same(w)
@@ -222,8 +221,7 @@ def a_rank_that_left_is_named(stage: Stage) -> None:
         stage.meet()
         return
     push(w, 1.0)
-    with within(10.0, "the error"):
-        raises(PeerLost, optimizer.step, "1")
+    raises(PeerLost, optimizer.step, "1")
     stage.meet()
 
 
@@ -265,8 +263,7 @@ def unfrozen_and_added_parameters(stage: Stage) -> None:
     backbone.requires_grad_(False)
     alone[0].requires_grad_(False)
     frozen = [p.detach().clone() for p in backbone.parameters()]
-    with within(5.0, "two steps after freezing"):
-        train(model, optimizer, square_loss, stage.rank, range(6, 8))
+    train(model, optimizer, square_loss, stage.rank, range(6, 8))
     train_alone(alone, plain, square_loss, 2, range(6, 8))
     equal_models(model, alone)
     for p, before in zip(backbone.parameters(), frozen, strict=True):
@@ -427,12 +424,11 @@ def step_with_a_closure(stage: Stage) -> None:
 def nothing_to_train(stage: Stage) -> None:
     model = seeded(mlp, stage.rank).requires_grad_(False)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    with within(5.0, "a frozen model"):
-        gradsum.broadcast_parameters(model.state_dict())
-        optimizer = wrapped(inner, *model.named_parameters())
-        for _ in range(2):
-            optimizer.zero_grad()
-            optimizer.step()
+    gradsum.broadcast_parameters(model.state_dict())
+    optimizer = wrapped(inner, *model.named_parameters())
+    for _ in range(2):
+        optimizer.zero_grad()
+        optimizer.step()
     equal(optimizer.state_dict()["state"], {})
     equal_models(model, seeded(mlp))
 

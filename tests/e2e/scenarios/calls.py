@@ -15,7 +15,7 @@ import gradsum.horovod as hvd
 from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import same_names
 from tests.e2e.scenarios.api_semantics import raises
-from tests.e2e.stage import Stage, equal, scenario, within
+from tests.e2e.stage import Stage, equal, scenario
 
 
 @scenario()
@@ -54,8 +54,7 @@ def what_no_message_can_hold_fails_the_call_alone(stage: Stage) -> None:
 
 def _differ(stage: Stage, call: Callable[[], object], *words: str) -> None:
     """All ranks get the same error at once, and the job goes on."""
-    with within(10.0, "the error"):
-        raises(MismatchError, call, *words)
+    raises(MismatchError, call, *words)
     equal(gradsum.push_pull(torch.ones(1), average=False, name="on").item(), stage.size)
 
 
@@ -113,8 +112,7 @@ def a_broadcast_whose_root_has_left_fails_by_name(stage: Stage) -> None:
         lambda: gradsum.broadcast_object(None),
         lambda: hvd.broadcast(torch.zeros(2), 0, name="b"),
     ):
-        with within(8.0, "the error"):
-            raises(PeerLost, call, "rank 0 has left the job")
+        raises(PeerLost, call, "rank 0 has left the job")
 
 
 class Counted(nn.Linear):

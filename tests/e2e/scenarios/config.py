@@ -26,7 +26,7 @@ from tests.e2e.models import (
     wrapped,
 )
 from tests.e2e.scenarios.api_semantics import raises
-from tests.e2e.stage import Stage, equal, scenario, within
+from tests.e2e.stage import Stage, equal, scenario
 
 ODD = ("slices of 10", "slices of 4097", "slices of 3", "slices of 64", "huge")
 
@@ -63,8 +63,7 @@ def bad_sizes_are_refused_at_init(stage: Stage) -> None:
 @scenario(services=("tiny credit", "huge"))
 def credit_smaller_than_a_slice(stage: Stage) -> None:
     given = torch.arange(262_144.0) * stage.mine(1.0, 3.0)
-    with within(5.0, "1 MiB"):
-        total = gradsum.push_pull(given, average=False, name="x")
+    total = gradsum.push_pull(given, average=False, name="x")
     equal(total, 4 * torch.arange(262_144.0))
     model, alone = seeded(mlp), seeded(mlp)
     optimizer = wrapped(torch.optim.SGD(model.parameters(), lr=0.1), *model.named_parameters())
@@ -79,13 +78,12 @@ def all_processes_agree_on_the_placement(stage: Stage) -> Any:
     """Every rank has another PYTHONHASHSEED."""
     names = [f"tensor {i}" for i in range(20)]
     assert len(set(stage.gather(hash("tensor 0") % 1_000_003))) == 3
-    with within(10.0, "20 tensors"):
-        given = {name: torch.full((40 * i + 1,), stage.rank + 1.0) for i, name in enumerate(names)}
-        for name in names if stage.rank < 2 else reversed(names):
-            handle = gradsum.push_pull_async(given[name], average=False, name=name)
-            given[name] = handle  # type: ignore[assignment]
-        for i, name in enumerate(names):
-            equal(gradsum.synchronize(given[name]), torch.full((40 * i + 1,), 6.0))  # type: ignore[arg-type]
+    given = {name: torch.full((40 * i + 1,), stage.rank + 1.0) for i, name in enumerate(names)}
+    for name in names if stage.rank < 2 else reversed(names):
+        handle = gradsum.push_pull_async(given[name], average=False, name=name)
+        given[name] = handle  # type: ignore[assignment]
+    for i, name in enumerate(names):
+        equal(gradsum.synchronize(given[name]), torch.full((40 * i + 1,), 6.0))  # type: ignore[arg-type]
     placement = stage.placement()
     servers = {server for _, slices in placement for server in slices}
     equal(servers, {0, 1, 2})

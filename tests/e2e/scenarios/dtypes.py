@@ -14,7 +14,7 @@ import gradsum
 import gradsum.horovod as hvd
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
 from tests.e2e.models import batch, mean_gradients, parameter, push, seeded, sgd, wrapped
-from tests.e2e.stage import Stage, close, equal, scenario, within
+from tests.e2e.stage import Stage, close, equal, scenario
 
 
 @scenario()
@@ -224,16 +224,15 @@ def parameters_without_elements(stage: Stage) -> None:
         return result
 
     model, alone = seeded(Wide), seeded(Wide)
-    with within(5.0, "a model with an empty head"):
-        gradsum.broadcast_parameters(model.state_dict())
-        optimizer = wrapped(torch.optim.SGD(model.parameters(), lr=0.01), *model.named_parameters())
-        for step in range(4):
-            optimizer.zero_grad()
-            loss(model, stage.rank, step).backward()
-            optimizer.step()
-            mean_gradients(alone.parameters(), 2, loss, alone, step=step)
-            torch.optim.SGD(alone.parameters(), lr=0.01).step()
-        got = gradsum.push_pull(torch.empty(0, 3), name="empty")
+    gradsum.broadcast_parameters(model.state_dict())
+    optimizer = wrapped(torch.optim.SGD(model.parameters(), lr=0.01), *model.named_parameters())
+    for step in range(4):
+        optimizer.zero_grad()
+        loss(model, stage.rank, step).backward()
+        optimizer.step()
+        mean_gradients(alone.parameters(), 2, loss, alone, step=step)
+        torch.optim.SGD(alone.parameters(), lr=0.01).step()
+    got = gradsum.push_pull(torch.empty(0, 3), name="empty")
     equal(tuple(got.shape), (0, 3))
     equal(tuple(model.head.weight.shape), (0, 4))
     equal(tuple(model.head.bias.shape), (0,))

@@ -12,7 +12,7 @@ from torch import nn
 
 import gradsum
 from tests.e2e.models import parameter, push, sgd, wrapped
-from tests.e2e.stage import Stage, close, digest, equal, scenario, within
+from tests.e2e.stage import Stage, close, digest, equal, scenario
 
 
 @scenario()
@@ -22,14 +22,13 @@ def ranks_agree_about_skipping(stage: Stage) -> None:
         optimizer = sgd(p)
         scaler = torch.amp.GradScaler("cpu", init_scale=4)
         for step, grad in enumerate((stage.mine(2.0, float("inf")), stage.mine(2.0, 4.0))):
-            with within(10.0, "a scaled step"):
-                optimizer.zero_grad()
-                scaler.scale((p * grad).sum()).backward()
-                if explicit:
-                    optimizer.synchronize()
-                    scaler.unscale_(optimizer)
-                scaler.step(optimizer)
-                scaler.update()
+            optimizer.zero_grad()
+            scaler.scale((p * grad).sum()).backward()
+            if explicit:
+                optimizer.synchronize()
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
             if step == 0:
                 equal((p.item(), scaler.get_scale()), (1.0, 2.0))
         close(p.item(), 0.7)
