@@ -38,7 +38,7 @@ jobs:
         - /usr/share/dotnet:/unused/dotnet
     env:
       # pip prefers this index's 2.x+cpu to PyPI's 2.x, which needs CUDA. constraints.txt pins the version.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      PIP_EXTRA_INDEX_URL: ${{ inputs.target != 'test-cuda' && 'https://download.pytorch.org/whl/cpu' || '' }}
       PIP_NO_CACHE_DIR: "1"
       TARGET: ${{ inputs.target }}
       TARGET_ARGS: ${{ inputs.args }}
@@ -59,6 +59,7 @@ jobs:
       - name: Install the tools for emulated networks
         run: |
           tests/support/install_debian.sh iproute2 nftables procps
+          tests/platforms/install.sh compiler
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
 
       # Otherwise the tests that need them would be skipped, and the job would pass.
