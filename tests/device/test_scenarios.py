@@ -24,11 +24,9 @@ def is_long(runner, scenario):
     return scenario.name not in IN_CI[runner]
 
 
-@pytest.fixture(scope="module", params=[group_habit(it, forked=it != "plain") for it in HABITS])
+@pytest.fixture(scope="module", params=list(map(group_habit, HABITS)))
 def runner(request, tmp_path_factory):
-    habit, folder = request.param, tmp_path_factory.mktemp("runner")
-    # One habit's workers are new interpreters, which must also shut down cleanly with a device.
-    with closing(create_runner(folder, habit, forked=habit != "plain")) as runner:
+    with closing(create_runner(tmp_path_factory.mktemp("runner"), request.param)) as runner:
         yield runner
         assert not runner.close()
 

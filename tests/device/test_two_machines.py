@@ -16,7 +16,6 @@ pytestmark = pytest.mark.xdist_group("two machines")
 def ranks(tmp_path_factory):
     runner = ScenarioRunner(
         tmp_path_factory.mktemp("runner"),
-        forked=True,
         script=Path(__file__).with_name("play_two_machines.py"),
         variables={"SIM_HABIT": "plain"} | forks.WITH_DEVICE,
         override_backend="1",

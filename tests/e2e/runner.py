@@ -40,18 +40,19 @@ class ScenarioFailed(AssertionError):
 class Worker(Process):
     """The process of one rank."""
 
-    def __init__(
-        self, folder: Path, rank: int, forked: bool, script: Path, env: dict[str, str]
-    ) -> None:
+    def __init__(self, folder: Path, rank: int, script: Path, env: dict[str, str]) -> None:
         self.rank = rank
         self.task = folder / f"task.{rank}"
         self.result = folder / f"result.{rank}"
         self.progress = folder / f"progress.{rank}"
         self.task_bell = Doorbell(folder / f"task.{rank}.bell")
         self.result_bell = Doorbell(folder / f"result.{rank}.bell")
-        env = clean_environment() | env | {"RANK": str(rank), "OMP_NUM_THREADS": "1"}
-        if not forked:  # ranks must agree although all their hashes differ
-            env |= forks.FRESH | {"PYTHONHASHSEED": str(rank + 1)}
+        env = (
+            clean_environment()
+            | forks.FULL_EXIT
+            | env
+            | {"RANK": str(rank), "OMP_NUM_THREADS": "1"}
+        )
         words = [sys.executable, str(script), str(folder), str(os.getpid())]
         log = folder / f"worker.{rank}"
         super().__init__(f"rank {rank}", words, folder, env, log=log)
@@ -103,22 +104,19 @@ class Progress:
 class ScenarioRunner:
     """Workers and services, each started when a scenario first needs it.
 
-    Workers are new processes with a hash seed each, unless they are ``forked``. Once they have
+    Workers run ``script``, with ``variables`` and ``settings`` in their environment. Once they have
     gathered too many threads, they are replaced.
-    Workers run ``script``, with ``variables`` and ``settings`` in their environment.
     """
 
     def __init__(
         self,
         folder: Path,
         *,
-        forked: bool = False,
         script: Path = WORKER,
         variables=None,
         **settings: str,
     ) -> None:
         self._script, self._env = script, to_variables(settings) | (variables or {})
-        self._forked = forked
         self._complaints: list[str] = []
         self._root = folder
         self._folder = self._make_folder("workers")
@@ -187,7 +185,7 @@ class ScenarioRunner:
 
     def _start_workers(self, ranks: int) -> list[Worker]:
         for rank in range(len(self._workers), ranks):
-            self._workers.append(Worker(self._folder, rank, self._forked, self._script, self._env))
+            self._workers.append(Worker(self._folder, rank, self._script, self._env))
         workers = self._workers[:ranks]
 
         def have_started() -> bool:

@@ -53,7 +53,7 @@ def hangs(stage):
 
 @pytest.fixture(scope="module")
 def runner(tmp_path_factory):
-    runner = ScenarioRunner(tmp_path_factory.mktemp("runner"), forked=True)
+    runner = ScenarioRunner(tmp_path_factory.mktemp("runner"))
     yield runner
     assert not runner.close()
 

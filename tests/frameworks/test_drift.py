@@ -40,5 +40,5 @@ def adapters(stage):
 
 
 def test_unfrozen_adapters_drift_and_those_that_rank_0_merges_do_not(tmp_path):
-    with closing(ScenarioRunner(tmp_path, forked=True)) as runner:
+    with closing(ScenarioRunner(tmp_path)) as runner:
         runner.run(adapters.scenarios[0])

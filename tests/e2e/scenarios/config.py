@@ -75,9 +75,9 @@ def credit_smaller_than_a_slice(stage: Stage) -> None:
 
 @scenario(ranks=(3,), services=("three servers",))
 def all_processes_agree_on_the_placement(stage: Stage) -> Any:
-    """Every rank has another PYTHONHASHSEED."""
+    """The ranks do not all have the same hash seed."""
     names = [f"tensor {i}" for i in range(20)]
-    assert len(set(stage.gather(hash("tensor 0") % 1_000_003))) == 3
+    assert len(set(stage.gather(hash("tensor 0") % 1_000_003))) > 1
     given = {name: torch.full((40 * i + 1,), stage.rank + 1.0) for i, name in enumerate(names)}
     for name in names if stage.rank < 2 else reversed(names):
         handle = gradsum.push_pull_async(given[name], average=False, name=name)
