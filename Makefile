@@ -20,7 +20,8 @@ CUDA   := $(if $(TORCH),.venv-cuda-$(TORCH),$(VENV))
 NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,accelerate_config benchmarks comparison eight_gpus examples frameworks pretrained spot)
 
 # The option for so many pytest workers per core. Most tests wait for a part of their time.
-workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(1)))
+# CI lowers PER_CORE for a target that runs beside another.
+workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(or $(PER_CORE),$(1))))
 BY_FILE := -q --dist loadfile --no-loadscope-reorder
 PYTEST := $(BIN)/python -m pytest --costs 10
 

@@ -27,8 +27,7 @@ STEPS: Sequence[Sequence[Lane]] = (
         [INSTALL_TOOLS],
     ),
     (["make test-jobs"],),
-    (["make test-device"],),
-    (["make test-cuda"],),
+    (["make test-cuda"], ["PER_CORE=0.5 make test-device"]),
 )
 """The lanes of a step run side by side, and the commands of a lane one after the other."""
 

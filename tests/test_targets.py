@@ -30,12 +30,12 @@ def read_matrix(workflow):
 
 def test_the_workflow_has_a_job_for_each_target_of_ci_run():
     commands = [command for step in CI.STEPS for lane in step for command in lane]
-    goals = " ".join(re.findall(r"^make (.*)", "\n".join(commands), re.MULTILINE)).split()
+    goals = " ".join(re.findall(r"\bmake (.*)", "\n".join(commands), re.MULTILINE)).split()
     preparations = {"bytecode", "device-library", "fake-cuda", ".venv/.installed-frameworks"}
     targets = read_matrix("ci.yml")["target"]
     assert targets == [goal for goal in goals if goal not in preparations]
     assert set(targets) <= TARGETS
-    assert targets == list(stages.STAGES)
+    assert sorted(targets) == sorted(stages.STAGES)
 
 
 def test_the_weekly_workflow_runs_all_other_tests():

@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-jobs, test-device, test-cuda]
+        target: [test, test-jobs, test-cuda, test-device]
     uses: ./.github/workflows/target.yml
     with:
       target: ${{ matrix.target }}
